@@ -99,6 +99,7 @@ nav:
       - docs/internals/protocol.md
       - docs/internals/recovery.md
       - docs/internals/checkpoint-format.md
+      - docs/internals/memory-format.md
       - docs/internals/time-limits.md
       - docs/internals/testing.md
       - docs/internals/fault-injection.md

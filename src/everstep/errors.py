@@ -35,9 +35,10 @@ class ConfigError(EverstepError):
 
 
 class StateMismatch(ConfigError):
-    """The state received from another replica group has different names, shapes or dtypes.
+    """A state has different names, shapes or dtypes than the script's objects.
 
-    None of it was loaded.
+    If it came from another replica group, none of it was loaded. If it came from an in-memory
+    checkpoint, some objects may have been overwritten.
     """
 
 

@@ -1,6 +1,6 @@
 """What the checkpointer refuses, and what it does without an agent."""
 
-import pathlib
+import threading
 
 import pytest
 import torch
@@ -17,7 +17,7 @@ MODEL = {"model": torch.nn.Linear(1, 1)}
         ({"step": 3}, {}, "cannot restore 'step', whose type is int.*in a dict"),
         ({"queue": torch.zeros(1)}, {}, "cannot restore 'queue'"),
         ({"loader": DataLoader([1])}, {}, r"cannot restore 'loader'.*memory.enumerate\(\)"),
-        ({"progress": {"best": pathlib.Path()}}, {}, "progress.best is a PosixPath"),
+        ({"progress": {"best": threading.Lock()}}, {}, "progress.best is a lock"),
         ([MODEL["model"]], {}, "needs a dict of the objects"),
         ({1: {}}, {}, "must be a nonempty string"),
         (MODEL, {"every_steps": 0}, "every_steps=0 must be an integer"),

@@ -5,11 +5,12 @@ functions, a caller need not tell those cases apart.
 """
 
 import collections
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
 
+from everstep.collectives.torch_private.subclasses import has_own_memory, sparse_parts
 from everstep.recovery.layout import as_bytes, raw_view
 from everstep.recovery.sharded import is_sharded, local_of
 
@@ -30,6 +31,30 @@ def local_values(parameter: Tensor) -> Tensor | None:
     except RuntimeError:
         # This is a subclass of Tensor that has no memory of its own.
         return None
+
+
+def plain_tensors(tensor: Tensor) -> list[Tensor]:
+    """Return the dense tensors that have this rank's memory of a tensor of any class or layout."""
+    if torch.nn.parameter.is_lazy(tensor):
+        return []
+    local = local_of(tensor)
+    if hasattr(local, "__tensor_flatten__"):
+        inner = [getattr(local, name) for name in local.__tensor_flatten__()[0]]
+        return [plain for it in inner if isinstance(it, Tensor) for plain in plain_tensors(it)]
+    if type(local) is Tensor:
+        return sparse_parts(local) or [local]
+    return [local.as_subclass(Tensor)] if has_own_memory(local) else []
+
+
+def float_values(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return those of their `plain_tensors` that have values of which torch can take a norm."""
+    return [
+        plain
+        for tensor in tensors
+        for plain in plain_tensors(tensor)
+        if (plain.is_floating_point() or plain.is_complex()) and plain.element_size() > 1
+        if plain.numel() and not plain.is_meta and plain.untyped_storage().nbytes()
+    ]
 
 
 def values_in_memory(values: Tensor) -> Tensor:

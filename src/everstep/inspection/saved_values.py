@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from everstep.recovery.sharded import local_of
+from everstep.inspection.parameter_bytes import plain_tensors
+from everstep.recovery.manifest import Tagged
 
 # Of a longer list only this many items are looked at. It holds data, and no model.
 ITEMS_MAX = 100_000
@@ -32,7 +33,8 @@ class SavedValues:
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
             for value in _values_in(part):
                 if isinstance(value, torch.Tensor):
-                    self._tensors.append((weakref.ref(_storage_of(value)), tuple(value.shape)))
+                    references = map(weakref.ref, _storages_of(value))
+                    self._tensors += ((it, tuple(value.shape)) for it in references)
                 elif isinstance(shape := getattr(value, "shape", None), tuple) and shape:
                     self._copied_shapes.add(shape)
                 elif may_hold_others and isinstance(value, float):
@@ -52,11 +54,11 @@ class SavedValues:
     def may_hold(self, tensor: torch.Tensor) -> bool:
         """Return whether the state had this tensor's memory, or a copy of something of its shape."""
         is_copied = tuple(tensor.shape) in self._copied_shapes
-        return is_copied or _storage_of(tensor).data_ptr() in self._addresses
+        return is_copied or any(it.data_ptr() in self._addresses for it in _storages_of(tensor))
 
 
-def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage:
-    return local_of(tensor).untyped_storage()
+def _storages_of(tensor: torch.Tensor) -> list[torch.UntypedStorage]:
+    return [it.untyped_storage() for it in plain_tensors(tensor)]
 
 
 def _values_in(value: object) -> Iterator[object]:
@@ -66,6 +68,8 @@ def _values_in(value: object) -> Iterator[object]:
         items = list(value.values())
     elif isinstance(value, list | tuple):
         items = list(value[:ITEMS_MAX])
+    elif isinstance(value, Tagged):
+        items = [value.content]
     else:
         return
     for item in items:

@@ -17,6 +17,8 @@ Read the files in this order:
 These serve them:
 
     objects.py          reads and loads the state of the script's objects
+    contents/           what is stored for each kind of object and value
+    merge.py            reads the objects of all ranks in one process
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     random_state.py     the states of random number generators
     readers.py          continues a range or a loader at a position

@@ -13,6 +13,8 @@ import torch
 from torch.optim import Optimizer
 
 from everstep.collectives.torch_private.tensors import writes_to
+from everstep.memory.contents import deepspeed
+from everstep.memory.contents.optimizers import parameters_of
 from everstep.recovery.sharded import local_of
 
 # These are the gradients by optimizer and parameter. None stands for zeros.
@@ -30,7 +32,16 @@ class OptimizerSteps:
     """Follows the optimizers among the script's objects or, if there are none, all optimizers."""
 
     def __init__(self, objects: Mapping[str, object]) -> None:
-        self._given = {name: it for name, it in objects.items() if isinstance(it, Optimizer)}
+        self._engines = {name: it for name, it in objects.items() if deepspeed.is_engine(it)}
+        self._given = {
+            name: it
+            for name, it in objects.items()
+            if isinstance(it, Optimizer)
+            if not any(deepspeed.is_optimizer_of(engine, it) for engine in self._engines.values())
+        }
+        for name, engine in self._engines.items():
+            if (optimizer := deepspeed.optimizer_of(engine)) is not None:
+                self._given[name] = optimizer
         self._used: weakref.WeakKeyDictionary[Optimizer, _UsedGradient] = (
             weakref.WeakKeyDictionary()
         )
@@ -53,6 +64,8 @@ class OptimizerSteps:
         """Return False if an optimizer is accumulating gradients that cannot be saved."""
         others = [] if self._given else [it for it in self._used if it not in self.stepped]
         self.stepped = {}
+        if any(map(deepspeed.is_accumulating, self._engines.values())):
+            return False
         return not any(map(self._has_new_gradients, others))
 
     def learning_rates(self) -> dict[str, list[float]]:
@@ -73,10 +86,11 @@ class OptimizerSteps:
                 if parameter.grad is not None
             }
             for name, optimizer in self._given.items()
-            if self._has_new_gradients(optimizer)
+            if name not in self._engines and self._has_new_gradients(optimizer)
         }
 
     def restore_gradients(self, gradients: Gradients) -> None:
+        """Call this after the final load, when the optimizers have all of their groups."""
         for name, saved in gradients.items():
             parameters = parameters_of(self._given[name])
             for index, gradient in saved.items():
@@ -89,10 +103,6 @@ class OptimizerSteps:
             return False
         used = self._used.get(optimizer)
         return used is None or used.tensor() is not gradient or used.writes != writes_to(gradient)
-
-
-def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _first_gradient(optimizer: Optimizer) -> torch.Tensor | None:

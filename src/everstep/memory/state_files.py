@@ -2,35 +2,49 @@
 
 The state is laid out in *regions*, each the bytes of one tensor or of several that share memory
 (recovery/layout.py). A rank's own file has its own regions, a _Description, and that description's
-length. The file of a slice has only regions.
+length. The file of a slice has only regions. docs/internals/memory-format.md has the details.
 """
 
 import collections
+import functools
 import struct
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
 import xxhash
 
+from everstep.errors import ConfigError, StateMismatch
 from everstep.memory.buffers import Buffer, checksum
+from everstep.memory.contents import tags
+from everstep.memory.contents.decoder import Decoder
+from everstep.memory.contents.differences import require_equal
+from everstep.memory.contents.encoder import Encoder
 from everstep.recovery.checksums import tensor_checksums
 from everstep.recovery.layout import as_bytes, lay_out, view_of
 from everstep.recovery.manifest import Limits, Manifest, build, decode, encode
-from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import memory_of
 
 # Each rank keeps smaller regions for itself. Counters and statistics are often equal by chance.
 SHARED_BYTES_MIN = 16 << 10
+# Increase this if an earlier release would misread the files, and keep reading the earlier versions.
+VERSION = 1
 _LENGTH = struct.Struct("<Q")
+# This is the file and the offset of a region. The fixed size lets a file's size be known early.
+_PLACE = struct.Struct("<IQ")
 
 
-class _Description(msgspec.Struct, frozen=True):
+class _Versioned(msgspec.Struct, frozen=True):
+    version: int = 0
+
+
+class _Description(msgspec.Struct, frozen=True, kw_only=True):
+    version: int
     manifest: bytes
     # These have an entry for each region.
     devices: list[str]
-    is_shared: list[bool]
+    places: bytes
     position: bytes
 
 
@@ -62,16 +76,20 @@ class LiveState:
 
     def __init__(self, state: Mapping[str, object], position: bytes, shared: set[int]) -> None:
         """`shared` has the keys of the regions that were equal on all ranks at the last save."""
-        manifest, sources = lay_out(state)
+        manifest, sources = lay_out(Encoder().encode(dict(state)))
         keys = _keys_of(manifest)
         self._sources = dict(zip(keys, sources, strict=True))
         self.shared = shared.intersection(keys)
         self.gpus = {source.device for source in sources if source.is_cuda}
-        devices = [str(source.device) for source in sources]
-        is_shared = [key in shared for key in keys]
-        description = encode(_Description(encode(manifest), devices, is_shared, position))
-        self._trailer = description + _LENGTH.pack(len(description))
-        self.sizes = Sizes(dict(zip(keys, manifest.region_bytes, strict=True)), len(self._trailer))
+        self._description = _Description(
+            version=VERSION,
+            manifest=encode(manifest),
+            devices=[str(source.device) for source in sources],
+            places=bytes(_PLACE.size * len(keys)),
+            position=position,
+        )
+        trailer_bytes = len(encode(self._description)) + _LENGTH.size
+        self.sizes = Sizes(dict(zip(keys, manifest.region_bytes, strict=True)), trailer_bytes)
 
     def large_keys(self) -> set[int]:
         return {key for key, size in self.sizes.by_key.items() if size >= SHARED_BYTES_MIN}
@@ -82,7 +100,8 @@ class LiveState:
         slice_.resize(self.sizes.of_slice(self.shared, index, slices))
         files = {0: own.data, 1 + index: slice_.data}
         copies = {}
-        for key, place in _places(self.sizes.by_key, self.shared, slices).items():
+        places = _places(self.sizes.by_key, self.shared, slices)
+        for key, place in places.items():
             if place.file in files and (target := files[place.file][place.span]):
                 source = as_bytes(self._sources[key])
                 if source.is_cpu:
@@ -90,8 +109,13 @@ class LiveState:
                     copies[key] = target
                 else:
                     torch.frombuffer(target, dtype=torch.uint8).copy_(source)
-        own.data[-len(self._trailer) :] = self._trailer
+        own.data[-self.sizes.description :] = self._trailer(places[key] for key in self._sources)
         return copies
+
+    def _trailer(self, places: Iterable[_Place]) -> bytes:
+        packed = b"".join(_PLACE.pack(place.file, place.span.start) for place in places)
+        description = encode(msgspec.structs.replace(self._description, places=packed))
+        return description + _LENGTH.pack(len(description))
 
     def checksums(self, keys: Iterable[int]) -> dict[int, int]:
         """Return checksums of these regions, which are computed on their devices."""
@@ -113,36 +137,127 @@ def read_position(own: memoryview) -> bytes:
 
 
 def read_state(
-    files: Sequence[memoryview], current: Mapping[str, object], dicts: Iterable[str]
+    files: Sequence[memoryview],
+    current: Mapping[str, object],
+    dicts: Iterable[str],
+    *,
+    is_partial: bool = False,
 ) -> dict[str, Any]:
     """Return the state in a rank's own file and in the slices, with each tensor on its device.
 
     A tensor that the `current` state has too is overwritten in place, since a GPU may have no room
     for a second copy. The exception is a view in one of the script's `dicts`, such as a batch that
     is a slice of the dataset. The result shares no memory with the files.
+
+    Raise StateMismatch if the objects have other names, before anything is overwritten. With
+    `is_partial`, the checkpoint may have further names, which are not read.
     """
-    description = _description_in(files[0])
-    manifest = decode(description.manifest, Limits())
-    keys = _keys_of(manifest)
-    shared = {key for key, is_shared in zip(keys, description.is_shared, strict=True) if is_shared}
-    sizes = dict(zip(keys, manifest.region_bytes, strict=True))
-    places = _places(sizes, shared, slices=len(files) - 1)
-    existing = _regions_of(current)
-    devices = _devices_here(description.devices, [existing.get(key) for key in keys])
-    for key, view in _regions_of({name: current[name] for name in dicts}).items():
+    stored = _Stored(files)
+    saved = {name: tag for name, tag in stored.tags.items() if name in current or not is_partial}
+    names = _names_to_read(saved, {name: tags.tag_of(it) for name, it in current.items()})
+    encoder = Encoder()
+    encoded = encoder.encode(dict(current))
+    keys = _keys_of(stored.manifest)
+    existing = _regions_of(encoded)
+    devices = _devices_here(stored.devices, [existing.get(key) for key in keys])
+    for key, view in _regions_of({name: encoded.get(name) for name in dicts}).items():
         if view.nbytes < view.untyped_storage().nbytes():
             existing.pop(key, None)
 
-    regions = []
-    for key, device in zip(keys, devices, strict=True):
-        region = existing.get(key)
-        if region is None or region.device != device or not region.is_contiguous():
-            region = torch.empty(sizes[key], dtype=torch.uint8, device=device)
-        if saved := files[places[key].file][places[key].span]:
-            region.copy_(torch.frombuffer(saved, dtype=torch.uint8))
-        regions.append(region)
+    def read_region(number: int) -> torch.Tensor:
+        return stored.read(number, devices[number], existing.get(keys[number]))
 
-    return build(manifest, lambda node: view_of(regions[node.region], node), Meshes(current).build)
+    state = stored.build(names, read_region)
+    decoded: dict[str, Any] = Decoder(encoder.dtensors).decode(state, dict(current))
+    return decoded
+
+
+class HostReader:
+    """Reads the objects of one rank after another into host memory, without decoding them."""
+
+    def __init__(self, names: Collection[str] | None) -> None:
+        self._names = names
+        # The ranks so far have had objects with these names.
+        self.seen: set[str] = set()
+        # The shared regions are read only once. This has them by key.
+        self._shared: dict[int, torch.Tensor] = {}
+
+    def read(self, files: Sequence[memoryview]) -> dict[str, Any]:
+        stored = _Stored(files)
+        keys = _keys_of(stored.manifest)
+        names = [name for name, tag in stored.tags.items() if tag not in (None, tags.Elsewhere())]
+        self.seen.update(names)
+
+        def read_region(number: int) -> torch.Tensor:
+            regions = self._shared if stored.places[number].file else {}
+            if keys[number] not in regions:
+                regions[keys[number]] = stored.read(number, torch.device("cpu"))
+            return regions[keys[number]]
+
+        wanted = [name for name in names if self._names is None or name in self._names]
+        return stored.build(wanted, read_region)
+
+
+class _Stored:
+    """One rank's state within the files."""
+
+    def __init__(self, files: Sequence[memoryview]) -> None:
+        description = _description_in(files[0])
+        self._files = files
+        self.devices = description.devices
+        self.manifest = decode(description.manifest, Limits())
+        starts = _PLACE.iter_unpack(description.places)
+        self.places = [
+            _Place(file, slice(offset, offset + size))
+            for (file, offset), size in zip(starts, self.manifest.region_bytes, strict=True)
+        ]
+        for file, span in self.places:
+            if file >= len(files) or span.stop > len(files[file]):
+                raise ConfigError(f"file {file} of a rank's checkpoint is missing or truncated")
+        outline = build(self.manifest, make_tagged=tags.read_tagged)
+        self.tags = {name: tags.tag_of(it) for name, it in outline.items()}
+
+    def read(
+        self, number: int, device: torch.device, into: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Copy a region into that tensor if it can take it, and else into a new one."""
+        file, span = self.places[number]
+        saved = self._files[file][span]
+        if into is None or into.device != device or not into.is_contiguous():
+            into = torch.empty(len(saved), dtype=torch.uint8, device=device)
+        if saved and into.is_cpu:
+            memory_of(into)[:] = saved
+        elif saved:
+            into.copy_(torch.frombuffer(saved, dtype=torch.uint8))
+        return into
+
+    def build(
+        self, names: Iterable[str], read_region: Callable[[int], torch.Tensor]
+    ) -> dict[str, Any]:
+        """Return these parts of the state. Only their regions are read, each of them once."""
+        parts = msgspec.msgpack.decode(self.manifest.tree, type=dict[str, msgspec.Raw])
+        tree = encode({name: parts[name] for name in names})
+        region = functools.cache(read_region)
+        return build(
+            msgspec.structs.replace(self.manifest, tree=tree),
+            lambda node: view_of(region(node.region), node),
+            make_tagged=tags.read_tagged,
+        )
+
+
+def _names_to_read(saved: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
+    """Compare the tags of the objects. What the caller has saved beside them has none."""
+    skipped = {name for side in (saved, own) for name in side if side[name] == tags.Elsewhere()}
+
+    def kinds_of(side: Mapping[str, Any]) -> dict[str, str]:
+        return {
+            repr(name): "" if name in skipped else f"of kind {type(tag).__name__}"
+            for name, tag in side.items()
+            if tag is not None
+        }
+
+    require_equal(kinds_of(saved), kinds_of(own))
+    return [name for name in saved if name not in skipped]
 
 
 def _devices_here(
@@ -171,7 +286,14 @@ def _regions_of(state: Mapping[str, object]) -> dict[int, torch.Tensor]:
 def _description_in(own: memoryview) -> _Description:
     end = len(own) - _LENGTH.size
     (length,) = _LENGTH.unpack(own[end:])
-    return msgspec.msgpack.decode(own[end - length : end], type=_Description)
+    encoded = own[end - length : end]
+    version = msgspec.msgpack.decode(encoded, type=_Versioned).version
+    if version != VERSION:
+        raise StateMismatch(
+            f"the checkpoint's files have version {version}, and this release reads version "
+            f"{VERSION}. Use the release of Everstep that saved them"
+        )
+    return msgspec.msgpack.decode(encoded, type=_Description)
 
 
 def _keys_of(manifest: Manifest) -> list[int]:

@@ -39,11 +39,13 @@ from everstep.recovery.manifest import (
     SCALARS,
     SET,
     SHARDED,
+    TAGGED,
     TENSOR,
     TUPLE,
     VERSION,
     Limits,
     Manifest,
+    Tagged,
     TensorNode,
     check_node,
     dtype_name,
@@ -193,6 +195,8 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is range:
         numbers = (value.start, value.stop, value.step)
         return pack(RANGE, _packed_items(numbers, path, depth, tensors))
+    if type(value) is Tagged:
+        return pack(TAGGED, (encode(value.tag), _packed(value.content, path, depth, tensors)))
     if isinstance(value, torch.Tensor):
         # Make the path unique. `{"a.b": x}` and `{"a": {"b": y}}` both give the path "a.b".
         while path in tensors:

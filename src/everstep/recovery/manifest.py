@@ -101,6 +101,13 @@ class Sharded(msgspec.Struct, frozen=True):
         return f"{self.node}, {self.local} of it here"
 
 
+class Tagged(msgspec.Struct, frozen=True):
+    """A value together with a struct that says what it stands for (memory/contents/tags.py)."""
+
+    tag: Any
+    content: Any
+
+
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of a state, without the bytes of its tensors."""
 
@@ -232,6 +239,8 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
 TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
 # PAIRS is a dict whose keys are not all strings or 64-bit integers, as a list of (key, value).
 PAIRS, SET, FROZENSET, DEQUE, BYTEARRAY, COMPLEX, RANGE = range(8, 15)
+# Only in-memory checkpoints have this one.
+TAGGED = 15
 
 
 def pack(code: int, value: object) -> msgspec.msgpack.Ext:
@@ -243,6 +252,7 @@ def build(
     manifest: Manifest,
     make_tensor: Callable[[TensorNode], object] = lambda node: node,
     make_sharded: Callable[[ShardedNode, object], object] = Sharded,
+    make_tagged: Callable[[bytes, object], object] = Tagged,
 ) -> dict[str, object]:
     """Decode the tree. `make_tensor` makes each of its tensors, and `make_sharded` each DTensor.
 
@@ -280,15 +290,18 @@ def build(
         BYTEARRAY: lambda data: bytearray(memoryview(data)),
         COMPLEX: lambda parts: complex(*parts),
         RANGE: lambda parts: range(*parts),
+        TAGGED: lambda parts: make_tagged(*parts),
     }
 
-    def unpack(data: bytes | memoryview) -> Any:
-        return msgspec.msgpack.decode(
-            data, ext_hook=lambda code, packed: makers[code](unpack(packed))
-        )
-
-    tree: dict[str, object] = unpack(manifest.tree)
+    tree: dict[str, object] = _unpack(manifest.tree, makers)
     return tree
+
+
+def _unpack(data: bytes | memoryview, makers: dict[int, Callable[[Any], object]]) -> Any:
+    # As a closure this would refer to itself, and keep the caller's tensors until a collection.
+    return msgspec.msgpack.decode(
+        data, ext_hook=lambda code, packed: makers[code](_unpack(packed, makers))
+    )
 
 
 def _ordered(parts: tuple[dict[str | int, object], object]) -> OrderedDict[str | int, object]:

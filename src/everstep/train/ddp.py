@@ -23,6 +23,7 @@ from everstep.engine.ranks.inner_parallelism import (
 )
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
+from everstep.recovery.module_state import ModuleState
 from everstep.train.gradients.ddp_face import TorchsWrapper, attributes_for
 from everstep.train.gradients.ddp_options import check_reduce_dtype, dtype_of_hook, parse_options
 from everstep.train.gradients.reducer import (
@@ -31,7 +32,6 @@ from everstep.train.gradients.reducer import (
 from everstep.train.gradients.reducer import Reducer
 from everstep.train.manager import Manager, engine_of
 from everstep.train.members_group import does_default_group_span_job, refuse_shards_across_groups
-from everstep.train.module_state import ModuleState
 
 _IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "

@@ -18,6 +18,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     backward.py          callbacks at the end of a backward pass, and passes within passes
     modules.py           the parameters and the state of a module, also under FSDP1
     tensors.py           copies and moves tensors, and notices writes to them
+    subclasses.py        the parts of sparse tensors, and a DTensor around a local tensor
     streams.py           looks up and switches the current CUDA stream
     tracing.py           keeps our code out of `torch.compile` and of `torch.func` transforms
     dcp_metadata.py      an entry in the index of a torch.distributed.checkpoint
@@ -45,7 +46,7 @@ They are attributes or keys of objects that torch or the script hands over:
     _ddp_params_and_buffers_to_ignore       engine/reductions/module_buffers.py
     _ddp_params_and_buffers_to_ignore       train/gradients/ddp_face.py
     _ddp_params_and_buffers_to_ignore       integrations/torchtitan_trainer.py
-    _extra_state                            train/module_state.py, recovery/fit.py
+    _extra_state                            recovery/module_state.py, recovery/fit.py
     _metadata                               recovery/layout.py, recovery/manifest.py
     _metadata                               compat/wrapper_prefix.py
 

@@ -18,7 +18,9 @@ their parameters and buffers, without a call of each layer's `state_dict()`.
 
 FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
 joiner's rank needs only its own shards. FSDP1's `state_dict` is no way to get them: depending on
-its settings, it gathers the whole model on every rank, or refuses `use_orig_params`.
+its settings, it gathers the whole model on every rank, or refuses `use_orig_params`. The flat
+parameter's `_param_infos`, `_shared_param_infos`, `_shapes` and `_shard_param_infos` say which
+elements of which parameter a shard has.
 
 FSDP2's `_get_fsdp_state()._mp_policy`: nothing public tells which policy a module was given.
 """
@@ -26,7 +28,7 @@ FSDP2's `_get_fsdp_state()._mp_policy`: nothing public tells which policy a modu
 import functools
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -34,6 +36,9 @@ from torch.nn.modules.module import _IncompatibleKeys
 
 # torch's own `load_state_dict` is quick enough while no module has more children than this.
 QUICK_LOAD_CHILDREN_MAX = 128
+# A state dict has the result of a module's `get_extra_state()` under this name.
+EXTRA_STATE = "_extra_state"
+_WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 # This gets a layer, its entries, the prefix of their keys, and a function that loads as torch does.
 LayerLoader = Callable[[torch.nn.Module, Mapping[str, Any], str, Callable[[], None]], None]
@@ -52,6 +57,11 @@ def own_parameters(module: torch.nn.Module) -> dict[str, Any]:
 def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
     """Return whether this buffer is a part of its module's `state_dict()`."""
     return buffer not in owner._non_persistent_buffers_set
+
+
+def without_wrappers(name: str) -> str:
+    """Return the name of a parameter or a layer as a state dict has it."""
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
 def has_own_saver(module: torch.nn.Module) -> bool:
@@ -148,6 +158,33 @@ def flat_shards(module: torch.nn.Module) -> list[Tensor]:
         if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
             handle.reshard(free_gathered_copy)
     return [flat.data for flat in flat_parameters(module)]
+
+
+class FlatPiece(NamedTuple):
+    """This rank's elements of a parameter that FSDP1 has flattened, which begin at `start`."""
+
+    shape: tuple[int, ...]
+    start: int
+    elements: Tensor
+
+
+def flat_pieces(module: torch.nn.Module) -> dict[torch.nn.Module, dict[str, FlatPiece]]:
+    """Return views of the shards, by the layer and the name of each original parameter."""
+    pieces: dict[torch.nn.Module, dict[str, FlatPiece]] = {}
+    for handle, data in zip(_flat_handles(module), flat_shards(module), strict=True):
+        flat = handle.flat_param
+        # Without sharding, the data may be a copy in lower precision.
+        shard = getattr(flat, "_local_shard", data)
+        for origin, shape, part in zip(
+            flat._param_infos, flat._shapes, flat._shard_param_infos, strict=True
+        ):
+            elements = shard.narrow(0, part.offset_in_shard or 0, part.numel_in_shard or 0)
+            piece = FlatPiece(tuple(shape), part.intra_param_start_idx or 0, elements)
+            pieces.setdefault(origin.module, {})[origin.param_name] = piece
+        for tied in flat._shared_param_infos:
+            piece = pieces[tied.prim_module][tied.prim_param_name]
+            pieces.setdefault(tied.module, {})[tied.param_name] = piece
+    return pieces
 
 
 def _flat_handles(module: torch.nn.Module) -> list[Any]:

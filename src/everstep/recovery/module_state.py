@@ -20,7 +20,7 @@ from everstep.recovery.layout import as_bytes, flatten
 from everstep.recovery.sharded import local_of
 
 _CANNOT_LOAD = (
-    "{key} differs from the job's, and its layer, a {layer}, cannot load it. Every group must "
+    "{key} differs from the job's, and its layer, a {layer}, cannot load it. Every process must "
     "load the same base model, and quantize it with the same settings, as when the job first "
     "started"
 )

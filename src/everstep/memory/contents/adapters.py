@@ -1,0 +1,93 @@
+"""Chooses the adapter of an object, and checks that the object has taken all of a saved state."""
+
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+import torch
+
+from everstep.errors import StateMismatch, first_line
+from everstep.memory.contents import tags
+from everstep.memory.contents.deepspeed import EngineAdapter, is_engine
+from everstep.memory.contents.differences import require_equal, shapes_in
+from everstep.memory.contents.in_place import refill
+from everstep.memory.contents.modules import ModuleAdapter, module_adapter
+from everstep.memory.contents.optimizers import OptimizerAdapter
+from everstep.recovery.manifest import Tagged
+
+
+class Adapter(Protocol):
+    def state(self) -> Tagged:
+        """Return the object's state, without copying its tensors."""
+
+    def load(self, saved: Tagged, path: str, /) -> None:
+        """Load a decoded state. `path` names the object in errors."""
+
+
+class StatefulAdapter:
+    def __init__(self, stateful: Any) -> None:
+        self.stateful = stateful
+
+    def state(self) -> Tagged:
+        return Tagged(tags.Stateful(), self.stateful.state_dict())
+
+    def load(self, saved: Tagged, _path: str) -> None:
+        self.stateful.load_state_dict(saved.content)
+
+
+class DataAdapter:
+    """Serves a dict, or an object that decoder.py restores in place."""
+
+    def __init__(self, data: Any) -> None:
+        self._data = data
+
+    def state(self) -> Tagged:
+        return Tagged(tags.Data(), dict(self._data) if isinstance(self._data, dict) else self._data)
+
+    def load(self, saved: Tagged, path: str) -> None:
+        if refill(self._data, saved.content) is not self._data:
+            raise StateMismatch(
+                f"{path} is a {type(saved.content).__name__} in the checkpoint, whose contents the "
+                f"script's {type(self._data).__name__} cannot take"
+            )
+
+
+def has_state_dict(value: object) -> bool:
+    try:
+        return all(callable(getattr(value, it, None)) for it in ("state_dict", "load_state_dict"))
+    except KeyError:
+        # This is a dict that offers its items as attributes.
+        return False
+
+
+def adapter_of(value: Any) -> Adapter:
+    if is_engine(value):
+        return EngineAdapter(value)
+    if isinstance(value, torch.nn.Module):
+        return module_adapter(value)
+    if isinstance(value, torch.optim.Optimizer):
+        return OptimizerAdapter(value, {})
+    return StatefulAdapter(value) if has_state_dict(value) else DataAdapter(value)
+
+
+def load_completely(adapter: Adapter, saved: Tagged, path: str) -> None:
+    """Load the state. Raise StateMismatch if the object does not have its tensors afterwards.
+
+    They cannot be compared beforehand: an object may create or resize tensors as it loads them.
+    """
+    # Asking a loader for its state may start its workers. The other adapters check for themselves.
+    is_opaque = isinstance(adapter, StatefulAdapter) and not isinstance(adapter.stateful, Iterable)
+    if not is_opaque and not isinstance(adapter, ModuleAdapter):
+        adapter.load(saved, path)
+        return
+    shapes = shapes_in(saved, path)
+    try:
+        adapter.load(saved, path)
+    except KeyError as error:
+        raise StateMismatch(f"the checkpoint's {path} has no {first_line(error)}") from error
+    except (RuntimeError, ValueError) as error:
+        # The device may have failed instead, which says nothing about the checkpoint.
+        if not isinstance(error, torch.OutOfMemoryError):
+            require_equal(shapes, shapes_in(adapter.state(), path) or shapes)
+        raise
+    # An object that has no tensors yet may apply the state when it is first used.
+    require_equal(shapes, shapes_in(adapter.state(), path) or shapes)

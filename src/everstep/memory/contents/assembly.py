@@ -1,0 +1,128 @@
+"""Puts the ranks' shards of a tensor together, without a process group.
+
+This repeats how torch divides a DTensor, so that a stored one does not depend on torch's release.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator
+
+import torch
+
+from everstep.errors import ConfigError
+from everstep.inspection.parameter_bytes import plain_tensors
+from everstep.memory.contents import tags
+from everstep.memory.contents.in_place import is_same_tensor
+from everstep.recovery.layout import as_bytes
+
+ShardTag = tags.DTensor | tags.FlatShard
+# These are a shard's indices along one dimension of the whole tensor.
+_Ranges = tuple[range, ...]
+
+
+def cannot_merge(path: str, why: str) -> ConfigError:
+    return ConfigError(
+        f"{path} cannot be put together: {why}. Leave it out with names=, or read each rank's own "
+        "state with rank="
+    )
+
+
+def have_equal_bytes(first: torch.Tensor, second: torch.Tensor) -> bool:
+    if (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    return is_same_tensor(first, second) or torch.equal(as_bytes(first), as_bytes(second))
+
+
+class Assembly:
+    """A whole tensor, which is filled shard by shard."""
+
+    def __init__(self, shape: tags.Shape, dtype: torch.dtype, path: str) -> None:
+        self._whole = torch.empty(shape, dtype=dtype, device="cpu")
+        self._path = path
+        self._filled: set[tuple[_Ranges, ...]] = set()
+        self._elements = 0
+
+    def add(self, tag: ShardTag, shard: torch.Tensor, *, must_agree: bool) -> None:
+        """Copy the shard, unless an earlier rank has had the same elements."""
+        if tag.shape != self._whole.shape:
+            raise cannot_merge(self._path, "its shape differs between the ranks")
+        if not shard.numel():
+            return
+        place: tuple[_Ranges, ...]
+        if isinstance(tag, tags.FlatShard):
+            whole = self._whole.view(-1)
+            place = ((range(tag.start, tag.start + shard.numel()),),)
+        else:
+            whole = self._whole
+            place = self._place_of(tag)
+        if tuple(map(_length, place)) != shard.shape:
+            raise cannot_merge(self._path, "a shard is not of the size that its placements imply")
+
+        shard = self._dequantized(shard)
+        is_new = place not in self._filled
+        for block in itertools.product(*map(_slices, place)):
+            target = whole[tuple(in_whole for in_whole, _ in block)]
+            source = shard[tuple(in_shard for _, in_shard in block)]
+            if is_new:
+                target.copy_(source)
+                self._elements += source.numel()
+            elif must_agree and not have_equal_bytes(target, source):
+                raise cannot_merge(self._path, "ranks have different values under this name")
+        self._filled.add(place)
+
+    def result(self) -> torch.Tensor:
+        if self._elements != self._whole.numel():
+            counts = f"{self._elements:,} of its {self._whole.numel():,}"
+            raise cannot_merge(self._path, f"the ranks have saved {counts} elements")
+        return self._whole
+
+    def _place_of(self, tag: tags.DTensor) -> tuple[_Ranges, ...]:
+        place: list[_Ranges] = [(range(size),) for size in tag.shape]
+        coordinate = tag.mesh.coordinate or ()
+        for placement, ranks, index in zip(tag.placements, tag.mesh.shape, coordinate, strict=True):
+            if placement.kind == "shard":
+                # A strided shard has one chunk of each of several splits.
+                factor = placement.split_factor or 1
+                splits = [_chunk(place[placement.dim], factor, it) for it in range(factor)]
+                place[placement.dim] = sum((_chunk(it, ranks, index) for it in splits), ())
+            elif placement.kind != "replicate":
+                raise cannot_merge(self._path, f"its placement is {placement.kind}")
+        return tuple(place)
+
+    def _dequantized(self, shard: torch.Tensor) -> torch.Tensor:
+        """Return the values of a tensor subclass. Only the class could join its inner tensors."""
+        if type(shard) is torch.Tensor:
+            return shard
+        inner = plain_tensors(shard)
+        if [(it.shape, it.dtype) for it in inner] == [(shard.shape, shard.dtype)]:
+            return inner[0]
+        # torchao's NF4 has its own name for this.
+        dequantize = getattr(shard, "get_original_weight", shard.dequantize)
+        try:
+            return dequantize().to(shard.dtype).reshape(shard.shape)
+        except (RuntimeError, TypeError) as error:
+            why = f"its shards, of class {type(shard).__name__}, cannot be dequantized"
+            raise cannot_merge(self._path, why) from error
+
+
+def _length(ranges: _Ranges) -> int:
+    return sum(map(len, ranges))
+
+
+def _chunk(ranges: _Ranges, chunks: int, index: int) -> _Ranges:
+    """Divide the indices as `torch.chunk` does. The last chunks may be short or empty."""
+    size = math.ceil(_length(ranges) / chunks)
+    start = index * size
+    parts = []
+    for each in ranges:
+        parts.append(each[max(start, 0) : max(start + size, 0)])
+        start -= len(each)
+    return tuple(filter(None, parts))
+
+
+def _slices(ranges: _Ranges) -> Iterator[tuple[slice, slice]]:
+    """Yield where each range lies in the whole tensor, and in the shard."""
+    offset = 0
+    for each in ranges:
+        yield slice(each.start, each.stop), slice(offset, offset + len(each))
+        offset += len(each)

@@ -1,0 +1,197 @@
+"""Makes the values that encoder.py has replaced with tags.
+
+Each saved value is decoded beside the *current* one, which the restarted script has at the same
+path. An object that exists there is restored in place, since the script may refer to it.
+"""
+
+import collections
+import functools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from everstep.errors import StateMismatch
+from everstep.memory import random_state
+from everstep.memory.contents import classes, dtensors, tags
+from everstep.memory.contents.adapters import adapter_of, has_state_dict, load_completely
+from everstep.memory.contents.encoder import (
+    DICTS,
+    SEQUENCES,
+    instance_content,
+    sequence_like,
+    subclass_content,
+)
+from everstep.memory.contents.in_place import refill, replace_items
+from everstep.recovery.layout import join
+from everstep.recovery.manifest import SCALARS, Tagged
+from everstep.recovery.sharded import local_of
+
+# A dict's entry with this value is left out.
+OMITTED = object()
+
+
+class Decoder:
+    """Decodes one state. Its methods raise StateMismatch for a value that they cannot make."""
+
+    def __init__(self, current_dtensors: Iterable[torch.Tensor] = ()) -> None:
+        self._dtensors = dtensors.Builder(current_dtensors)
+        self._find = functools.cache(classes.find)
+        self._instances: dict[int, object] = {}
+        # The current objects with these ids have been restored.
+        self._used: set[int] = set()
+
+    def decode(self, saved: Any, current: Any = None, path: str = "") -> Any:
+        """Return the decoded value. The dicts of `saved` become part of it."""
+        kind = type(saved)
+        if kind is Tagged:
+            return self.decode_tagged(saved, current, path)
+        if kind in DICTS and not SCALARS.issuperset(map(type, saved.values())):
+            entries = current if isinstance(current, dict) else {}
+            for key, item in list(saved.items()):
+                saved[key] = self.decode(item, entries.get(key), join(path, key))
+                if saved[key] is OMITTED:
+                    del saved[key]
+        elif kind in SEQUENCES and not SCALARS.issuperset(map(type, saved)):
+            entries = dict(enumerate(current)) if isinstance(current, SEQUENCES) else {}
+            items = [self.decode(it, entries.get(n), join(path, n)) for n, it in enumerate(saved)]
+            return sequence_like(saved, [None if it is OMITTED else it for it in items])
+        return saved
+
+    def decode_tagged(self, saved: Tagged, current: Any, path: str) -> Any:
+        content = saved.content
+        match tag := saved.tag:
+            case tags.DTensor():
+                local = local_of(current) if isinstance(current, torch.Tensor) else None
+                return self._dtensors.build(tag, self.decode(content, local, path), path)
+            case tags.Subclass():
+                return self._subclass(tag, content, current, path)
+            case tags.Sparse():
+                return _sparse(tag, content)
+            case tags.Instance():
+                return self._instance(tag, content, current, path)
+            case tags.Constant():
+                return self._constant(tag, self.decode(content, current, path), current, path)
+            case tags.DefaultDict():
+                factory = getattr(current, "default_factory", None) or self._class(
+                    tag.factory, None
+                )
+                return collections.defaultdict(factory, self.decode(content, current, path))
+            case tags.Generator():
+                return self._generator(content, current, path)
+            case tags.Reference():
+                return self._reference(tag, current, path)
+        # The other tags are for the adapters.
+        current = current.content if type(current) is Tagged else None
+        return Tagged(tag, self.decode(content, current, path))
+
+    def unavailable(self, path: str, name: str, _substitute: object, /) -> object:
+        """Handle a value that only the script can make. The substitute has its data."""
+        raise StateMismatch(
+            f"{path} is a {classes.short_name(name)} in the checkpoint, and the script has none "
+            "there. Create it before the loop"
+        )
+
+    def _class(self, name: str, current: object) -> Any:
+        """Return the class, or None. A library's next release may have it in another module."""
+        if current is not None and type(current).__name__ == classes.short_name(name):
+            return type(current)
+        found = self._find(name) if name else None
+        return found if isinstance(found, type) else None
+
+    def _subclass(self, tag: tags.Subclass, content: Any, current: Any, path: str) -> object:
+        kind = self._class(tag.class_name, current)
+        if kind is None or not issubclass(kind, torch.Tensor):
+            module, _, name = tag.class_name.partition(":")
+            raise StateMismatch(f"{path} is a {name} in the checkpoint. Import {module} first")
+        own = subclass_content(current) if type(current) is kind else None
+        content = self.decode(content, own, path)
+        if "data" in content:
+            tensor = content["data"].as_subclass(kind)
+            classes.set_attributes(tensor, content["attributes"])
+            return tensor
+        shape = torch.Size(tag.shape)
+        return kind.__tensor_unflatten__(content["tensors"], content["context"], shape, tag.strides)
+
+    def _constant(self, tag: tags.Constant, description: Any, current: Any, path: str) -> object:
+        kind = self._class(tag.class_name, current)
+        conversion = classes.conversion_of(kind) if kind is not None else None
+        if conversion is None:
+            return self.unavailable(path, tag.class_name, description)
+        value = conversion.make(kind, description)
+        # A restarted rank may have another GPU.
+        if isinstance(value, torch.device) and type(current) is kind and current.type == value.type:
+            return current
+        return value
+
+    def _generator(self, state: bytes, current: object, path: str) -> object:
+        if not random_state.is_generator(current):
+            return self.unavailable(path, ":random number generator", OMITTED)
+        random_state.set_state(current, state)
+        return current
+
+    def _reference(self, tag: tags.Reference, current: object, path: str) -> object:
+        if isinstance(current, classes.WITHOUT_STATE) and classes.name_of(current) == tag.name:
+            return current
+        # Looking a function up by name would let a file choose what the script calls.
+        return self.unavailable(path, tag.name, OMITTED)
+
+    def _instance(self, tag: tags.Instance, content: Any, current: Any, path: str) -> object:
+        if tag.number in self._instances:
+            return self._instances[tag.number]
+        kind = self._class(tag.class_name, current)
+        exists = type(current) is kind and id(current) not in self._used
+        if exists and has_state_dict(current) == ("state" in content):
+            instance = current
+            own = instance_content(current, path)
+        else:
+            instance = _empty(kind, content)
+            own = {}
+        self._used.add(id(instance))
+        self._instances[tag.number] = instance
+        content = {key: self.decode(it, own.get(key), path) for key, it in content.items()}
+
+        if instance is not None and "state" in content:
+            load_completely(adapter_of(instance), content["state"], path)
+            return instance
+        if "items" in content and not replace_items(instance, own.get("items"), content["items"]):
+            instance = _constructed(kind, content["items"])
+        if instance is None:
+            data = content.get("state", content.get("items", content.get("attributes")))
+            instance = self.unavailable(path, tag.class_name, data)
+        else:
+            attributes = own.get("attributes", {})
+            for name in attributes.keys() - content["attributes"].keys():
+                object.__delattr__(instance, name)
+            classes.set_attributes(instance, refill(attributes, content["attributes"]))
+        self._instances[tag.number] = instance
+        return instance
+
+
+def _empty(kind: type | None, content: Mapping[str, object]) -> object:
+    """Return an object that can take the content, or None if that needs a constructor."""
+    if kind is None or "attributes" not in content:
+        return None
+    if "items" in content and not issubclass(kind, dict | list):
+        return None
+    return classes.new_instance(kind)
+
+
+def _constructed(kind: Any, items: object) -> object:
+    """Return a container of this class with these items, or None if it takes other arguments."""
+    if kind is None or not issubclass(kind, Mapping | Sequence) or type(items) not in (dict, list):
+        return None
+    try:
+        return kind(items)
+    except (TypeError, ValueError):
+        return None
+
+
+def _sparse(tag: tags.Sparse, parts: list[torch.Tensor]) -> torch.Tensor:
+    if tag.layout == "csr":
+        rows, columns, values = parts
+        return torch.sparse_csr_tensor(rows, columns, values, tag.shape, check_invariants=True)
+    indices, values = parts
+    return torch.sparse_coo_tensor(
+        indices, values, tag.shape, is_coalesced=tag.is_coalesced, check_invariants=True
+    )

@@ -1,0 +1,55 @@
+"""Names the tensors in which a saved state differs from that of the script's object."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from everstep.errors import StateMismatch
+from everstep.memory.contents import tags
+from everstep.recovery.layout import join
+from everstep.recovery.manifest import SCALARS, Tagged
+from everstep.recovery.sharded import is_sharded
+
+DIFFERENCES_MAX = 5
+
+
+def shapes_in(state: object, path: str) -> dict[str, str]:
+    """Describe each floating-point tensor that is no scalar, by path."""
+    return dict(_shapes_in(state, path))
+
+
+def require_equal(saved: Mapping[str, str], own: Mapping[str, str]) -> None:
+    """Raise StateMismatch unless both have the same paths, with the same descriptions."""
+    differences = [f"the checkpoint has no {path}" for path in own if path not in saved]
+    differences += [f"the script has no {path}" for path in saved if path not in own]
+    differences += [
+        f"{path} is {saved[path]} in the checkpoint, and {own[path]} in the script"
+        for path in saved
+        if path in own and saved[path] != own[path]
+    ]
+    if len(differences) > DIFFERENCES_MAX:
+        differences[DIFFERENCES_MAX:] = [f"and {len(differences) - DIFFERENCES_MAX:,} more"]
+    if differences:
+        raise StateMismatch("; ".join(differences))
+
+
+def _shapes_in(value: Any, path: str) -> Iterator[tuple[str, str]]:
+    if isinstance(tag := tags.tag_of(value), tags.FlatShard):
+        stop = tag.start + value.content.numel()
+        yield path, f"elements {tag.start} to {stop} of a tensor of shape {tag.shape}"
+    elif type(value) is Tagged:
+        yield from _shapes_in(value.content, path)
+    elif isinstance(value, dict | list | tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if type(item) not in SCALARS:
+                yield from _shapes_in(item, join(path, key))
+    elif _is_weight(value):
+        placements = f" placed as {value.placements}" if is_sharded(value) else ""
+        yield path, f"a tensor of shape {tuple(value.shape)}{placements}"
+
+
+def _is_weight(value: object) -> bool:
+    if not isinstance(value, torch.Tensor) or torch.nn.parameter.is_lazy(value):
+        return False
+    return value.dtype.is_floating_point and value.dim() > 0

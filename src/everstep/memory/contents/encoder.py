@@ -1,0 +1,159 @@
+"""Replaces each value of a state that recovery/layout.py would refuse with a tag and a content."""
+
+import collections
+import copy
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy
+import torch
+
+from everstep.collectives.torch_private.subclasses import has_own_memory, sparse_parts
+from everstep.errors import ConfigError
+from everstep.memory import random_state
+from everstep.memory.contents import classes, dtensors, tags
+from everstep.memory.contents.adapters import adapter_of, has_state_dict
+from everstep.recovery.layout import join
+from everstep.recovery.manifest import DEPTH_MAX, SCALARS, Tagged
+from everstep.recovery.sharded import is_sharded, local_of
+
+DICTS = (dict, collections.OrderedDict, collections.Counter)
+SEQUENCES = (list, tuple, collections.deque)
+_PLAIN = SCALARS | {set, frozenset, bytearray, complex, range, torch.Size, numpy.ndarray}
+
+_CANNOT_SAVE = (
+    "{} is a {}, which cannot be saved. Keep it out of the saved objects, or give the object that "
+    "holds it a state_dict() and a load_state_dict() that leave it out"
+)
+
+
+class Encoder:
+    """Encodes one state. The result shares the tensors' memory with it."""
+
+    def __init__(self, *, calls_state_dict: bool = True) -> None:
+        self._calls_state_dict = calls_state_dict
+        self.dtensors: list[torch.Tensor] = []
+        # This has each object's number by id. It holds the object too, so that no id is used twice.
+        self._numbers: dict[int, tuple[int, object]] = {}
+        # The objects with these numbers contain the value that is being encoded.
+        self._enclosing: set[int] = set()
+
+    def encode(self, value: Any, path: str = "", depth: int = 0) -> Any:
+        """Raise ConfigError with the path of a value that cannot be saved."""
+        kind = type(value)
+        if kind in _PLAIN or issubclass(kind, numpy.generic):
+            return value
+        if depth > DEPTH_MAX:
+            raise ConfigError(
+                f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself"
+            )
+        if kind is Tagged:
+            return Tagged(value.tag, self.encode(value.content, path, depth))
+        if kind in DICTS or kind in SEQUENCES:
+            return self._container(value, path, depth + 1)
+        if issubclass(kind, classes.WITHOUT_STATE):
+            return Tagged(tags.Reference(classes.name_of(value)), None)
+        if issubclass(kind, torch.Tensor):
+            return self._tensor(value, path, depth)
+        return self._other(value, path, depth)
+
+    def _container(self, value: Any, path: str, depth: int) -> object:
+        is_dict = type(value) in DICTS
+        if SCALARS.issuperset(map(type, value.values() if is_dict else value)):
+            return value
+        if not is_dict:
+            items = [self.encode(it, join(path, index), depth) for index, it in enumerate(value)]
+            return sequence_like(value, items)
+        # The copy has the attributes that torch attaches to a module's state dict.
+        encoded = copy.copy(value)
+        for key, item in value.items():
+            encoded[key] = self.encode(item, join(path, key), depth)
+        return encoded
+
+    def _tensor(self, tensor: Any, path: str, depth: int) -> object:
+        if is_sharded(tensor):
+            self.dtensors.append(tensor)
+            return Tagged(dtensors.describe(tensor), self._tensor(local_of(tensor), path, depth))
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+            return self._subclass(tensor, path, depth)
+        if parts := sparse_parts(tensor):
+            layout = "coo" if tensor.is_sparse else "csr"
+            is_coalesced = tensor.is_sparse and tensor.is_coalesced()
+            return Tagged(tags.Sparse(layout, tuple(tensor.shape), is_coalesced), parts)
+        return tensor
+
+    def _subclass(self, tensor: Any, path: str, depth: int) -> object:
+        # This turns a pending collective, and most subclasses of Parameter, into plain tensors.
+        if type(plain := local_of(tensor)) is torch.Tensor:
+            return plain
+        content = subclass_content(tensor)
+        if content is None:
+            raise ConfigError(
+                f"{path} is a {type(tensor).__name__}, which cannot be saved. Give that class "
+                "__tensor_flatten__() and __tensor_unflatten__()"
+            )
+        tag = tags.Subclass(classes.name_of(type(tensor)), tuple(tensor.shape), tensor.stride())
+        return Tagged(tag, self.encode(content, path, depth))
+
+    def _other(self, value: Any, path: str, depth: int) -> Tagged:
+        kind = type(value)
+        if kind is collections.defaultdict:
+            factory = classes.name_of(value.default_factory) if value.default_factory else ""
+            return Tagged(tags.DefaultDict(factory), self.encode(dict(value), path, depth))
+        if random_state.is_generator(value):
+            return Tagged(tags.Generator(), random_state.get_state(value))
+        if conversion := classes.conversion_of(kind):
+            description = self.encode(conversion.describe(value), path, depth)
+            return Tagged(tags.Constant(classes.name_of(kind)), description)
+
+        number, _ = self._numbers.setdefault(id(value), (len(self._numbers), value))
+        tag = tags.Instance(classes.name_of(kind), number)
+        if number in self._enclosing or (has_state_dict(value) and not self._calls_state_dict):
+            return Tagged(tag, {})
+        self._enclosing.add(number)
+        content = instance_content(value, path)
+        content = {key: self.encode(it, path, depth + 1) for key, it in content.items()}
+        self._enclosing.remove(number)
+        return Tagged(tag, content)
+
+
+def sequence_like(original: Any, items: list[Any]) -> Any:
+    if type(original) is collections.deque:
+        return collections.deque(items, original.maxlen)
+    return type(original)(items)
+
+
+def subclass_content(tensor: Any) -> dict[str, Any] | None:
+    """Return what a tensor subclass consists of, or None if it does not tell."""
+    if hasattr(tensor, "__tensor_flatten__"):
+        names, context = tensor.__tensor_flatten__()
+        return {"tensors": {name: getattr(tensor, name) for name in names}, "context": context}
+    if has_own_memory(tensor):
+        return {"data": tensor.as_subclass(torch.Tensor), "attributes": dict(vars(tensor))}
+    return None
+
+
+def instance_content(value: Any, path: str) -> dict[str, Any]:
+    """Return what an object consists of. Raise ConfigError if that cannot be known."""
+    kind = type(value)
+    if has_state_dict(value):
+        return {"state": adapter_of(value).state()}
+    is_plain = classes.new_instance(kind) is not None
+    if not issubclass(kind, Mapping | Sequence):
+        if not is_plain:
+            raise ConfigError(_CANNOT_SAVE.format(path, kind.__name__))
+        return {"attributes": classes.attributes_of(value)}
+
+    # Such a class says that its attributes cannot simply be copied. OmegaConf's have their parents.
+    has_internals = any("__getstate__" in vars(base) for base in kind.__mro__[:-1])
+    attributes = {} if has_internals else classes.attributes_of(value)
+    if is_plain and attributes and not issubclass(kind, dict | list):
+        return {"attributes": attributes}
+    try:
+        items = dict(value.items()) if issubclass(kind, Mapping) else list(value)
+    except Exception as error:
+        # The script's class may raise anything, as a config does for a missing value.
+        raise ConfigError(f"the items of {path} cannot be read: {error}") from error
+    if isinstance(items, dict):
+        attributes = {name: it for name, it in attributes.items() if name not in items}
+    return {"items": items, "attributes": attributes}

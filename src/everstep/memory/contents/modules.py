@@ -1,0 +1,112 @@
+"""Reads and loads the tensors that this rank holds of a module."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from everstep.collectives.torch_private.modules import (
+    EXTRA_STATE,
+    flat_parameters,
+    flat_pieces,
+    is_flattened,
+    is_persistent,
+    own_parameters,
+    without_wrappers,
+)
+from everstep.errors import ConfigError, StateMismatch
+from everstep.memory.contents import tags
+from everstep.memory.contents.differences import require_equal, shapes_in
+from everstep.memory.contents.in_place import overwrite
+from everstep.recovery.layout import join
+from everstep.recovery.manifest import Tagged
+from everstep.recovery.module_state import ModuleState
+
+
+class ModuleAdapter:
+    """Uses the module's own `state_dict()`."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+
+    def state(self) -> Tagged:
+        state = self._module.state_dict()
+        names = tuple(without_wrappers(name) for name, _ in self._module.named_parameters())
+        return Tagged(tags.Module(names), state)
+
+    def load(self, saved: Tagged, path: str) -> None:
+        try:
+            ModuleState(self._module).load_state_dict(saved.content)
+        except ConfigError as error:
+            raise StateMismatch(f"{path} cannot load the checkpoint: {error}") from error
+
+
+class FlatModuleAdapter:
+    """Serves FSDP1, whose `state_dict()` gathers the parameters, and ZeRO-3, where it lacks them."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+
+    def state(self) -> Tagged:
+        pieces = flat_pieces(self._module)
+        parameters: dict[str, object] = {}
+        others: dict[str, object] = {}
+        for prefix, layer in self._layers():
+            for name, piece in pieces.get(layer, {}).items():
+                tag = tags.FlatShard(piece.shape, piece.start)
+                parameters[join(prefix, name)] = Tagged(tag, piece.elements)
+            for name, parameter in own_parameters(layer).items():
+                if parameter is not None and not is_flattened(parameter):
+                    parameters.setdefault(join(prefix, name), _held_of(parameter))
+            for name, buffer in layer.named_buffers(recurse=False, remove_duplicate=False):
+                if is_persistent(layer, name):
+                    others[join(prefix, name)] = buffer
+            if _has_extra_state(layer):
+                others[join(prefix, EXTRA_STATE)] = layer.get_extra_state()
+        return Tagged(tags.Module(tuple(parameters)), parameters | others)
+
+    def load(self, saved: Tagged, path: str) -> None:
+        own = self.state().content
+        state = dict(saved.content)
+        require_equal({join(path, key): "" for key in state}, {join(path, key): "" for key in own})
+        for prefix, layer in self._layers():
+            if _has_extra_state(layer):
+                del own[join(prefix, EXTRA_STATE)]
+                layer.set_extra_state(state.pop(join(prefix, EXTRA_STATE)))
+        require_equal(shapes_in(state, path), shapes_in(own, path))
+        for key, value in own.items():
+            overwrite(_elements_of(value), _elements_of(state[key]))
+
+    def _layers(self) -> Iterator[tuple[str, torch.nn.Module]]:
+        for name, layer in self._module.named_modules(remove_duplicate=False):
+            yield without_wrappers(name), layer
+
+
+def module_adapter(module: torch.nn.Module) -> ModuleAdapter | FlatModuleAdapter:
+    if flat_parameters(module) or any(map(is_partitioned, module.parameters())):
+        return FlatModuleAdapter(module)
+    return ModuleAdapter(module)
+
+
+def is_partitioned(parameter: torch.Tensor) -> bool:
+    """Return whether ZeRO-3 has emptied the parameter, and keeps this rank's part beside it."""
+    return getattr(parameter, "ds_tensor", None) is not None
+
+
+def _held_of(parameter: Any) -> object:
+    if not is_partitioned(parameter):
+        return parameter.detach()
+    part = parameter.ds_tensor.detach()
+    start = min(dist.get_rank(parameter.ds_process_group) * part.numel(), parameter.ds_numel)
+    # The last parts end with padding.
+    elements = part[: parameter.ds_numel - start]
+    return Tagged(tags.FlatShard(tuple(parameter.ds_shape), start), elements)
+
+
+def _elements_of(value: Any) -> Any:
+    return value.content if type(value) is Tagged else value
+
+
+def _has_extra_state(layer: torch.nn.Module) -> bool:
+    return type(layer).get_extra_state is not torch.nn.Module.get_extra_state

@@ -1,0 +1,169 @@
+"""The tags that say what a stored value was (docs/internals/memory-format.md).
+
+Checkpoints on storage have them. Never rename a tag or a field, and give a new field a default.
+"""
+
+from typing import Any
+
+import msgspec
+
+from everstep.recovery.manifest import Tagged
+
+Shape = tuple[int, ...]
+
+
+class _Tag(msgspec.Struct, frozen=True, omit_defaults=True):
+    pass
+
+
+# ---- the script's objects
+
+
+class Module(_Tag, frozen=True, tag="module"):
+    """The content is a module's state dict."""
+
+    # These keys are parameters. The others, such as BatchNorm's statistics, may differ by rank.
+    parameters: tuple[str, ...]
+
+
+class Parameter(_Tag, frozen=True):
+    """A parameter of an optimizer. Both names are empty if it belongs to no passed module."""
+
+    module: str = ""
+    name: str = ""
+    requires_grad: bool = True
+
+
+class Optimizer(_Tag, frozen=True, tag="optimizer"):
+    """The content has "state_dict", and the "parameters" without a name, by index."""
+
+    class_name: str
+    groups: tuple[tuple[Parameter, ...], ...]
+    # A ZeroRedundancyOptimizer has the state of the parameters with these indices on this rank.
+    shard: tuple[int, ...] | None = None
+    # The parameters are FSDP1's flat shards.
+    is_flat: bool = False
+
+
+class Engine(_Tag, frozen=True, tag="deepspeed"):
+    """The content has "module", "optimizer", "counters", and the engine's other "parts"."""
+
+    stage: int
+
+
+class Stateful(_Tag, frozen=True, tag="stateful"):
+    """The content is what `state_dict()` has returned."""
+
+
+class Data(_Tag, frozen=True, tag="data"):
+    """The content is a dict or another object that has no `state_dict()`."""
+
+
+class Elsewhere(_Tag, frozen=True, tag="elsewhere"):
+    """The object is saved with the loop's position, or within another object."""
+
+
+# ---- tensors
+
+
+class Mesh(_Tag, frozen=True):
+    shape: Shape
+    names: tuple[str, ...] | None
+    # This is a hash of the mesh's global ranks.
+    ranks: int
+    # This is None on a rank that is not in the mesh.
+    coordinate: Shape | None
+
+
+class Placement(_Tag, frozen=True):
+    # This is "shard", "replicate", "partial", or the name of another class.
+    kind: str
+    dim: int = 0
+    # Only a strided shard has this.
+    split_factor: int | None = None
+    reduce_op: str = ""
+
+
+class DTensor(_Tag, frozen=True, tag="dtensor"):
+    """The content is the local tensor."""
+
+    mesh: Mesh
+    placements: tuple[Placement, ...]
+    shape: Shape
+    strides: Shape
+
+
+class FlatShard(_Tag, frozen=True, tag="flat_shard"):
+    """The content has consecutive elements of a tensor of this shape, from `start` on."""
+
+    shape: Shape
+    start: int
+
+
+class Subclass(_Tag, frozen=True, tag="subclass"):
+    """The content has the "tensors" and the "context" that `__tensor_flatten__` names.
+
+    For a class without that method, it has the "data" and the "attributes".
+    """
+
+    class_name: str
+    shape: Shape
+    strides: Shape
+
+
+class Sparse(_Tag, frozen=True, tag="sparse"):
+    """The content is a list of the indices and the values."""
+
+    layout: str
+    shape: Shape
+    is_coalesced: bool = False
+
+
+# ---- other values
+
+
+class Instance(_Tag, frozen=True, tag="instance"):
+    """The content has an object's "state", or its "attributes" and a container's "items".
+
+    All occurrences of one object have the same number. One within itself has an empty content.
+    """
+
+    class_name: str
+    number: int
+
+
+class Constant(_Tag, frozen=True, tag="constant"):
+    """The content describes an immutable value, such as a dtype, a path or an enum's member."""
+
+    class_name: str
+
+
+class Generator(_Tag, frozen=True, tag="generator"):
+    """The content is the state of a random number generator (random_state.py)."""
+
+
+class DefaultDict(_Tag, frozen=True, tag="defaultdict"):
+    """The content is a dict."""
+
+    factory: str
+
+
+class Reference(_Tag, frozen=True, tag="reference"):
+    """A value without state, such as a function. The restarted script has its own."""
+
+    name: str
+
+
+OfObject = Module | Optimizer | Engine | Stateful | Data | Elsewhere
+_OfTensor = DTensor | FlatShard | Subclass | Sparse
+_OfValue = Instance | Constant | Generator | DefaultDict | Reference
+_decoder = msgspec.msgpack.Decoder(OfObject | _OfTensor | _OfValue)
+
+
+def read_tagged(tag: bytes, content: object) -> Tagged:
+    return Tagged(_decoder.decode(tag), content)
+
+
+def tag_of(value: object) -> Any:
+    """Return the value's tag, or None if it has none."""
+    return value.tag if type(value) is Tagged else None

@@ -1,0 +1,29 @@
+"""Saves objects into a checkpoint's files and loads them again, without an agent."""
+
+from everstep.memory.buffers import Buffer
+from everstep.memory.objects import Objects
+from everstep.memory.state_files import LiveState, read_state
+
+
+def saved(objects, slices=0):
+    """Return a rank's own file, and the slices. With any of those, the large tensors are shared."""
+    state = Objects(objects).state(())
+    live = LiveState(state, b"", LiveState(state, b"", set()).large_keys() if slices else set())
+    own, slice_ = Buffer(), Buffer()
+    files = []
+    for index in range(slices or 1):
+        live.copy(own, slice_, index, slices or 1)
+        files.append(bytearray(slice_.data))
+    files.insert(0, bytearray(own.data))
+    own.close()
+    slice_.close()
+    return files
+
+
+def views(files):
+    return list(map(memoryview, files))
+
+
+def load(files, objects, **options):
+    objects = Objects(objects)
+    objects.load(read_state(views(files), objects.state(()), objects.dicts()), **options)
