@@ -6,7 +6,8 @@ PYTHON has the release of CHECKOUT installed, and the trainers too where that re
 The folder gets:
 
     surface.txt     a line for each name, argument, option, variable, route, key and message
-    programs/       the examples, and the Python blocks of the manual that run alone
+    programs/       the examples, the Python blocks of the manual that run alone, and the loops with
+                    in-memory checkpoints from tests/memory/recipes.py
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
     final/          the `everstep-final-*` of a job whose export has failed
 
@@ -97,6 +98,8 @@ def write_programs(checkout: Path, folder: Path) -> None:
     folder.mkdir()
     for example in checkout.glob("examples/**/*.py"):
         shutil.copyfile(example, folder / f"example-{example.name}.txt")
+    if (recipes := checkout / "tests/memory/recipes.py").exists():
+        shutil.copyfile(recipes, folder / "memory-recipes.py.txt")
     is_former = (checkout / "docs/rules.md").exists()
     names = next(pages for path, pages in PAGES_THAT_RUN.items() if (checkout / path).exists())
     frame = python_blocks(checkout / f"docs/{names[0]}.md")[0]

@@ -1,6 +1,7 @@
 """The programs in the manual and the examples of each release run today, as they were."""
 
 import json
+import runpy
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -72,6 +73,40 @@ def test_the_transport_in_each_manual_carries_the_state(release: str, tmp_path: 
         with ThreadPoolExecutor(2) as threads:
             first, second = threads.map(first_weights, range(2), timeout=DEADLINE_S)
     assert torch.equal(first, second)
+
+
+# ---- in-memory checkpoints
+
+WITH_MEMORY = [it for it in recorded.RELEASES if recorded.program(it, "memory-recipes").exists()]
+
+
+@pytest.mark.parametrize("are_all", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("release", WITH_MEMORY)
+def test_the_loops_of_each_release_resume_from_memory(
+    release: str, are_all: bool, spawn: Spawner, tmp_path: Path
+) -> None:
+    program = str(recorded.program(release, "memory-recipes"))
+    names = [*runpy.run_path(program)["RECIPES"]] if are_all else ["given_loader", "only_steps"]
+    job = start_agent(spawn, tmp_path, "--no-standby", program, "[13]", *names, OMP_NUM_THREADS="1")
+    assert job.wait(DEADLINE_S) == 0, job.output()
+    results = [json.loads(line) for line in job.stdout_path.read_text().splitlines()]
+    assert [result["name"] for result in results] == names
+    for result in results:
+        assert result["end"] == result["expected"]["end"], result["name"]
+        assert result["bodies"][0] > 0, result["name"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", WITH_MEMORY)
+def test_the_example_of_in_memory_checkpoints_of_each_release_trains(
+    release: str, spawn: Spawner, tmp_path: Path
+) -> None:
+    saved = tmp_path / "checkpoint.pt"
+    script = [str(recorded.program(release, "example-in_memory")), f"--checkpoint={saved}"]
+    arguments = ["--nproc-per-node=2", "--max-restarts=3", *script, "--epochs=2"]
+    job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
+    assert job.wait(DEADLINE_S) == 0, job.output()
+    assert torch.load(saved)["progress"] == {"steps": 256}
 
 
 # ---- whole jobs

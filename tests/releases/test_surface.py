@@ -25,6 +25,7 @@ DIGESTS = {
     "0.4.0": "ef012a685d9243ce",
     "0.5.0": "97ccc6e9af6ff28c",
     "0.6.0": "b74523d61df86e75",
+    "0.7.0": "598175a576db614b",
 }
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 

@@ -147,8 +147,9 @@ def test_a_job_does_not_start_over_in_a_final_state_that_lacks_its_step(
     assert set(tmp_path.rglob("*")) == before
 
 
-def test_a_job_resumes_from_the_final_state_of_0_6(tmp_path: Path) -> None:
-    shutil.copytree(recorded.HERE / "0.6.0/final", tmp_path / "final")
+@pytest.mark.parametrize("release", recorded.RELEASES[recorded.RELEASES.index("0.6.0") :])
+def test_a_job_resumes_from_the_final_state_of_a_release(release: str, tmp_path: Path) -> None:
+    shutil.copytree(recorded.HERE / release / "final", tmp_path / "final")
     assert first_step_and_weights(tmp_path / "final") == (5, [[5.0], [5.0]])
 
 
