@@ -15,6 +15,7 @@ Begin with transport.py for the interface, and then http_transport.py, the defau
 - A *relay* is a joiner that is also the donor of other joiners.
 
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
+state_rule.py decides when a loader's `state_dict()` is trusted, also for memory/loaders/.
 """
 
 import torch

@@ -6,9 +6,7 @@ There are three ways. The first that is at hand is used:
 2. Have a DataLoader over a map-style dataset load only the remaining indices.
 3. Read from the beginning, and drop the batches.
 
-A state may be incomplete: a shuffled stream of the `datasets` library leaves its buffer out. So a
-bookmark also has a checksum of the batch that came next, and the seeker compares that. A bookmark
-whose batch could not be hashed is never loaded.
+state_rule.py decides whether a bookmark is loaded, by a checksum of the batch that came next.
 
 Batches with random contents never match. For those, `has_complete_state` compares the loader's next
 state instead: one that has lost its buffer usually reads further ahead to fill it again. That is no
@@ -26,6 +24,7 @@ from typing import Any, NamedTuple
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 from everstep.recovery.loader_batches import loader_like
 from everstep.recovery.packing import pack, unpack
+from everstep.recovery.state_rule import Outcome, try_state, workers_of
 
 _READS_AGAIN = (
     "a loader did not continue at the saved position after load_state_dict(), so it is read again "
@@ -118,25 +117,65 @@ class Seeker:
 
         Return False if the loader can be brought to neither.
         """
+        if bookmark.next_checksum == UNKNOWN and self.can_hash():
+            # Release 0.6 could not hash batches of the script's own classes, and trusted the state.
+            self.go_to_unverified(bookmark)
+            return True
+        is_repeatable = self._reopen is not None or self.repeats(bookmark.first_checksum)
+        was_loaded = False
+
+        def load() -> bool:
+            nonlocal was_loaded
+            was_loaded = True
+            self._first_checksum = bookmark.first_checksum
+            return self._load(bookmark)
+
+        outcome = try_state(
+            checksum=bookmark.next_checksum,
+            batches_read=bookmark.position * self._batches_per_read,
+            workers=self._workers,
+            load=load,
+            repeats_pass=lambda: is_repeatable,
+        )
+        if outcome is Outcome.UNVERIFIED and self.bookmark != bookmark:
+            log.warning(_IS_RANDOM)
+        if outcome is not Outcome.READ_FORWARD:
+            return True
+        if was_loaded:
+            log.warning(_READS_AGAIN)
+        if (was_loaded or self.position > bookmark.position) and not self.rewind():
+            return False
         if bookmark.next_checksum == UNKNOWN:
             log.warning(_CANNOT_VERIFY)
-            return self.position <= bookmark.position or self.rewind()
-        is_repeatable = self._reopen is not None or self.repeats(bookmark.first_checksum)
-        if is_repeatable and 0 < bookmark.position * self._batches_per_read < self._workers:
-            # The next batch is a worker's first, which is right whatever the other workers have lost.
-            return self.position <= bookmark.position or self.rewind()
-        self._first_checksum = bookmark.first_checksum
-        if self._load(bookmark):
-            return True
-        if not is_repeatable:
-            log.warning(_IS_RANDOM)
-            return True
-        log.warning(_READS_AGAIN)
-        return self.rewind()
+            self.load_if_elsewhere(bookmark)
+        return True
+
+    def can_hash(self) -> bool:
+        """Return whether the loader's batches can be hashed. This makes the first read."""
+        if self._reopen is not None:
+            can_hash = checksum_of(self.read()) != UNKNOWN
+            self.rewind()
+            return can_hash
+        if not self._first_state:
+            self.begin()
+        return self.can_verify
+
+    def load_if_elsewhere(self, bookmark: Bookmark) -> None:
+        """Read forward, and load the bookmark if the loader's state then differs from it.
+
+        If batches cannot be compared, only that shows that the earlier pass had begun elsewhere in a
+        stream. The state of a loader with workers also has their seed, which differs in any case.
+        """
+        if self._reopen is None and not self._workers and self.position <= bookmark.position:
+            self.skip_to(bookmark.position)
+            if self._state_checksum() != checksum_of([unpack(bookmark.state)]):
+                self.go_to_unverified(bookmark)
 
     def go_to_unverified(self, bookmark: Bookmark) -> None:
-        """Load a state from a checkpoint of release 0.5, which stored no checksums."""
+        """Load a state that has no checksum, as in all checkpoints of release 0.5."""
         self._load(bookmark)
+        # The next checkpoint may come before the next bookmark.
+        self.bookmark = bookmark
 
     @property
     def can_verify(self) -> bool:
@@ -187,7 +226,7 @@ class Seeker:
 
     @property
     def _workers(self) -> int:
-        return getattr(self.loader, "num_workers", 0) or 0
+        return workers_of(self.loader)
 
     def _state_checksum(self) -> int:
         return checksum_of([self.loader.state_dict()])

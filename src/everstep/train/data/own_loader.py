@@ -96,10 +96,22 @@ class OwnLoader:
             return True
         return self._is_state_complete or not seeker.may_be_random
 
+    def _try_in_place_of_checksums(self) -> None:
+        """Find out if a state of release 0.6 is complete. It could not hash all kinds of batches."""
+        is_untried = self._is_state_complete is None and not self._is_resumed_by_script
+        if self.is_stateful and is_untried and self._seeker.can_hash() and not self._try_state():
+            # The loader cannot be rewound, so only the state is left.
+            self._is_state_complete = True
+
+    def _has_begun_alike(self, bookmark: Bookmark) -> bool:
+        return bookmark.first_checksum != UNKNOWN and self._seeker.repeats(bookmark.first_checksum)
+
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
         seeker = self._seeker
         is_found = True
         bookmark = None if state is None else Bookmark(state.batch, state.content, *state.checksums)
+        if state is not None and state.checksums == (UNKNOWN, UNKNOWN):
+            self._try_in_place_of_checksums()
         if state is not None and bookmark is not None and self._should_load(bookmark):
             self._takes_bookmarks = True
             if state.checksums:
@@ -113,6 +125,8 @@ class OwnLoader:
             seeker.use_indices(indices, batch)
         elif seeker.position > batch:
             is_found = seeker.rewind()
+        elif bookmark is not None and self.is_stateful and not self._has_begun_alike(bookmark):
+            seeker.load_if_elsewhere(bookmark)
         seeker.skip_to(batch)
         return is_found
 
