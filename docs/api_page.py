@@ -45,7 +45,7 @@ API = {
     },
     "Checkpoints": {
         "Checkpointer": "failure",
-        "MemoryCheckpointer": "epochs steps enumerate",
+        "MemoryCheckpointer": "restore discard read epochs steps enumerate",
         "RngState": "",
     },
     "Trainer adapters": {

@@ -19,7 +19,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 
 import everstep as es
-from everstep.core.memory.messages import GetHoldings, Holdings
+from everstep.core.memory.history import Holdings
+from everstep.core.memory.messages import GetHoldings
 from everstep.memory.agent import Agent
 from everstep.recovery.sharded import local_of
 from everstep.settings.worker_environment import memory_keeper

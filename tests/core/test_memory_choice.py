@@ -5,16 +5,35 @@ import random
 
 import pytest
 
-from everstep.core.memory.choice import NONE_LEFT, choose, needed_parts, replicated_node
+from everstep.core.memory import interval
+from everstep.core.memory.choice import (
+    NONE_LEFT,
+    Action,
+    Bounds,
+    Completion,
+    Situation,
+    Stored,
+    choose,
+)
+from everstep.core.memory.history import FailureKind, Phase, Place, WorkerFailure, kind_of_exception
+from everstep.core.memory.interval import SaveCost
 from everstep.core.memory.inventory import Inventory
 from everstep.core.memory.messages import (
     Begin,
-    CheckpointId,
     Commit,
-    Contents,
-    FailureKind,
+    Discard,
+    EndAttempt,
     Keep,
+    Retain,
+    UseDirectory,
+)
+from everstep.core.memory.parts import (
+    CheckpointId,
+    CheckpointKind,
+    Contents,
     Part,
+    replicated_node,
+    shared_parts,
 )
 
 CONTENTS = Contents(1, 0)
@@ -23,7 +42,8 @@ CONTENTS = Contents(1, 0)
 class Cluster:
     """The agents' inventories. `save` and `restart` yield after each update of one of them."""
 
-    def __init__(self, ranks_per_node, seed=0):
+    def __init__(self, ranks_per_node, seed=0, **situation):
+        self.situation = {"bounds": Bounds(0, 100)} | situation
         ranks = itertools.count()
         self.ranks = [list(itertools.islice(ranks, count)) for count in ranks_per_node]
         self.agents = [Inventory() for _ in ranks_per_node]
@@ -37,22 +57,38 @@ class Cluster:
     def holdings(self, name=""):
         return [agent.holdings(name, reached=25) for agent in self.agents]
 
-    def choose(self):
-        return choose(self.holdings(), self.world_size)
+    def choose(self, stored=None, *, is_new_attempt=True):
+        for agent in self.agents if is_new_attempt else ():
+            agent.note_workers_gone()
+        situation = Situation(world_size=self.world_size, **self.situation)
+        return choose(self.holdings(), situation, stored or Stored())
 
-    def restart(self):
-        holdings = self.holdings()
-        self.choice = choice = self.choose()
-        fetches, begins = [], []
-        for node, agent in enumerate(self.agents):
-            agent.note_new_workers()
-            parts = []
-            if choice.checkpoint:
-                parts = needed_parts(choice.checkpoint, node, self.ranks, holdings)
-                assert all(any(part in it.parts for it in holdings) for part in parts)
-            fetches += [(node, Keep(part, CONTENTS)) for part in parts]
-            begins.append((node, Begin(choice, frozenset(parts))))
-        yield from self._apply(fetches, begins)
+    def restart(self, *, drops_early=False, **how):
+        self.choice = choice = self.choose(**how)
+        held = {part for it in self.holdings() for part in it.parts}
+        own, begins, replicas, retains = [], [], [], []
+        for node, ranks in enumerate(self.ranks[: len(self.agents)]):
+            begins.append((node, Begin(choice)))
+            if checkpoint := choice.checkpoint:
+                parts = [Part(checkpoint, rank) for rank in ranks] + shared_parts(checkpoint, held)
+                partner = self.ranks[replicated_node(node, len(self.ranks))]
+                copies = [Part(checkpoint, rank) for rank in partner]
+                assert held.issuperset(parts + copies)
+                own += [(node, Keep(part, CONTENTS)) for part in parts]
+                replicas += [(node, Keep(part, CONTENTS)) for part in copies]
+                retains.append((node, Retain(frozenset(parts + copies))))
+        yield from self._apply(
+            own, begins, *([retains, replicas] if drops_early else [replicas, retains])
+        )
+
+    def fail(self, kind, step=12, phase="TRAINING", node=0, **details):
+        """Return whether the failure uses up no restart."""
+        failure = WorkerFailure(FailureKind[kind], Place("", Phase[phase], step), **details)
+        return self.agents[node].note_failure(failure)
+
+    def apply(self, update):
+        for agent in self.agents:
+            agent.apply("", update)
 
     def save(self, step, *, commits_early=False):
         checkpoint = CheckpointId(self.choice.generation, step, "", self.world_size)
@@ -129,54 +165,188 @@ def test_another_world_size_drops_the_checkpoint_even_if_a_node_brings_it_back()
     assert cluster.choose().checkpoint is None
 
 
+def lose_a_node_while_replicas_move(**how):
+    for point, lost in itertools.product(range(40), range(4)):
+        cluster = Cluster([1] * 4, seed=point)
+        cluster.agents.append(cluster.agents.pop(0))
+        run(cluster.restart(**how), point)
+        cluster.agents[lost] = Inventory()
+        assert cluster.choose().checkpoint is not None, "the checkpoint is lost"
+
+
+def test_nodes_that_get_other_ranks_keep_two_copies_of_each_part_throughout():
+    lose_a_node_while_replicas_move()
+    with pytest.raises(AssertionError, match="the checkpoint is lost"):
+        lose_a_node_while_replicas_move(drops_early=True)
+
+
+GPU_FAULT = kind_of_exception("RuntimeError: CUDA error: unspecified launch failure").name
+EVENTS = {
+    "restart": lambda it: run(it.restart()),
+    "save": lambda it: run(it.save(20)),
+    "second-use": lambda it: run(it.restart(is_new_attempt=False)),
+    "call-again": lambda it: (it.apply(EndAttempt()), run(it.restart(is_new_attempt=False))),
+    "later-stage": lambda it: [agent.stages[""].complete() for agent in it.agents],
+    "discard": lambda it: it.agents[1].apply("", Discard()),
+    "lost": lambda it: it.agents.__setitem__(1, Inventory()),
+    "kill": lambda it: it.fail("KILLED"),
+    "kill-later": lambda it: it.fail("KILLED", 13),
+    "kill-other": lambda it: it.fail("KILLED", node=1),
+    "kill-in-setup": lambda it: it.fail("KILLED", phase="SETUP"),
+    "timeout": lambda it: it.fail("COMMUNICATION", node=1),
+    "raise": lambda it: it.fail("RAISED"),
+    "raise-in-load": lambda it: it.fail("RAISED", phase="RESUMING"),
+    "outage-in-setup": lambda it: it.fail("RAISED", phase="SETUP"),
+    "bug-in-setup": lambda it: it.fail("RAISED", phase="SETUP", is_permanent=True),
+    "gpu-fault": lambda it: it.fail(GPU_FAULT),
+    "oom": lambda it: it.agents[0].note_kill(100, is_confirmed=True) and it.agents[0].disable(),
+    "sigkill": lambda it: (
+        it.agents[0].note_kill(100, is_confirmed=False) and it.agents[0].disable()
+    ),
+    "sigkill-when-full": lambda it: (
+        it.agents[0].note_kill(1, is_confirmed=False) and it.agents[0].disable()
+    ),
+    "no-loop": lambda it: it.choose(),
+    "next-job": lambda it: setattr(it, "agents", [Inventory(), Inventory()]),
+}
+
+
+def thrice(events):
+    return " restart ".join([events] * 3)
+
+
+OLD, NEW = (CheckpointId(1, step, "", 4) for step in (3, 6))
+FINAL = CheckpointId(1, 100, "", 4, CheckpointKind.FINAL)
+FINISHED = Completion(generation=1, stop=100, has_job_finished=True)
+EMPTY = {"bounds": Bounds(100, 100)}
+
+
+def stored(*checkpoints, **fields):
+    found = Stored(checkpoints=checkpoints or (OLD, NEW), generation=1, **fields)
+    return {"directory": "/shared", "stored": found}
+
+
+# Each job has saved step 10 at first. The result is the action, with a step or a part of the reason.
+RULES = [
+    ("kill", {}, "RESUME", 10),
+    ("second-use", {}, "DISABLE", "same name"),
+    ("second-use lost restart", {}, "DISABLE", "same name"),
+    ("call-again", {}, "RESUME", 10),
+    ("later-stage", EMPTY, "SKIP", "a later training stage"),
+    ("later-stage", {}, "RESUME", 10),
+    ("kill", EMPTY, "RESUME", 10),
+    ("discard", {}, "START", "discarded"),
+    ("discard restart save", {}, "RESUME", 20),
+    ("", {"has_discarded": True}, "START", "discarded"),
+    ("kill restart kill", {}, "RESUME", 10),
+    (thrice("kill"), {}, "START", "at the same place"),
+    (thrice("timeout"), {}, "START", "at the same place"),
+    (thrice("kill") + " restart save kill", {}, "RESUME", 20),
+    (thrice("kill restart kill-later"), {}, "RESUME", 10),
+    (thrice("kill lost"), {}, "RESUME", 10),
+    (thrice("kill-in-setup"), {}, "RESUME", 10),
+    (thrice("kill restart kill-in-setup") + " restart", {}, "START", ""),
+    (thrice("gpu-fault timeout"), {}, "RESUME", 10),
+    ("raise", {}, "RESUME", 10),
+    ("restart raise timeout", {}, "START", "failed after its last resume"),
+    ("restart raise-in-load", {}, "START", "failed after its last resume"),
+    ("restart bug-in-setup", {}, "START", "failed after its last resume"),
+    (thrice("outage-in-setup"), {}, "RESUME", 10),
+    ("restart raise kill-other", {}, "RESUME", 10),
+    ("restart raise lost", {}, "RESUME", 10),
+    ("restart save raise", {}, "RESUME", 20),
+    ("oom no-loop oom", {}, "DISABLE", "host memory"),
+    ("oom oom", {}, "RESUME", 10),
+    ("oom restart save oom", {}, "RESUME", 20),
+    (thrice("sigkill"), {}, "RESUME", 10),
+    (thrice("sigkill-when-full"), {}, "DISABLE", "host memory"),
+    ("", {"damage": "its checksum is wrong"}, "START", "checksum"),
+    # The remaining jobs have a directory.
+    ("kill", stored(), "RESUME", 10),
+    ("", stored() | {"damage": "its checksum is wrong"}, "LOAD", 6),
+    ("next-job", stored(), "LOAD", 6),
+    ("next-job", stored(damaged=((NEW, "b.bin"),)), "LOAD", 3),
+    ("next-job", stored(damaged=((NEW, "b.bin"), (OLD, "a.bin"))), "REFUSE", "b.bin; a.bin"),
+    ("next-job", stored(CheckpointId(1, 6, "", 8)), "REFUSE", "changed from 8 to 4"),
+    ("next-job", stored(NEW, FINAL), "LOAD", 6),
+    ("next-job", stored(NEW, FINAL, completion=FINISHED), "REFUSE", "has finished"),
+    ("next-job", stored(NEW, FINAL, completion=FINISHED) | {"bounds": Bounds(0, 101)}, "LOAD", 100),
+    ("next-job", stored(FINAL, CheckpointId(3, 105, "", 4), completion=FINISHED), "LOAD", 105),
+    ("next-job", stored(completion=Completion(generation=1)) | EMPTY, "SKIP", "later"),
+    ("discard", stored(), "START", "discarded"),
+    ("restart raise", stored() | {"bounds": None}, "RESUME", 10),
+    (thrice("kill"), stored(), "RESUME", 10),
+    (thrice("kill"), stored() | {"bounds": None}, "START", "at the same place"),
+    (thrice("kill"), stored() | {"bounds": Bounds(8, 100)}, "START", "at the same place"),
+    ("oom no-loop oom", stored(), "REFUSE", "host memory"),
+]
+
+
+@pytest.mark.parametrize(("events", "situation", "action", "detail"), RULES)
+def test_when_a_checkpoint_is_used(events, situation, action, detail):
+    cluster = Cluster((2, 2), **{key: it for key, it in situation.items() if key != "stored"})
+    for event in events.split():
+        EVENTS[event](cluster)
+    choice = cluster.choose(situation.get("stored"))
+
+    assert choice.action is Action[action]
+    assert choice.checkpoint.step == detail if isinstance(detail, int) else detail in choice.reason
+
+
 @pytest.mark.parametrize(
-    ("first", "second", "is_dropped"),
+    ("kind", "steps", "expected"),
     [
-        ("RAISED", "COMMUNICATION", True),
-        ("RAISED", "NONE", True),
-        ("RAISED", "KILLED", False),
-        ("RAISED", "lost", False),
-        ("COMMUNICATION", "NONE", False),
+        ("RAISED", [12] * 5, [False, True, False, False, False]),
+        ("KILLED", [12] * 5, [False, True, True, False, False]),
+        ("KILLED", [12, 13] * 2, [False] * 4),
+        ("COMMUNICATION", [12, 13] * 2, [False] * 4),
     ],
 )
-def test_only_the_scripts_own_exception_after_a_resume_drops_it(first, second, is_dropped):
-    cluster = Cluster((2, 2))
-    assert not cluster.agents[0].note_failure(FailureKind.RAISED, "before any resume")
-    run(cluster.restart())
-    assert cluster.agents[0].note_failure(FailureKind[first], "why")
-    if second == "lost":
-        cluster.agents[1] = Inventory()
-    else:
-        is_free = cluster.agents[1].note_failure(FailureKind[second], "why")
-        assert is_free == (second == "COMMUNICATION")
-    assert (cluster.choose().checkpoint is None) == is_dropped
-
-
-def test_a_newer_checkpoint_clears_the_resume():
-    cluster = Cluster((2, 2))
-    run(cluster.restart())
-    run(cluster.save(20))
-    assert not cluster.agents[0].note_failure(FailureKind.RAISED, "why")
-    assert cluster.choose().checkpoint.step == 20
-
-
-@pytest.mark.parametrize("kind", [FailureKind.RAISED, FailureKind.COMMUNICATION])
-def test_a_failure_that_comes_back_at_each_attempt_is_free_only_once(kind):
+def test_only_the_failures_that_lead_to_the_scripts_own_resume_use_no_restart(
+    kind, steps, expected
+):
     cluster = Cluster((2, 2))
     free = []
+    for step in steps:
+        free.append(cluster.fail(kind, step))
+        run(cluster.restart())
+    assert free == expected
+
+
+def test_a_job_that_has_only_its_directory_pays_for_each_failure():
+    cluster = Cluster((2, 2), directory="/shared")
+    cluster.apply(UseDirectory(path="/shared", job="a", every_s=1.0, holds_claim=False))
     for _ in range(4):
+        assert not cluster.fail("RAISED")
         run(cluster.restart())
-        free.append(cluster.agents[0].note_failure(kind, "why"))
-    assert free == [True, False, False, False]
 
 
-def test_a_second_stage_does_not_make_that_failure_free_again():
+def test_a_second_stage_does_not_make_a_failed_collective_free_again():
     cluster = Cluster((2, 2))
     free = []
-    for _ in range(3):
+    for step in range(3):
         run(cluster.restart())
-        second = Begin(cluster.choose(), frozenset())
+        second = choose(cluster.holdings("finetune"), Situation(world_size=4), Stored())
         for agent in cluster.agents:
-            agent.apply("finetune", second)
-        free.append(cluster.agents[0].note_failure(FailureKind.COMMUNICATION, "why"))
+            agent.apply("finetune", Begin(second))
+        free.append(cluster.fail("COMMUNICATION", step))
     assert free == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("costs", "expected_s", "report"),
+    [
+        ([SaveCost(0.4)], 50, ""),
+        ([SaveCost(0.4), SaveCost(60)], 50, ""),
+        ([SaveCost(2.8)], 300, ""),
+        ([SaveCost(9, step_s=60)], 240, "every 5 minutes, which takes 3.0 %"),
+        ([SaveCost(30)], 600, "every 10 minutes, which takes 5.0 %"),
+        ([SaveCost(0.1, transfer_s=8)], 80, ""),
+        ([SaveCost(0.1, transfer_s=600)], 1200, "600.0 s to replicate"),
+    ],
+)
+def test_the_default_interval_bounds_both_the_lost_time_and_the_cost(costs, expected_s, report):
+    typical = interval.typical(costs)
+    assert interval.interval_s(typical) == pytest.approx(expected_s)
+    assert report in interval.about_high_cost(typical)
+    assert bool(report) == bool(interval.about_high_cost(typical))

@@ -22,7 +22,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 import everstep as es
-from tests.memory.scripts import PlainLoops, wait_for_save
+from tests.memory.scripts import PlainLoops, end_attempt, wait_for_save
 
 SAMPLES = 14
 EPOCHS = 3
@@ -349,7 +349,10 @@ def main():
         runs = [[it] for it in expected["bodies"]] if is_sweep else [json.loads(sys.argv[1])]
         for kills in runs:
             loops = functools.partial(checkpointer, every_steps=2, name=f"{name} {kills}")
-            survived = [attempt(recipe, loops, kill_at) for kill_at in kills]
+            survived = []
+            for kill_at in kills:
+                survived.append(attempt(recipe, loops, kill_at))
+                end_attempt(f"{name} {kills}")
             result = {"name": name, "kills": kills, "survived": survived, "expected": expected}
             print(json.dumps(result | attempt(recipe, loops)), flush=True)
 

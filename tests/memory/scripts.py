@@ -2,7 +2,9 @@
 
 import time
 
-from everstep.memory.step_check import Repetition
+from everstep.core.memory.messages import EndAttempt
+from everstep.memory.agent import Agent
+from everstep.settings.worker_environment import memory_keeper
 
 
 class PlainLoops:
@@ -14,12 +16,17 @@ class PlainLoops:
     def __init__(self, objects, **options):
         pass
 
+    def restore(self):
+        return False
+
 
 def wait_for_save(memory):
     """Wait until the latest save is complete, so that a busy machine changes no step's number."""
-    training = getattr(memory, "_training", None)
-    if training is None or isinstance(training._check, Repetition):
-        return
-    schedule = training.saver._schedule
-    while schedule._due is None and not schedule._is_stopped.is_set():
+    saver = getattr(getattr(memory, "_session", None), "saver", None)
+    while saver is not None and not saver.schedule.is_idle:
         time.sleep(0.001)
+
+
+def end_attempt(name):
+    """Tell the agent that a forked attempt is over, as `es.restartable` does after a call."""
+    Agent(memory_keeper(), name).tell(EndAttempt())

@@ -57,7 +57,7 @@ def test_a_checkpoint_that_makes_the_script_raise_is_dropped_at_no_cost_in_resta
 
 @SOAK
 def test_a_kill_after_a_resume_keeps_the_checkpoint_and_uses_up_a_restart(spawn, tmp_path):
-    agent = jobs.run(spawn, tmp_path, *["1:12:kill"] * 3, restarts=2, code=93)
+    agent = jobs.run(spawn, tmp_path, "1:12:kill", "1:11:kill", "1:12:kill", restarts=2, code=93)
 
     assert stderr_of(agent).count("resuming from the in-memory checkpoint of step 9") == 2
 

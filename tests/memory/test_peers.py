@@ -3,12 +3,12 @@
 import contextlib
 import operator
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import torch.distributed as dist
 
-from everstep.core.memory.messages import Choice, Node
+from everstep.core.memory.interval import SaveCost
+from everstep.core.memory.messages import Node
 from everstep.memory.agent import Agent
 from everstep.memory.peers import Peers, Unreachable
 from everstep.memory.schedule import Schedule
@@ -45,16 +45,14 @@ def test_a_rank_without_the_token_is_refused_and_all_ranks_learn_of_it():
     assert reason.startswith("rank 2 cannot connect")
 
 
-def test_ranks_at_different_steps_agree_on_one_and_wait_a_hundred_times_the_highest_cost():
-    def next_save(peers):
-        schedule = Schedule(Choice(generation=1, nodes=1), every_steps=None)
-        peers.barrier()
-        schedule.note_save(2, is_copied=True)
-        schedule.note_cost(2, 0.002 * peers.rank)
-        assert not schedule.is_due(10 + peers.rank)
-        schedule.agree_on_next(peers)
-        assert time.monotonic() - began_at >= 100 * 0.004
-        return next(step for step in range(11, 20) if schedule.is_due(step))
+def test_ranks_at_different_steps_agree_on_one_and_a_stop_replaces_a_distant_save():
+    def next_saves(peers):
+        schedule = Schedule(every_steps=1000)
+        schedule.note_save(1000, is_copied=True)
+        schedule.note_cost(1000, SaveCost(0.1))
+        schedule.agree_on_save(peers)
+        assert not schedule.is_due(1010 + peers.rank)
+        schedule.agree_on_stop(peers)
+        return next(step for step in range(1011, 3000) if schedule.is_due(step))
 
-    began_at = time.monotonic()
-    assert on_ranks([b""] * 3, next_save) == [13] * 3
+    assert on_ranks([b""] * 3, next_saves) == [1013] * 3

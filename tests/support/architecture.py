@@ -32,9 +32,11 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "collectives": SHELLS_ALL | {"collectives"},
     "recovery": SHELLS_ALL | {"recovery", "collectives"},
     "inspection": SHELLS_ALL | {"inspection", "recovery", "collectives"},
-    "memory": SHELLS_ALL | {"memory", "inspection", "recovery", "collectives", "monitor"},
+    "memory": SHELLS_ALL
+    | {"memory", "storage", "running_function", "inspection", "recovery", "collectives", "monitor"},
+    "storage": SHELLS_ALL | {"storage"},
     "lighthouse": SHELLS_ALL | {"lighthouse", "link"},
-    "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
+    "launcher": SHELLS_ALL | {"launcher", "storage", "lighthouse", "monitor", "link"},
     "commands": SHELLS_ALL | {"commands", "launcher", "link"},
     "inprocess": SHELLS_ALL | {"inprocess", "running_function", "collectives", "monitor"},
     "engine": SHELLS_ALL
@@ -243,6 +245,7 @@ WALL_CLOCK_FILES = frozenset(
             "commands/status",
         ),
         *("train/checkpoints/final", "train/checkpoints/ownership", "train/checkpoints/saving"),
+        *("launcher/workers/memory_writes", "memory/stored"),
         # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.
         "monitor/life_mutex",
         # torch stamps the flight recorder's entries with the wall clock.
@@ -283,6 +286,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "engine/mid_epoch.py": "recognizes an exception that an earlier attempt has raised too",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
         "launcher/unconverted.py": "torch has no hook for init_process_group",
+        "memory/script_saves.py": "torch has no list of pending asynchronous saves",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
         # These only shape what people read.
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",

@@ -78,7 +78,7 @@ def force_lead(args: Namespace) -> None:
 
 @command(*JOB_OPTIONS)
 def new_history(args: Namespace) -> None:
-    """Discard the state in the groups' memory, so that the job resumes from its checkpoint."""
+    """Discard the state in memory, so that the job resumes from the script's checkpoint."""
     _send_request(args, "new-history")
 
 

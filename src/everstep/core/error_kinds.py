@@ -135,10 +135,15 @@ _CAUSED_BY_PEER = re.compile(
 _COMMUNICATION = re.compile(
     r"gloo/transport/|Dist(Backend|Network|Store)Error|NCCL (error|communicator)|errors\.PeerLost"
 )
-# A DataLoader and `mp.spawn` report the death of a child with these words, and CUDA a broken GPU.
-_CRASH = re.compile(
+# A DataLoader and `mp.spawn` report the death of a child with these words.
+_CHILD_DIED = re.compile(
     r"DataLoader worker \(.*\) (is killed by signal|exited unexpectedly)|terminated with signal SIG"
-    r"|uncorrectable (ECC|NVLink) error|busy or unavailable"
+)
+# CUDA reports a broken GPU or driver with these.
+_HARDWARE_FAULT = re.compile(
+    r"uncorrectable (ECC|NVLink) error|busy or unavailable|unspecified launch failure"
+    r"|CUDA error: (unknown error|hardware stack error|system not yet initialized)"
+    r"|over nvlink or a hardware error|GPU has fallen off the bus|GPU is lost"
 )
 
 # torch puts these words before the traceback of a worker's exception.
@@ -166,9 +171,13 @@ def is_communication_error(traceback: str) -> bool:
     return is_caused_by_peer(traceback) or _COMMUNICATION.search(traceback) is not None
 
 
-def is_crash(traceback: str) -> bool:
-    """Return whether the exception only reports a killed child process, or a hardware fault."""
-    return _CRASH.search(traceback) is not None
+def has_child_died(traceback: str) -> bool:
+    """Return whether the exception only reports that a child process was killed or has crashed."""
+    return _CHILD_DIED.search(traceback) is not None
+
+
+def is_hardware_fault(traceback: str) -> bool:
+    return _HARDWARE_FAULT.search(traceback) is not None
 
 
 def chain_of(error: BaseException | None) -> Iterator[BaseException]:

@@ -125,3 +125,5 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
     why: str = ""
     # The time from SIGTERM to SIGKILL. With None, the agent's own timeout applies.
     within_s: Seconds | None = None
+    # With RESTART, the agent discards its in-memory checkpoints first.
+    discards_checkpoints: bool = False

@@ -38,6 +38,7 @@ from everstep.core.restarts.restart_config import RestartConfig
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
     CODE_DRAINED,
+    CODE_FAILED,
     CODE_OK,
     Closed,
     CloseGroup,
@@ -79,6 +80,7 @@ from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_stop import MemoryStop
 from everstep.launcher.workers.report import Failure
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.store_host import StoreHost
@@ -162,6 +164,7 @@ class Agent:
         self._notifier = notifier
         self._on_drain = on_drain
         self._is_drained = False
+        self._is_ordered_to_end = False
         self.settings = settings
         numa = settings.options.numa_binding
         self._node = LocalNode(
@@ -172,11 +175,13 @@ class Agent:
             scratch=scratch,
             log_folder=make_log_folder(settings, scratch),
             final_states=FinalStates(settings),
-            memory=MemoryKeeper(settings),
+            memory=MemoryKeeper(settings, self._on_stopped),
             cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
             on_gone=self._on_gone,
             on_request=self._on_request,
         )
+        self._memory_stop = MemoryStop(self._node.memory)
+        self._is_checkpoint_stored = True
         has_cycles = settings.options.is_given("ft_max_no_progress_cycles")
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
@@ -244,6 +249,9 @@ class Agent:
                     # them run on after a Closed without an exit code, so give the event a code.
                     self._is_stopping_to_regroup = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
+                if isinstance(event, RoundOver | WorkerGone):
+                    # Without all ranks, the workers cannot reach a step boundary.
+                    self._memory_stop.signal_now()
                 if isinstance(event, Failure):
                     self._final_report.note_failure(event)
                 elif isinstance(event, NeededIn):
@@ -311,12 +319,16 @@ class Agent:
         for workers in self._workers.values():
             workers.stop(Stop.KILL)
             workers.logs.finish()
+        was_stopped = self._is_drained or self._is_ordered_to_end
+        self._node.memory.begin_exit(
+            has_job_finished=self._exit_code == CODE_OK and not was_stopped
+        )
         for rendezvous in self._rendezvous.values():
             rendezvous.leave("")
         for rendezvous in self._rendezvous.values():
             rendezvous.wait_left()
         self.stores.end()
-        self._node.memory.close()
+        self._is_checkpoint_stored = self._node.memory.close(lambda: self.signals.is_kill_requested)
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
@@ -335,6 +347,8 @@ class Agent:
             self._warn_if_no_manager()
         if self.signals.is_kill_requested:
             return self.signals.exit_code_after_kill()
+        if code == CODE_OK and not self._is_checkpoint_stored:
+            return CODE_FAILED
         return code
 
     # ---- news from the lighthouse and from the script
@@ -350,13 +364,15 @@ class Agent:
         """
         for warning in self._worker_warnings.read_new():
             log.warning("%s", warning)
-        self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
+        have_checkpointer = any(it.offers_to_save() for it in self._workers.values())
+        self.signals.may_workers_save = have_checkpointer or self._node.memory.has_directory
+        self._node.memory.poll()
         if not self._earlier_runs.has_noted_step and any(
             workers.have_stepped() for workers in self._workers.values()
         ):
             self._earlier_runs.note_step()
         for name, workers in list(self._workers.items()):
-            if workers.is_saving():
+            if workers.is_saving() or self._memory_stop.poll():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
             if news := workers.news_of_scripts(time.monotonic()):
                 self._perform(self._machine.receive(news, time.monotonic()))
@@ -365,7 +381,7 @@ class Agent:
             )
             if is_running and workers.all_wait_for_job_ranks():
                 self._start_again_with_job_ranks(name)
-        if memory_news := self._node.memory.take_news():
+        if memory_news := self._node.memory.log.take_news():
             self._rendezvous[WORLD].tell(memory_news)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
             self._rendezvous[WORLD].regroup(wants_job_ranks=self._node.wants_job_ranks())
@@ -451,13 +467,18 @@ class Agent:
         workers = self._workers.get(group)
         match order.kind:
             case OrderKind.KILL if workers is not None:
+                self._node.memory.note_operator()
                 workers.kill_as_failure(order.why)
             case OrderKind.END_HUNG if workers is not None:
                 workers.steps.end_hung()
             case OrderKind.RESTART:
+                self._node.memory.note_operator()
+                if order.discards_checkpoints:
+                    self._node.memory.discard_all()
                 restart = RestartRequested(group, order.why, order.within_s)
                 self._perform(self._machine.receive(restart, now))
             case OrderKind.END | OrderKind.LET_END:
+                self._is_ordered_to_end = True
                 workers_leave_unsignalled = order.kind is OrderKind.LET_END
                 end = EndRequested(group, order.why, order.within_s, workers_leave_unsignalled)
                 self._perform(self._machine.receive(end, now))
@@ -531,6 +552,12 @@ class Agent:
         else:
             self._on_request(WorkloadAction.ExcludeThisNode, why)
 
+    def _on_stopped(self, step: int) -> None:
+        """Restart the workers, which all exit, unless this node is one of those that leave."""
+        self._queue.put(
+            RoundOver(WORLD, f"they stopped after step {step:,}, since one was asked to")
+        )
+
     def _on_store_end(self, why: str) -> None:
         for group in self._rendezvous:
             self._queue.put(RoundOver(group, why))
@@ -542,6 +569,7 @@ class Agent:
             match action:
                 case JoinNext(group, restarts):
                     self._count_timeout(group)
+                    self._node.memory.note_waiting()
                     self.stores.close(group)
                     self._rendezvous[group].join_next(restarts)
                 case ReviveGroup(group):
@@ -613,7 +641,11 @@ class Agent:
         # be killed.
         if self._is_stopping_to_regroup:
             how = Stop.KILL
-        self._workers[group].stop(how, stop_signal)
+        if how is Stop.ASK and group == WORLD:
+            is_leaving = self.signals.was_signalled or self._is_ordered_to_end
+            self._memory_stop.ask(self._workers[group], stop_signal, is_leaving=is_leaving)
+        else:
+            self._workers[group].stop(how, stop_signal)
 
     def _stop_signal_for(self, group: str) -> int:
         first_signal = self.signals.first_stop_signal

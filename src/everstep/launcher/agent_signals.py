@@ -35,15 +35,19 @@ class AgentSignals:
     def __init__(self, settings: JobSettings, on_event: Callable[[DrainRequested], None]) -> None:
         self._on_event = on_event
         self._signals_to_handle = settings.options.signals_to_handle
-        # Only replica groups can make use of a notice, since they leave at a step boundary.
-        self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
+        # Without replica groups, a script may get SIGUSR1 itself, as under torchrun.
+        is_taken = (
+            signal.SIGUSR1 in self._signals_to_handle
+            or signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN
+        )
+        self._notice_signals = () if is_taken and not settings.replica_groups else (signal.SIGUSR1,)
         # True once a handled signal has arrived, even if it was only a notice.
         self.was_signalled = False
         # The signals that have arrived, without the notices.
         self._non_notice_signals: list[int] = []
         # When the most recent of those arrived.
         self._signalled_at = 0.0
-        # A worker has a Checkpointer. The agent's loop keeps this up to date.
+        # A worker has a Checkpointer or a directory. The agent's loop keeps this up to date.
         self.may_workers_save = False
 
     @property

@@ -1,20 +1,28 @@
 """Recognizes the exception of a `torch.load` whose file a kill has cut short.
 
 `torch.save` writes in place. After a kill within it, every start of the script fails to load the
-file, while the other groups still hold the weights. torch's error names neither file nor cause.
+file, while the weights may still be in memory. torch's error names neither file nor cause.
 """
 
 import os
+
+from everstep.settings.worker_environment import memory_keeper
 
 # torch's files are zip archives, which begin with these bytes, and have their index at the end.
 _ZIP_START = b"PK\x03\x04"
 _ADVICE = (
     "{path} is truncated: a kill or a full disk interrupted torch.save(), or the save is still in "
-    "progress. Do not stop the job, since the running groups hold the weights. Move the file "
-    "away, or put an older one in its place: this group then rejoins at its next attempt, or "
-    "after `everstep restart GROUP`, and copies their weights. To prevent this, save under "
-    'another name and rename: new = f"{{path}}.{{rank}}.new"; torch.save(state, new); '
-    "os.replace(new, path)"
+    "progress. {remedy}. To prevent this, save under another name and rename: "
+    'new = f"{{path}}.{{rank}}.new"; torch.save(state, new); os.replace(new, path)'
+)
+_WITH_GROUPS = (
+    "Do not stop the job, since the running groups hold the weights. Move the file away, or put an "
+    "older one in its place: this group then rejoins at its next attempt, or after `everstep "
+    "restart GROUP`, and copies their weights"
+)
+_WITHOUT_GROUPS = (
+    "Move the file away, or put an older one in its place. With in-memory checkpoints, load it only "
+    "if memory.restore() returns False: a restart then does not need the file"
 )
 
 
@@ -41,5 +49,6 @@ def advice_on_cut_checkpoint(error: BaseException) -> str:
                 is_cut = _ZIP_START.startswith(file.read(4)) and is_damaged_zip(file)
         except OSError:
             return ""
-        return _ADVICE.format(path=os.path.abspath(path)) if is_cut else ""
+        remedy = _WITHOUT_GROUPS if memory_keeper() else _WITH_GROUPS
+        return _ADVICE.format(path=os.path.abspath(path), remedy=remedy) if is_cut else ""
     return ""

@@ -274,6 +274,11 @@ class Jobs:
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may rejoin"
+            case "new-history" if orders.discard_memory_checkpoints():
+                answer = (
+                    "the in-memory checkpoints are discarded, and stored ones are set aside: the "
+                    "workers restart, and the script resumes by itself"
+                )
             case "new-history":
                 job.receive(StartNewHistory())
                 answer = "the state is discarded: groups that hold it exit, and those without it start over"

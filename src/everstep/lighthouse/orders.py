@@ -29,6 +29,7 @@ Send = Callable[[Order | HangNotice, list[int]], None]
 STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
 ROLLED_BACK = "an operator is rolling the job back to a checkpoint"
+DISCARDED = "an operator has discarded the in-memory checkpoints"
 OUTLIVED = "the job has ended while this group hung"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
@@ -214,6 +215,15 @@ class Orders:
             order = Order(OrderKind.RESTART, name, ROLLED_BACK, within_s=0.0)
             self._send(order, self.book.links_of(name))
         return groups
+
+    def discard_memory_checkpoints(self) -> bool:
+        """Restart a job without its in-memory checkpoints. Return False if it has none."""
+        if self.book.status(time.monotonic())["memory"] is None or not self.book.groups():
+            return False
+        for name in self.book.groups():
+            order = Order(OrderKind.RESTART, name, DISCARDED, 0.0, discards_checkpoints=True)
+            self._send(order, self.book.links_of(name))
+        return True
 
     def job_ended(
         self, get_status: Callable[[], Status | None], grace_s: float, spared: Collection[str] = ()

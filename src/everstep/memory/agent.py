@@ -5,7 +5,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from everstep.core.memory.messages import Contents, Log, Open, Part, Query, Request, Update
+from everstep.core.memory.messages import Log, Open, Query, Request, Update
+from everstep.core.memory.parts import Contents, Part
 from everstep.memory.buffers import KeptFile
 from everstep.net.local_messages import receive_with_file, send_with_file
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from everstep.core.memory.messages import Contents
+from everstep.core.memory.parts import Contents
 from everstep.net.memory_file import memory_file
 
 # A file is this much longer than its contents, whose size varies a little from save to save. Pages

@@ -1,7 +1,8 @@
 """Checks that every node has enough host memory for in-memory checkpoints."""
 
-from everstep.core.memory.choice import replicated_node
-from everstep.core.memory.messages import GetHoldings, Holdings
+from everstep.core.memory.history import Holdings
+from everstep.core.memory.messages import GetHoldings
+from everstep.core.memory.parts import replicated_node
 from everstep.memory.agent import Agent
 from everstep.memory.peers import Peers
 from everstep.net.memory_file import free_memory_bytes

@@ -8,32 +8,31 @@ ranks form a tree, in which each has a few connections however large the job is.
 import collections
 import contextlib
 import functools
-import os
 import queue
 import secrets
 import socket
-import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import msgspec
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from everstep.core.memory.messages import Contents, Keep, Node, Part
+from everstep.core.memory.messages import Node
+from everstep.core.memory.parts import Part, replicated_node
 from everstep.memory.agent import Agent
 from everstep.memory.buffers import Buffer
+from everstep.memory.transfer import receive_part, send_part
 from everstep.net.call import Call, complete, wait_for
 from everstep.net.fork_guard import guard
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
-from everstep.net.memory_file import free_memory_bytes
 from everstep.net.peer_auth import PeerCredentials, seal, unseal
 from everstep.settings.hosts import is_ipv6, is_loopback
 
 CHILDREN_MAX = 4
-# A connection fails if it is not made, or if a transfer moves no byte, within this time.
+# A connection fails if it is not made within this time.
 TIMEOUT_S = 60
 # The largest message lists the parts of all nodes after a restart, with about 2 kB for each node.
 MESSAGE_BYTES_MAX = 256 << 20
@@ -66,7 +65,7 @@ class Peers:
         # `connect` sets these. The nodes are numbered in the order of their ranks.
         self.ranks_by_node = [[rank]]
         self.node = 0
-        self.nonce = ""
+        self.nonce = secrets.token_hex(4)
         self._peers: list[_Peer] = []
         self._parent: socket.socket | None = None
         self._children: list[socket.socket] = []
@@ -74,15 +73,27 @@ class Peers:
         self._is_closed = False
 
     @property
+    def local_ranks(self) -> list[int]:
+        return self.ranks_by_node[self.node]
+
+    @property
     def local_rank(self) -> int:
-        return self.ranks_by_node[self.node].index(self.rank)
+        return self.local_ranks.index(self.rank)
 
     @property
     def local_size(self) -> int:
-        return len(self.ranks_by_node[self.node])
+        return len(self.local_ranks)
+
+    @property
+    def partner_ranks(self) -> list[int]:
+        """The ranks whose replicas this node holds."""
+        partner = replicated_node(self.node, len(self.ranks_by_node))
+        return [] if partner is None else self.ranks_by_node[partner]
 
     def connect(self, store: Store) -> None:
-        """Meet the other ranks through an empty store, or raise Unreachable."""
+        """Meet the other ranks through a store, or raise Unreachable."""
+        # An earlier training may have met through the same store.
+        store = PrefixStore(str((store.add("calls", 1) - 1) // self.world_size), store)
         token = self._node.token
         address = ("", 0)
         try:
@@ -99,9 +110,13 @@ class Peers:
         except OSError as error:
             store.set("problem", f"rank {self.rank} cannot connect to the others ({error})")
         if store.add("arrived", 1) == self.world_size:
-            store.set("nonce", secrets.token_hex(4))
+            store.set("nonce", self.nonce)
         self.nonce = store.get("nonce").decode()
         if store.check(["problem"]):
+            # A rank's death looks the same, but then this wait does not end.
+            if store.add("alive", 1) == self.world_size:
+                store.set("all alive", "")
+            store.get("all alive")
             raise Unreachable(store.get("problem").decode())
 
         first_child = self.rank * CHILDREN_MAX + 1
@@ -131,24 +146,18 @@ class Peers:
     def barrier(self) -> None:
         self.all_reduce(0, max)
 
-    def fetch(self, part: Part, rank: int, buffer: Buffer) -> None:
-        """Copy a part from the node of this rank, verify it, and give it to our own agent."""
+    def broadcast(self, value: T, value_type: Any = None) -> T:
+        """Return the value of rank 0 on each rank."""
+        if self._parent is not None:
+            value = _read(self._parent, msgspec.msgpack.Decoder(value_type or type(value)))
+        for child in self._children:
+            child.sendall(frame(value))
+        return value
+
+    def fetch(self, part: Part, rank: int, buffer: Buffer, similar: Iterable[Part] = ()) -> None:
+        """Copy a part from the node of this rank to our own. Any thread may call this."""
         with self._call(self._peers[rank].address, _FETCH) as sock:
-            _limit_waits(sock)
-            sock.sendall(frame(part))
-            contents = _read(sock, msgspec.msgpack.Decoder(Contents))
-            if (contents.size - len(buffer.data)) * self.local_size > free_memory_bytes():
-                raise OSError("host memory is too small")
-            buffer.resize(contents.size)
-            missing = buffer.data
-            while missing:
-                received = sock.recv_into(missing, 0, socket.MSG_WAITALL)
-                if not received:
-                    raise ConnectionResetError("its connection closed")
-                missing = missing[received:]
-        if buffer.contents() != contents:
-            raise OSError("its checksum is wrong")
-        self._agent.tell(Keep(part, contents), buffer.descriptor)
+            receive_part(sock, self._agent, part, buffer, similar, self.local_size)
 
     def close(self) -> None:
         """Disconnect. The next reduction then raises on the neighboring ranks."""
@@ -191,20 +200,9 @@ class Peers:
                 if about == _CHILD:
                     self._arrivals.put(sock)
                 else:
-                    _start_thread(self._send_part, sock)
+                    _start_thread(functools.partial(send_part, agent=self._agent), sock)
         unguard()
         gate.close()
-
-    def _send_part(self, sock: socket.socket) -> None:
-        # The receiver reports a transfer that has failed.
-        with sock, contextlib.suppress(OSError):
-            _limit_waits(sock)
-            with self._agent.open(_read(sock, msgspec.msgpack.Decoder(Part))) as file:
-                sock.sendall(frame(file.contents))
-                size = file.contents.size
-                offset = 0
-                while sent := os.sendfile(sock.fileno(), file.descriptor, offset, size - offset):
-                    offset += sent
 
 
 def _start_thread(function: Callable[[T], None], argument: T) -> None:
@@ -214,9 +212,3 @@ def _start_thread(function: Callable[[T], None], argument: T) -> None:
 
 def _read(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     return read_message(functools.partial(read_exactly, sock), decoder, MESSAGE_BYTES_MAX)
-
-
-def _limit_waits(sock: socket.socket) -> None:
-    """Set the kernel's timeouts. With Python's, a transfer would take the GIL for each packet."""
-    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", TIMEOUT_S, 0))

@@ -1,61 +1,125 @@
 """Agrees on the checkpoint to resume from, and brings its parts to the nodes that need them."""
 
 import contextlib
+import threading
 
-import msgspec
+from msgspec.structs import replace
 
-from everstep.core.memory.choice import NONE_LEFT, choose, needed_parts
-from everstep.core.memory.messages import Begin, Choice, GetHoldings, Holdings, Part
+from everstep.core.memory.choice import Action, Choice, Situation, Stored, choose
+from everstep.core.memory.history import Holdings
+from everstep.core.memory.messages import Begin, GetHoldings, Retain
+from everstep.core.memory.parts import CheckpointId, Part, shared_parts
+from everstep.memory import stored
 from everstep.memory.agent import Agent
 from everstep.memory.buffers import Buffer, checksum
+from everstep.memory.options import Options
 from everstep.memory.peers import Peers
+from everstep.memory.transfer import UnusablePart
 
 # A part is requested from at most this many nodes. All nodes have the shared state.
 SOURCES_MAX = 3
 
 
 def begin(
-    agent: Agent, peers: Peers, step_file: int, *, is_restart: bool
+    agent: Agent, peers: Peers, options: Options, situation: Situation
 ) -> tuple[Choice, list[Part]]:
     """Return how the training begins, and this rank's part followed by the shared state's slices.
 
-    All ranks call this. When it returns, the checkpoint is replicated again, so it survives the
-    next failure too. If a rank dies meanwhile, this raises OSError and nothing is lost.
+    All ranks call this. If a rank dies or a connection fails, it raises OSError and nothing is lost.
     """
     is_first = peers.local_rank == 0
     own = {peers.node: agent.ask(GetHoldings(), Holdings)} if is_first else {}
     by_node = peers.all_reduce(own, lambda one, other: one | other, dict[int, Holdings])
     holdings = [by_node[node] for node in range(len(by_node))]
-    choice = choose(holdings, peers.world_size)
+    situation = peers.all_reduce(situation, _merge)
+    choice = choose(holdings, situation, Stored())
 
     parts = []
-    if choice.checkpoint is not None:
-        parts = needed_parts(choice.checkpoint, peers.node, peers.ranks_by_node, holdings)
-        problems = []
-        for part in parts[peers.local_rank :: peers.local_size]:
-            problem = _obtain(part, agent, peers, holdings)
-            if part.slices or part.index in peers.ranks_by_node[peers.node]:
-                problems.append(problem)
-            elif problem:
-                agent.warn(f"a replica is missing until the next in-memory checkpoint: {problem}")
-        if problem := peers.all_reduce(max(problems, default=""), max):
-            choice = msgspec.structs.replace(choice, checkpoint=None, reason=problem, reached=0)
+    if choice.action is Action.RESUME:
+        assert choice.checkpoint is not None
+        parts = _parts_of_node(choice.checkpoint, peers, holdings)
+        share = parts[peers.local_rank :: peers.local_size]
+        damage = max((_obtain(part, agent, peers, holdings) for part in share), default="")
+        if damage := peers.all_reduce(damage, max):
+            situation = replace(situation, damage=damage)
+            choice = choose(holdings, situation, Stored())
             parts = []
-    elif is_restart and not choice.reason:
-        choice = msgspec.structs.replace(choice, reason=NONE_LEFT)
+    if situation.directory and choice.action is not Action.REFUSE:
+        start = stored.DirectoryStart(agent, peers, options, situation, choice)
+        choice = start.claim()
+        if choice.action is Action.START:
+            choice, parts = start.load(holdings)
 
-    if is_first:
-        agent.tell(Begin(choice, frozenset(parts)), step_file)
+    if is_first and choice.action is not Action.REFUSE:
+        agent.tell(Begin(choice, tuple(peers.local_ranks)))
     peers.barrier()
     return choice, [part for part in parts if part.slices or part.index == peers.rank]
 
 
+class Replicas:
+    """Replicates the resumed checkpoint again, while the script goes on."""
+
+    def __init__(self, agent: Agent, peers: Peers, choice: Choice, parts: list[Part]) -> None:
+        self._agent = agent
+        self._peers = peers
+        self._checkpoint = choice.checkpoint if choice.action is Action.RESUME else None
+        self._parts = parts
+        self._thread = threading.Thread(target=self._fetch, name="everstep-memory", daemon=True)
+        self._problem = ""
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def finish(self) -> None:
+        """Wait for all ranks' replicas. Only then may a node drop the parts of its former ranks."""
+        peers = self._peers
+        self._thread.join()
+        if problem := peers.all_reduce(self._problem, max):
+            self._agent.warn(f"a replica is missing until the next in-memory checkpoint: {problem}")
+        elif self._checkpoint is not None and peers.local_rank == 0:
+            needed = [Part(self._checkpoint, it) for it in peers.local_ranks + peers.partner_ranks]
+            self._agent.tell(Retain(frozenset(needed + self._parts)))
+
+    def _fetch(self) -> None:
+        peers = self._peers
+        if self._checkpoint is None:
+            return
+        try:
+            for rank in peers.partner_ranks[peers.local_rank :: peers.local_size]:
+                if not _is_intact(Part(self._checkpoint, rank), self._agent):
+                    with contextlib.closing(Buffer()) as buffer:
+                        peers.fetch(Part(self._checkpoint, rank), rank, buffer)
+        except OSError as error:
+            self._problem = f"rank {peers.rank} cannot fetch it ({error})"
+
+
+def _merge(one: Situation, other: Situation) -> Situation:
+    """Return the situation of the lower rank, with what any single rank may know."""
+    return replace(
+        one,
+        directory=one.directory or other.directory,
+        is_restart=one.is_restart or other.is_restart,
+        has_discarded=one.has_discarded or other.has_discarded,
+    )
+
+
+def _parts_of_node(checkpoint: CheckpointId, peers: Peers, holdings: list[Holdings]) -> list[Part]:
+    shared = shared_parts(checkpoint, holdings[peers.node].parts)
+    if not shared:
+        shared = shared_parts(checkpoint, {part for node in holdings for part in node.parts})
+    return [*(Part(checkpoint, rank) for rank in peers.local_ranks), *shared]
+
+
+def _is_intact(part: Part, agent: Agent) -> bool:
+    with contextlib.suppress(FileNotFoundError), agent.open(part) as file:
+        return checksum(file.map()) == file.contents.checksum
+    return False
+
+
 def _obtain(part: Part, agent: Agent, peers: Peers, holdings: list[Holdings]) -> str:
-    """Make sure that this node has an intact copy of the part. Return "", or why it has none."""
-    if part in holdings[peers.node].parts:
-        with agent.open(part) as file:
-            if checksum(file.map()) == file.contents.checksum:
-                return ""
+    """Make sure that this node has an intact copy of the part. Return "", or why there is none."""
+    if _is_intact(part, agent):
+        return ""
     problem = "its checksum is wrong"
     # Each node begins with its successor, so that several spares ask different nodes.
     others = [*range(peers.node + 1, len(holdings)), *range(peers.node)]
@@ -65,6 +129,6 @@ def _obtain(part: Part, agent: Agent, peers: Peers, holdings: list[Holdings]) ->
             try:
                 peers.fetch(part, ranks[peers.local_rank % len(ranks)], buffer)
                 return ""
-            except OSError as error:
+            except UnusablePart as error:
                 problem = str(error)
     return f"rank {peers.rank} cannot get a part of the checkpoint ({problem})"

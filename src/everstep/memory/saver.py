@@ -1,293 +1,316 @@
-"""Saves checkpoints. The training thread copies the state, and a background thread does the rest.
+"""The background thread of a rank, which schedules saves and completes them (committer.py).
 
-The background threads of all ranks repeat these steps together:
+The threads of all ranks *poll* each other: each adds what it knows to one small reduction, and all
+act alike on the result. They do so at an interval, and whenever the training has something for them.
 
-1. They wait for the local copy, and compare checksums of the tensors that may be shared.
-2. They give the files to their agents, and fetch the replicas.
-3. They commit the checkpoint. Only then do the agents drop the previous one, whose files are reused.
-4. They agree on the step of the next save.
-
-A rank copies only its slice of the tensors that were equal on all ranks last time, and step 1
-verifies that they still are. If not, the save is repeated after the next step. A process's first
-save copies nothing: it finds out what is shared, and whether the nodes have enough memory.
-
-The training thread never waits for another rank's training thread, so a save cannot deadlock.
+In a regular save, the training thread never waits for another rank's training thread, so it cannot
+deadlock. Only the *last* save, at a stop or at the end of the loop, waits for all ranks.
 """
 
-import collections
 import dataclasses
 import math
 import queue
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable
 
 import msgspec
-import torch
 
-from everstep.core.memory.choice import replicated_node
-from everstep.core.memory.messages import Abort, CheckpointId, Choice, Commit, Drop, Keep, Part
+from everstep.core.memory.choice import Action, Choice
+from everstep.core.memory.interval import SaveCost
+from everstep.core.memory.messages import Discard, Drop, GetWriterState, Log, Stopped, WriterState
+from everstep.core.memory.parts import CheckpointId, CheckpointKind
 from everstep.memory.agent import Agent
-from everstep.memory.buffers import Buffer, checksum
-from everstep.memory.host_memory import allowing_growth, why_too_small
+from everstep.memory.committer import Committer, Copy, SaveRequest, SavingEnded
+from everstep.memory.health import HealthCheck
+from everstep.memory.options import Options
 from everstep.memory.peers import Peers
 from everstep.memory.schedule import Schedule
-from everstep.memory.state_files import LiveState, Sizes
 from everstep.memory.step_check import Comparison
+from everstep.monitor.progress_file import ProgressFile
 
-# After this many failed saves in a row, the checkpoint is dropped. The script's own may be newer.
-FAILURES_MAX = 3
+# The ranks poll at this interval, and with a directory at the second, to notice a stop soon.
+POLL_S = 2.0
+STOP_POLL_S = 0.25
 # When a rank dies, the others lose their connections, and soon stop. A rank that instead trains on
 # for this many seconds and steps has lost only its connection.
 DISCONNECTED_S = 60.0
 DISCONNECTED_STEPS = 3
 # A script that ends just after a resume waits this long for the line about the repeated step.
 COMPARISON_TIMEOUT_S = 5.0
-
-_UNEVEN = "the ranks have made different numbers of optimizer steps"
-# These are the keys of a rank's two buffers. A replica's buffer has its rank as the key.
-_OWN = -1
-_SLICE = -2
+# A rank waits this long for the others to reach the last save. They may instead be waiting for it
+# in a collective, which NCCL allows for 10 minutes.
+LAST_SAVE_TIMEOUT_S = 300.0
 
 
-class _Report(msgspec.Struct, frozen=True, kw_only=True):
-    """What one rank has copied, or what several have."""
+class _Poll(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """What one rank knows, or the maximum of each field over all ranks."""
 
-    # The step, and the number of steps in this epoch. It is None if the ranks differ in these.
-    place: tuple[int, int] | None = None
-    is_copied: bool = False
-    # The checksums of the regions that are equal on these ranks, by key.
-    checksums: dict[int, int] = {}
-    # The copy is valid only if these regions are equal on all ranks.
-    assumed_shared: set[int] = set()
-    # A rank saves no more. The reason is empty if its training loop is over.
-    is_last: bool = False
-    reason: str = ""
+    has_copy: bool
+    lacks_comparison: bool
+    # The training thread is not waiting in the last save.
+    is_training: bool
+    is_over: bool
+    reason: str
+    discarded_before: CheckpointId
+    wants_stop: bool
+    is_save_due: bool
+    is_write_due: bool
+    is_writing: bool
 
-    def merge(self, other: "_Report") -> "_Report":
-        return _Report(
-            place=self.place if self.place == other.place else None,
-            is_copied=self.is_copied and other.is_copied,
-            checksums=dict(self.checksums.items() & other.checksums.items()),
-            assumed_shared=self.assumed_shared | other.assumed_shared,
-            is_last=self.is_last or other.is_last,
-            reason=self.reason or other.reason,
-        )
+    def merge(self, other: "_Poll") -> "_Poll":
+        fields = self.__struct_fields__
+        return _Poll(**{name: max(getattr(self, name), getattr(other, name)) for name in fields})
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class _Copy:
-    """What the training thread hands to the background thread. It refers to no tensor."""
-
-    report: _Report
-    step: int = 0
-    sizes: Sizes = dataclasses.field(default_factory=lambda: Sizes({}, 0))
-    # The checksums of these copies are left to the background thread.
-    unhashed: dict[int, memoryview] = dataclasses.field(default_factory=dict)
-    began_at: float = 0.0
-    pause_s: float = 0.0
-    is_on_gpu: bool = False
+def _merge(one: list[Comparison], other: list[Comparison]) -> list[Comparison]:
+    return [one[0].merge(other[0])] if one and other else one + other
 
 
 class Saver:
     """Saves one rank's state. The public methods are for the training thread."""
 
-    def __init__(self, agent: Agent, peers: Peers, choice: Choice, every_steps: int | None) -> None:
+    def __init__(
+        self,
+        agent: Agent,
+        peers: Peers,
+        choice: Choice,
+        options: Options,
+        health: HealthCheck,
+        progress: ProgressFile,
+    ) -> None:
         self._agent = agent
         self._peers = peers
         self._generation = choice.generation
-        self._schedule = Schedule(choice, every_steps)
-        self._copies: queue.SimpleQueue[_Copy] = queue.SimpleQueue()
-        self._comparisons: queue.SimpleQueue[Comparison] = queue.SimpleQueue()
-        self._owes_comparison = choice.checkpoint is not None
-        self._thread = threading.Thread(target=self._run, name="everstep-memory", daemon=True)
-        self._failures = 0
-        self._disconnected_at = math.inf
+        self._directory = options.directory
+        self._progress = progress
+        self._committer = Committer(agent, peers, choice, health)
+        self.schedule = Schedule(
+            options.every_steps,
+            resumed_at=choice.checkpoint.step if choice.checkpoint else 0,
+            reached=choice.reached if choice.action is Action.RESUME else 0,
+        )
+        self._thread: threading.Thread | None = None
+        # The training thread sets these, and then the event.
+        self._changed = threading.Event()
+        self._copy: Copy | None = None
+        self._comparisons: list[Comparison] | None = None
+        self._last_request: SaveRequest | None = None
+        self._end_reason: str | None = None
+        self._discarded_before = CheckpointId()
         self._steps_disconnected = 0
-        # The training thread uses the remaining fields while a save is due, and the background
-        # thread at all other times.
-        self._next: dict[int, Buffer] = collections.defaultdict(Buffer)
-        self._committed: dict[int, Buffer] = collections.defaultdict(Buffer)
-        self._shared: set[int] = set()
-        self._differing: set[int] = set()
-        # The nodes are known to have room for a state of this size.
-        self._own_bytes_max = 0
-        self._shared_bytes_max = 0
+        # The handler of SIGTERM sets this.
+        self.wants_stop = False
+        # The background thread sets the remaining fields. In the last save it sends True for each
+        # copy that it wants, and False at its end.
+        self._turns: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._owes_comparison = choice.checkpoint is not None
+        self._shared_discard = CheckpointId()
+        self._disconnected_at = math.inf
+        self.has_stopped = False
+        # Why saving has ended before the first checkpoint of this process.
+        self.why_never_saved = ""
 
-    def start(self) -> None:
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def start(self, first_task: Callable[[], None]) -> None:
+        """From now on only the background thread uses the peers. It begins with `first_task`."""
+        self._progress.update(can_stop=bool(self._directory))
+        self._thread = threading.Thread(
+            target=self._run, args=(first_task,), name="everstep-memory", daemon=True
+        )
         self._thread.start()
 
-    def checkpoint_at(self, step: int) -> CheckpointId:
-        return CheckpointId(self._generation, step, self._peers.nonce, self._peers.world_size)
-
     def is_due(self, step: int) -> bool:
-        """Return whether to call `save` after this step. The answer is the same on all ranks."""
+        """Return whether to save after this step. The answer is the same on all ranks."""
         if time.monotonic() > self._disconnected_at + DISCONNECTED_S:
             self._steps_disconnected += 1
             if self._steps_disconnected == DISCONNECTED_STEPS:
                 self.drop("the connection between two ranks has failed")
-        return self._schedule.is_due(step)
+        return self.schedule.is_due(step)
 
-    def save(
-        self, state: Mapping[str, object], position: bytes, place: tuple[int, int], began_at: float
-    ) -> bool:
-        """Copy the state, or return False if it was only measured. `place` is as in _Report."""
-        live = LiveState(state, position, self._shared)
-        # Waiting for the script's own kernels is no cost of the save.
-        waiting_since = time.monotonic()
-        for device in live.gpus:
-            torch.cuda.synchronize(device)
-        began_at += time.monotonic() - waiting_since
+    def save(self, request: SaveRequest) -> CheckpointId | None:
+        """Copy the state, or return None if it was only measured."""
+        copy = self._committer.copy(request)
+        self.schedule.note_save(request.step, is_copied=copy.report.is_copied)
+        self._copy = copy
+        self._changed.set()
+        return copy.checkpoint if copy.report.is_copied else None
 
-        copies = {}
-        fits = (
-            live.sizes.own(live.shared) <= self._own_bytes_max
-            and live.sizes.shared(live.shared) <= self._shared_bytes_max
-        )
-        if fits:
-            own, slice_ = self._next[_OWN], self._next[_SLICE]
-            copies = live.copy(own, slice_, self._peers.local_rank, self._peers.local_size)
-        compared = live.large_keys() - self._differing
-        checksums = live.checksums(compared - copies.keys())
-        report = _Report(
-            place=place, is_copied=fits, checksums=checksums, assumed_shared=live.shared
-        )
-        copy = _Copy(
-            report=report,
-            step=place[0],
-            sizes=live.sizes,
-            unhashed={key: copies[key] for key in compared & copies.keys()},
-            began_at=began_at,
-            pause_s=time.monotonic() - began_at,
-            is_on_gpu=bool(live.gpus),
-        )
-        self._schedule.note_save(copy.step, is_copied=fits)
-        self._copies.put(copy)
-        return fits
+    def save_last(self, request: SaveRequest) -> None:
+        """Save, and wait until the agents have the checkpoint or the save has failed."""
+        if not self.is_running:
+            return
+        self._last_request = dataclasses.replace(request, state={})
+        self._changed.set()
+        try:
+            is_wanted = self._turns.get(timeout=LAST_SAVE_TIMEOUT_S)
+        except queue.Empty:
+            self._agent.warn(f"step {request.step:,} is not saved, since other ranks are not there")
+            self.stop()
+            return
+        while is_wanted:
+            self.save(request)
+            is_wanted = self._turns.get()
 
-    def report(self, comparison: Comparison) -> None:
-        """Log how the first repeated step has gone, in one line for all ranks."""
-        self._comparisons.put(comparison)
+    def report(self, comparison: Comparison | None) -> None:
+        """Log how the repeated steps have gone, if they were compared, in one line for all ranks."""
+        self._comparisons = [] if comparison is None else [comparison]
+        self._changed.set()
+
+    def share_discard(self, before: CheckpointId) -> None:
+        """Tell the other nodes, so that the loss of this one does not undo `discard()`."""
+        self._discarded_before = before
+        self._changed.set()
 
     def stop(self, reason: str = "") -> None:
         """Save no more on any rank. With a reason, the checkpoint is dropped too."""
-        self._copies.put(_Copy(report=_Report(is_last=True, reason=reason)))
-        self._schedule.stop()
+        self._end_reason = self._end_reason or reason
+        self._changed.set()
+        self.schedule.end()
+        self._progress.update(can_stop=False)
+        if self._thread is None:
+            self._peers.close()
 
     def wait_for_report(self) -> None:
-        if self._owes_comparison:
+        if self._owes_comparison and self._thread is not None:
             self._thread.join(COMPARISON_TIMEOUT_S)
+
+    def join(self) -> None:
+        if self._thread is not None:
+            self._thread.join()
 
     def drop(self, reason: str) -> None:
         """Drop this node's checkpoints, so that a restart does not go back ever further."""
         self._agent.tell(Drop(CheckpointId(self._generation + 1)))
-        self._agent.warn(f"training continues without in-memory checkpoints: {reason}")
+        also = f", and nothing more is written to {self._directory}" if self._directory else ""
+        self._agent.warn(f"training continues without in-memory checkpoints{also}: {reason}")
 
     # ---- the background thread
 
-    def _run(self) -> None:
+    def _run(self, first_task: Callable[[], None]) -> None:
         try:
-            while self._complete(self._copies.get()):
-                if self._owes_comparison:
-                    comparison = self._peers.all_reduce(self._comparisons.get(), Comparison.merge)
-                    self._agent.tell(comparison.line())
-                    self._owes_comparison = False
-                self._schedule.agree_on_next(self._peers)
+            try:
+                first_task()
+                self._save_until_last()
+                self._save_last()
+            except SavingEnded as ended:
+                self._end(str(ended))
         except OSError:
             self._disconnected_at = time.monotonic()
         finally:
-            self._schedule.stop()
+            self.schedule.end()
+            self._progress.update(can_stop=False)
             self._peers.close()
-            for buffer in (*self._next.values(), *self._committed.values()):
-                buffer.close()
+            self._committer.buffers.close()
+            self._turns.put(False)
 
-    def _complete(self, copy: _Copy) -> bool:
-        """Make a checkpoint of the ranks' copies, if they allow it. Return whether to continue."""
-        cpu_before_s = time.thread_time()
-        own = copy.report
-        own.checksums.update({key: checksum(data) for key, data in copy.unhashed.items()})
-        report = self._peers.all_reduce(own, _Report.merge)
-        if report.is_last:
-            self._end(report.reason)
-            return False
+    def _save_until_last(self) -> None:
+        """Make the regular checkpoints, until all ranks wait in `save_last`."""
+        # The first step to save at needs no agreement.
+        is_scheduled = True
+        is_brought_forward = False
+        while True:
+            self._changed.clear()
+            poll = self._poll()
+            is_stopping = self.schedule.stop_step < math.inf
+            is_write_due = poll.is_write_due and not poll.is_writing
+            if poll.has_copy:
+                self._complete(self._take_copy(is_last=False), is_written=is_write_due)
+                is_scheduled = False
+                is_brought_forward = False
+                continue
+            if poll.is_over and not self._owes_comparison:
+                raise SavingEnded(poll.reason)
+            if poll.wants_stop and not is_stopping:
+                self.schedule.agree_on_stop(self._peers)
+                is_stopping = True
+            if not poll.is_training:
+                return
+            if poll.is_save_due and not is_scheduled and not is_stopping:
+                is_scheduled = self._committer.prepare(may_wait=True)
+                if is_scheduled:
+                    self.schedule.agree_on_save(self._peers)
+            if is_write_due and is_scheduled and not is_brought_forward:
+                self.schedule.bring_forward(self._peers)
+                is_brought_forward = True
+            interval_s = STOP_POLL_S if self._directory else POLL_S
+            remaining_s = self.schedule.remaining_s()
+            self._changed.wait(remaining_s if 0 < remaining_s < interval_s else interval_s)
 
-        problem = _UNEVEN
-        if report.place is not None:
-            self._shared = set(report.checksums)
-            self._differing |= own.checksums.keys() - self._shared
-            if not report.is_copied or not report.assumed_shared <= self._shared:
-                return self._make_room(copy.sizes)
-            problem = self._replicate(self.checkpoint_at(copy.step))
-        self._conclude(copy, problem)
+    def _poll(self) -> _Poll:
+        writer = WriterState()
+        if self._directory and self._peers.local_rank == 0:
+            writer = self._agent.ask(GetWriterState(), WriterState)
+        # These two are read before the copy, which the training thread sets before them.
+        is_over = self._end_reason is not None
+        is_training = self._last_request is None
+        own = _Poll(
+            has_copy=self._copy is not None,
+            lacks_comparison=self._comparisons is None and not is_over,
+            is_training=is_training,
+            is_over=is_over,
+            reason=self._end_reason or "",
+            discarded_before=self._discarded_before,
+            wants_stop=self.wants_stop or writer.wants_stop,
+            is_save_due=self.schedule.remaining_s() <= 0,
+            is_write_due=writer.is_write_due,
+            is_writing=bool(writer.writing),
+        )
+        poll = self._peers.all_reduce(own, _Poll.merge)
+        if poll.discarded_before > self._shared_discard and self._peers.local_rank == 0:
+            self._shared_discard = poll.discarded_before
+            self._agent.tell(Discard(poll.discarded_before))
+        if self._owes_comparison and not poll.lacks_comparison:
+            for merged in self._peers.all_reduce(self._comparisons or [], _merge, list[Comparison]):
+                self._agent.tell(merged.line())
+            self._owes_comparison = False
+        return poll
 
-        # Background work takes time from the training only if that runs on the CPU too.
-        background_s = 0.0 if copy.is_on_gpu else time.thread_time() - cpu_before_s
-        self._schedule.note_cost(copy.step, copy.pause_s + background_s)
-        self._allocate(copy.sizes)
-        return True
+    def _take_copy(self, *, is_last: bool) -> Copy:
+        """Wait for this rank's copy. Return an empty one if the training will make none."""
+        while True:
+            self._changed.clear()
+            has_passed = self._last_request is not None and not is_last
+            will_make_none = has_passed or self._end_reason is not None
+            if (copy := self._copy) is not None:
+                self._copy = None
+                return copy
+            if will_make_none:
+                return Copy()
+            self._changed.wait()
 
-    def _replicate(self, checkpoint: CheckpointId) -> str:
-        """Give the files to the agent, and fetch the replicas. Return any rank's problem, or ""."""
-        peers = self._peers
-        parts = {
-            _OWN: Part(checkpoint, peers.rank),
-            _SLICE: Part(checkpoint, peers.local_rank, peers.local_size),
-        }
-        for key, part in parts.items():
-            self._agent.tell(Keep(part, self._next[key].contents()), self._next[key].descriptor)
-        peers.barrier()
-        partner = replicated_node(peers.node, len(peers.ranks_by_node))
-        if partner is None:
-            return ""
-        problem = ""
-        try:
-            for rank in peers.ranks_by_node[partner][peers.local_rank :: peers.local_size]:
-                peers.fetch(Part(checkpoint, rank), rank, self._next[rank])
-        except OSError as error:
-            problem = f"rank {peers.rank} cannot fetch a replica ({error})"
-        return peers.all_reduce(problem, max)
+    def _complete(self, copy: Copy, *, is_written: bool) -> None:
+        cost = self._committer.complete(copy, is_written=is_written)
+        if cost is not None:
+            cost = cost._replace(step_s=self.schedule.step_s)
+            cost = self._peers.all_reduce(cost, SaveCost.merge)
+            if text := self.schedule.note_cost(copy.checkpoint.step, cost):
+                self._agent.tell(Log(text))
 
-    def _conclude(self, copy: _Copy, problem: str) -> None:
-        """Commit or abort. Afterwards the agent holds none of the files in `_next`."""
-        checkpoint = self.checkpoint_at(copy.step)
-        if not problem:
-            self._agent.tell(Commit(checkpoint, time.monotonic() - copy.began_at))
-            self._next, self._committed = self._committed, self._next
-            self._failures = 0
-            return
-        self._agent.tell(Abort(checkpoint))
-        self._failures += 1
-        if self._failures == FAILURES_MAX:
-            self._agent.tell(Drop(checkpoint))
-            self._agent.warn(
-                f"in-memory checkpoints keep failing: {problem}. Until one succeeds, a restart "
-                "uses the script's own checkpoint"
-            )
-
-    def _make_room(self, sizes: Sizes) -> bool:
-        """Prepare for a state of this size, or return False if a node lacks the memory."""
-        for buffer in self._next.values():
-            buffer.free()
-        own_bytes = sizes.own(self._shared)
-        shared_bytes = sizes.shared(self._shared)
-        if reason := why_too_small(self._agent, self._peers, own_bytes, shared_bytes):
-            self._end(reason)
-            return False
-        self._own_bytes_max = allowing_growth(own_bytes)
-        self._shared_bytes_max = allowing_growth(shared_bytes)
-        self._allocate(sizes)
-        return True
-
-    def _allocate(self, sizes: Sizes) -> None:
-        """Allocate the next copy's memory now, so that the training does not wait for that."""
-        peers = self._peers
-        self._next[_OWN].resize(sizes.own(self._shared))
-        self._next[_SLICE].resize(sizes.of_slice(self._shared, peers.local_rank, peers.local_size))
+    def _save_last(self) -> None:
+        assert self._last_request is not None
+        is_stop = self.schedule.stop_step < math.inf
+        # No job could resume from the end of the loop, so a stop there keeps the previous step.
+        is_at_end = self._peers.all_reduce(self._last_request.kind is CheckpointKind.FINAL, max)
+        is_done = is_stop and is_at_end
+        while not is_done:
+            self._committer.prepare(may_wait=False)
+            self._turns.put(True)
+            cost = self._committer.complete(self._take_copy(is_last=True), is_written=True)
+            is_done = cost is not None
+        if is_stop:
+            # An agent may restart the job as soon as it knows, so all must have committed by then.
+            self._peers.barrier()
+            self._agent.tell(Stopped(self._last_request.step))
+            self.has_stopped = True
+        self._peers.barrier()
 
     def _end(self, reason: str) -> None:
-        unused = list(self._next.values())
-        if reason:
+        if self._directory and self._committer.committed.generation < self._generation:
+            self.why_never_saved = reason
+        elif reason:
             self.drop(reason)
-            unused += self._committed.values()
-        for buffer in unused:
-            buffer.free()
+        self._committer.buffers.free_unused(is_dropped=bool(reason))

@@ -1,4 +1,4 @@
-"""Decides after which step the ranks save next.
+"""Decides after which step the ranks save next, or stop.
 
 They must all save after the same step, without asking each other at each step. So when a save is
 wanted, their background threads pick a step that no rank has passed yet.
@@ -8,11 +8,10 @@ import math
 import threading
 import time
 
-from everstep.core.memory.messages import Choice
+from everstep.core.memory import interval
+from everstep.core.memory.interval import SaveCost
 from everstep.memory.peers import Peers
 
-# By default, saves take this share of the time. The rest of 1 % is for what is not measured.
-COST_SHARE = 0.008
 # Short steps may reach the next save before the previous one is complete. If saves take less than
 # this, the training waits for that. Otherwise the next save comes later.
 QUICK_SAVE_S = 1.0
@@ -25,69 +24,114 @@ AGREEMENT_TIMEOUT_S = 5.0
 class Schedule:
     """The training thread calls `is_due` and `note_save`, and the background thread the others."""
 
-    def __init__(self, choice: Choice, every_steps: int | None) -> None:
+    def __init__(self, every_steps: int | None, *, resumed_at: int = 0, reached: int = 0) -> None:
         self._every_steps = every_steps
         # The steps that a restart repeats are not saved again. So a script that fails at the same
         # step again does so before a newer checkpoint exists.
-        self._earliest_step = self._step_after(choice.reached)
+        self._earliest_step = self._step_after(max(resumed_at, reached))
         self._earliest_time = 0.0
-        self._is_stopped = threading.Event()
+        self._agreed = 0
+        self._costs: list[SaveCost] = []
+        self._has_reported_cost = False
         # The condition guards the remaining fields.
         self._changed = threading.Condition()
+        self._is_over = False
         # The first save only measures the state, as soon as the optimizer has created its own.
-        self._due: int | None = choice.checkpoint.step if choice.checkpoint else 1
-        self._passed = 0
+        self._due: float = resumed_at or 1
+        # After this step all ranks save and exit.
+        self.stop_step: float = math.inf
+        self._passed = resumed_at
+        self._passed_at = time.monotonic()
+        self.step_s = 0.0
         # At this step the training waits, up to the deadline, to learn whether a save is due.
         self._wanted: float = math.inf
         self._deadline = 0.0
         self._saved_at = 0.0
         self._are_saves_quick = True
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the latest save is complete, and the next one is agreed on or will never come."""
+        return self._due < math.inf or self._is_over
+
     def is_due(self, step: int) -> bool:
         with self._changed:
-            while self._due is None and step >= self._wanted and time.monotonic() < self._deadline:
+            while step >= self._wanted and not self._is_over and time.monotonic() < self._deadline:
                 self._changed.wait(self._deadline - time.monotonic())
+            if step > self._passed:
+                self.step_s = time.monotonic() - self._passed_at
+                self._passed_at = time.monotonic()
             self._passed = step
-            return self._due is not None and step >= self._due and not self._is_stopped.is_set()
+            return step >= min(self._due, self.stop_step) and not self._is_over
 
     def note_save(self, step: int, *, is_copied: bool) -> None:
         with self._changed:
-            self._due = None
+            self._due = math.inf
             self._passed = step
             self._saved_at = time.monotonic()
+            if self._wanted < math.inf:
+                # An agreement is under way, whose proposal still holds.
+                return
             self._deadline = self._saved_at + QUICK_SAVE_S
             if not is_copied:
                 self._wanted = max(step + 1, self._earliest_step)
             elif self._every_steps and self._are_saves_quick:
                 self._wanted = self._step_after(step)
-            else:
-                self._wanted = math.inf
 
-    def note_cost(self, step: int, cost_s: float) -> None:
-        """Begin the interval that follows the save of this step."""
+    def note_cost(self, step: int, cost: SaveCost) -> str:
+        """Begin the interval that follows the save of this step. Return anything to report."""
         with self._changed:
             self._are_saves_quick = time.monotonic() < self._saved_at + QUICK_SAVE_S
             self._earliest_step = self._step_after(step)
-            if self._every_steps is None:
-                self._earliest_time = self._saved_at + cost_s / COST_SHARE
+        if self._every_steps is not None:
+            return ""
+        self._costs = [*self._costs, cost][-interval.SAVES_COMPARED :]
+        typical = interval.typical(self._costs)
+        self._earliest_time = self._saved_at + interval.interval_s(typical)
+        if self._has_reported_cost or len(self._costs) == 1:
+            return ""
+        text = interval.about_high_cost(typical)
+        self._has_reported_cost = bool(text)
+        return text
 
-    def agree_on_next(self, peers: Peers) -> None:
-        self._is_stopped.wait(self._earliest_time - time.monotonic())
-        peers.barrier()
+    def remaining_s(self) -> float:
+        """Return how much is left of the interval."""
+        return self._earliest_time - time.monotonic()
+
+    def agree_on_save(self, peers: Peers) -> None:
+        self._agreed = self._propose(peers, self._earliest_step)
         with self._changed:
-            self._wanted = proposal = max(self._passed + 1, self._earliest_step)
-            self._deadline = time.monotonic() + AGREEMENT_TIMEOUT_S
-        due = peers.all_reduce(proposal, max)
-        with self._changed:
-            self._due = due
+            self._due = self._agreed
+            self._wanted = math.inf
             self._changed.notify()
 
-    def stop(self) -> None:
+    def bring_forward(self, peers: Peers) -> None:
+        """Move the agreed save to the nearest step, unless a rank has reached it already."""
+        step = self._propose(peers, 0)
+        with self._changed:
+            if step < self._agreed:
+                self._due = step
+            self._wanted = math.inf
+            self._changed.notify()
+
+    def agree_on_stop(self, peers: Peers) -> None:
+        step = self._propose(peers, 0)
+        with self._changed:
+            self.stop_step = step
+            self._wanted = math.inf
+            self._changed.notify()
+
+    def end(self) -> None:
         """Either thread may call this."""
-        self._is_stopped.set()
         with self._changed:
-            self._deadline = 0.0
+            self._is_over = True
             self._changed.notify()
+
+    def _propose(self, peers: Peers, earliest: int) -> int:
+        with self._changed:
+            self._wanted = proposal = max(self._passed + 1, earliest)
+            self._deadline = time.monotonic() + AGREEMENT_TIMEOUT_S
+        return peers.all_reduce(proposal, max)
 
     def _step_after(self, step: int) -> int:
         every_steps = self._every_steps or 1

@@ -9,7 +9,8 @@ import math
 
 import msgspec
 
-from everstep.core.memory.messages import GetStepRecord, Log, Part, PutStepRecord
+from everstep.core.memory.messages import GetStepRecord, Log, PutStepRecord
+from everstep.core.memory.parts import Part
 from everstep.errors import RecoveryFailed
 from everstep.memory.agent import Agent
 from everstep.recovery.batch_checksum import UNKNOWN

@@ -30,17 +30,35 @@ def memory_file(name: str) -> int:
 def free_memory_bytes() -> int:
     """Return how much this process may put into such files: on the machine, and in its cgroups."""
     free = _numbers_in(Path("/proc/meminfo"))["MemAvailable:"] << 10
-    for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
-        _, controllers, name = line.split(":", 2)
-        if controllers not in ("", "memory"):
-            continue
-        root = _CGROUPS / controllers
-        own = Path(name.lstrip("/"))
-        for folder in (own, *own.parents):
-            # A container sees only some of these folders, and "max" stands for no limit.
-            with contextlib.suppress(OSError, KeyError, ValueError):
-                free = min(free, _free_in_cgroup(root / folder))
+    for folder in _own_cgroups():
+        # "max" stands for no limit.
+        with contextlib.suppress(OSError, KeyError, ValueError):
+            free = min(free, _free_in_cgroup(folder))
     return free
+
+
+def oom_kills() -> int:
+    """Return how many processes the kernel has killed for lack of memory, or 0 if it hides that.
+
+    The count is for this process's cgroup, or else for the machine.
+    """
+    files = [it / name for it in _own_cgroups() for name in ("memory.events", "memory.oom_control")]
+    for file in (*files, Path("/proc/vmstat")):
+        with contextlib.suppress(OSError, KeyError, ValueError):
+            return _numbers_in(file)["oom_kill"]
+    return 0
+
+
+def _own_cgroups() -> list[Path]:
+    """Return the folders from the innermost cgroup outward. A container sees only some of them."""
+    folders = []
+    with contextlib.suppress(FileNotFoundError):
+        for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
+            _, controllers, name = line.split(":", 2)
+            if controllers in ("", "memory"):
+                own = Path(name.lstrip("/"))
+                folders += [_CGROUPS / controllers / folder for folder in (own, *own.parents)]
+    return folders
 
 
 def _free_in_cgroup(folder: Path) -> int:

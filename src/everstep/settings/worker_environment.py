@@ -167,6 +167,11 @@ def memory_keeper() -> str:
     return os.environ.get(MEMORY_KEEPER, "")
 
 
+def does_nccl_abort_on_error() -> bool:
+    """Return whether torch aborts a failed collective, after which its output is corrupt."""
+    return os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") in ("1", "2")
+
+
 def rerun_word() -> str:
     """Return the value of a `Rerun` (core/restarts/script_note.py)."""
     return os.environ.get(RERUN, "")

@@ -5,13 +5,15 @@ call fails (inprocess/). These private names are used:
 
 `_get_default_store`: nothing else returns the store that `init_process_group` has made.
 
-`_world.pg_map`: it lists every process group that the script has made. We abort them, and free
-them on a thread that nobody waits for.
+`_world.pg_map` and `_world.pg_backend_config`: they list every process group that the script has made.
+We abort them, and free them on a thread that nobody waits for.
 
 `_world.group_count`: torch names the next group after this counter, so it must be the same on all
 ranks. But torch also counts a group whose creation was interrupted, and only some ranks may have
 begun that group. So we set the counter before each call of a restartable function.
 """
+
+from typing import Any
 
 import torch
 import torch.distributed
@@ -46,7 +48,22 @@ def number_process_groups(first: int) -> None:
 
 def abort_nccl_groups() -> None:
     """End all operations of the script's NCCL groups without a result. Any thread may call this."""
-    for group, (backend, _) in tuple(torch.distributed.distributed_c10d._world.pg_map.items()):
-        # `backend` is a text such as "nccl" or "cpu:gloo,cuda:nccl".
-        if "nccl" in backend:
-            group._get_backend(torch.device("cuda")).abort()
+    for backend in _nccl_backends():
+        backend.abort()
+
+
+def has_nccl_failed() -> bool | None:
+    """Return whether a collective of the script's NCCL groups has failed, or None if torch hides it.
+
+    torch's watchdog records the error before it aborts the collective.
+    """
+    try:
+        return any(backend.get_error().name != "SUCCESS" for backend in _nccl_backends())
+    except (AttributeError, RuntimeError):
+        return None
+
+
+def _nccl_backends() -> list[Any]:
+    configs = tuple(torch.distributed.distributed_c10d._world.pg_backend_config.items())
+    # A config is a text such as "cpu:gloo,cuda:nccl".
+    return [group._get_backend(torch.device("cuda")) for group, it in configs if "nccl" in it]

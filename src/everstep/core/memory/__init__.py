@@ -1,5 +1,9 @@
 """The rules of in-memory checkpoints. everstep/memory/ explains the design and its terms.
 
-messages.py has what workers and their agent tell each other, inventory.py what an agent holds, and
-choice.py decides from which checkpoint a restart resumes.
+parts.py       the names of checkpoints and their files, and which node holds which
+history.py     what the agents remember of earlier attempts
+choice.py      decides whether, and from which checkpoint, a training resumes
+messages.py    what workers and their agent tell each other
+inventory.py   what one agent holds
+interval.py    the time between two saves
 """

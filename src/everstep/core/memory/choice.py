@@ -1,84 +1,264 @@
-"""Chooses the checkpoint from which a restart resumes, and says which node holds which parts."""
+"""Decides whether, and from which checkpoint, a training resumes.
+
+`choose` has all the rules, in order. docs/reference/memory-resume.md lists them for users.
+"""
 
 import collections
-from collections.abc import Collection, Sequence
+import enum
+import functools
+from collections.abc import Sequence
 
-from everstep.core.memory.messages import CheckpointId, Choice, FailureKind, Holdings, Part
+import msgspec
+from msgspec.structs import replace
+
+from everstep.core.memory.history import (
+    SAME_FAILURES_MAX,
+    AttemptRecord,
+    FailureKind,
+    Holdings,
+    Repeats,
+    StageHistory,
+    WorkerFailure,
+)
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, is_complete
 
 NONE_LEFT = "no complete checkpoint is in memory"
+DISCARDED = "the checkpoints were discarded, by memory.discard() or `everstep new-history`"
+STAGE_IS_COMPLETE = "its loop is empty, and a later training stage had begun"
+NAME_USED_TWICE = (
+    "a second training has the same name, so a restart could not tell the two apart. Give each "
+    'its own, as in es.MemoryCheckpointer(objects, name=f"fold{i}")'
+)
+_OTHER_WORLD_SIZE = "the world size has changed from {} to {}"
+_KEEP_WORLD_SIZE = (
+    "{}. Run the job with its earlier number of ranks, or load the objects with "
+    "es.MemoryCheckpointer.read() and train in another directory"
+)
 
 
-def choose(holdings: Sequence[Holdings], world_size: int) -> Choice:
-    """Choose the newest complete checkpoint, given what each node of the new attempt holds."""
-    previous = max(node.attempt.generation for node in holdings)
-    survivors = [node for node in holdings if node.attempt.generation == previous]
-    worst = max((node.attempt for node in survivors), key=lambda attempt: attempt.failure)
-    # The loss of a node explains whatever has happened on the others.
-    failure = worst.failure if len(survivors) >= worst.nodes else FailureKind.KILLED
+class Action(enum.Enum):
+    """What the ranks do."""
 
-    oldest_valid = max(node.oldest_valid for node in holdings)
+    RESUME = "resume from memory"
+    LOAD = "resume from the directory"
+    # The objects stay as the script has created or loaded them.
+    START = "start"
+    # Nothing is restored or saved, and the checkpoint stays.
+    SKIP = "skip"
+    # Nothing is restored or saved, and the checkpoint is dropped.
+    DISABLE = "disable"
+    # The job ends with an error, and nothing is changed.
+    REFUSE = "refuse"
+
+
+class Bounds(msgspec.Struct, frozen=True):
+    """The range of the outermost loop. A loop over a loader has no `stop`."""
+
+    start: int = 0
+    stop: int | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        return self.stop is not None and self.start >= self.stop
+
+
+class Situation(msgspec.Struct, frozen=True, kw_only=True):
+    """What the ranks of the new attempt know."""
+
+    world_size: int
+    # This is None if the script asks before its loop, with `restore()`.
+    bounds: Bounds | None = None
+    directory: str = ""
+    is_restart: bool = False
+    has_discarded: bool = False
+    # Why the checkpoint in memory, which was chosen first, could not be read.
+    damage: str = ""
+
+
+class Completion(msgspec.Struct, frozen=True, kw_only=True):
+    """The record, in the directory, that a stage's loop has ended. This is a stored format."""
+
+    generation: int = 0
+    stop: int | None = None
+    # The job has exited with code 0. Otherwise a later stage has begun.
+    has_job_finished: bool = False
+
+
+class Stored(msgspec.Struct, frozen=True, kw_only=True):
+    """What the directory has."""
+
+    checkpoints: tuple[CheckpointId, ...] = ()
+    # What is wrong with those that have turned out to be damaged.
+    damaged: tuple[tuple[CheckpointId, str], ...] = ()
+    completion: Completion = Completion()
+    # This is the highest of any checkpoint there, even if it is incomplete or set aside.
+    generation: int = 0
+
+
+class Choice(msgspec.Struct, frozen=True, kw_only=True):
+    """How a generation begins. All ranks compute the same."""
+
+    generation: int
+    nodes: int
+    action: Action = Action.START
+    checkpoint: CheckpointId | None = None
+    # Why the training does not resume from memory. It is empty at the job's first start.
+    reason: str = ""
+    # The previous attempt has completed this many steps.
+    reached: int = 0
+    history: StageHistory = StageHistory()
+    repeats: Repeats = Repeats()
+    # The checkpoints of the script's other training stages are rejected too.
+    rejects_all: bool = False
+    # If this resume keeps failing, the script will be left to resume by itself.
+    may_fall_back: bool = True
+    # A failed collective after this resume uses up no restart, since an exception on another node
+    # may have caused it.
+    excuses_communication: bool = True
+    # An earlier job has finished this training, so only a larger `stop` may continue it.
+    finished: Completion | None = None
+
+    @property
+    def is_stage_complete(self) -> bool:
+        completed = self.history.completed_generation
+        return self.checkpoint is not None and self.checkpoint.generation <= completed
+
+
+def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -> Choice:
+    """Decide, given what each node of the new attempt holds.
+
+    The directory matters only if the result with an empty `stored` is START. So a restart that
+    resumes from memory does not depend on the storage.
+    """
+    attempt = _previous_attempt(holdings)
+    history = functools.reduce(StageHistory.merge, (node.history for node in holdings))
+    survivors = [node for node in holdings if node.attempt.generation == attempt.generation]
+    bounds = situation.bounds
+    # With a directory, the script may have no resume code, and would begin at step 0 again.
+    has_own_resume = bounds is None or bounds.start > history.first_start
+    choice = Choice(
+        # The generation in between names the copy of a stored checkpoint.
+        generation=max(attempt.generation, stored.generation) + 2,
+        nodes=len(holdings),
+        reached=max(node.reached for node in survivors),
+        history=history,
+        repeats=attempt.repeats,
+        may_fall_back=has_own_resume or not situation.directory,
+        # Without this limit, a collective that fails at each attempt would restart the job forever.
+        excuses_communication=attempt.failure.kind is not FailureKind.COMMUNICATION,
+    )
+
+    is_used_twice = any(node.is_in_use for node in holdings)
+    if why := NAME_USED_TWICE if is_used_twice else history.why_disabled:
+        if situation.directory:
+            return replace(choice, action=Action.REFUSE, reason=why)
+        history = replace(history, why_disabled=why)
+        return replace(choice, action=Action.DISABLE, reason=why, history=history)
+    if situation.has_discarded:
+        return _rejecting(choice, DISCARDED)
+    if choice.may_fall_back and (why := _why_resuming_fails(attempt, situation)):
+        return replace(_rejecting(choice, why), rejects_all=True)
+
+    choice = _from_memory(choice, holdings, situation)
+    if choice.action is Action.START and situation.directory:
+        choice = _from_directory(choice, stored, situation)
+    if bounds is not None and (why := why_finished(choice, bounds)):
+        return replace(choice, action=Action.REFUSE, reason=why)
+    if bounds is not None and bounds.is_empty and choice.is_stage_complete:
+        return replace(choice, action=Action.SKIP, reason=STAGE_IS_COMPLETE)
+    return choice
+
+
+def why_finished(choice: Choice, bounds: Bounds) -> str:
+    """Return why this loop must not continue the stored training, or ""."""
+    if choice.finished is None:
+        return ""
+    stop = choice.finished.stop
+    if stop is not None and bounds.stop is not None and bounds.stop > stop:
+        return ""
+    extend = "" if stop is None else f", or a `stop` above {stop:,} to extend this one"
+    return f"this training has finished. Pass another directory for a new training{extend}"
+
+
+def _previous_attempt(holdings: Sequence[Holdings]) -> AttemptRecord:
+    """Return the record of the node whose failure has probably caused those of the others."""
+    generation = max(node.attempt.generation for node in holdings)
+    records = [node.attempt for node in holdings if node.attempt.generation == generation]
+    worst = max(records, key=lambda record: record.failure)
+    if len(records) < worst.nodes:
+        return replace(worst, failure=WorkerFailure(FailureKind.EXTERNAL))
+    return worst
+
+
+def _why_resuming_fails(attempt: AttemptRecord, situation: Situation) -> str:
+    cause = attempt.failure.cause
+    if attempt.is_failure_counted and attempt.repeats.count >= SAME_FAILURES_MAX:
+        return f"the job has failed at the same place after each of two resumes ({cause})"
+    # One exception is too little to reject what may be the only copy of the training.
+    if attempt.has_raised_after_resume and not situation.directory:
+        return f"the script failed after its last resume from memory ({cause})"
+    return ""
+
+
+def _rejecting(choice: Choice, reason: str) -> Choice:
+    history = replace(choice.history, rejected_before=CheckpointId(choice.generation))
+    return replace(choice, reason=reason, history=history, repeats=Repeats())
+
+
+def _from_memory(choice: Choice, holdings: Sequence[Holdings], situation: Situation) -> Choice:
+    replaced_before = max(node.oldest_valid for node in holdings)
+    rejected_before = choice.history.rejected_before
+    oldest_valid = max(replaced_before, rejected_before)
     by_checkpoint = collections.defaultdict(set)
     for node in holdings:
         for part in node.parts:
-            if part.checkpoint >= oldest_valid:
+            if part.checkpoint >= oldest_valid and part.checkpoint.kind is CheckpointKind.REGULAR:
                 by_checkpoint[part.checkpoint].add(part)
-    complete = [key for key, parts in by_checkpoint.items() if _is_complete(key, parts)]
-    newest = max(complete, default=None)
-    saved_world_size = max(by_checkpoint).world_size if by_checkpoint else world_size
-
-    reason = ""
-    if failure is FailureKind.RAISED:
-        reason = f"the script failed after its last resume from memory ({worst.cause})"
-    elif saved_world_size != world_size:
-        reason = f"the world size has changed from {saved_world_size} to {world_size}"
-    elif newest is None and (by_checkpoint or any(node.reached for node in holdings)):
-        reason = NONE_LEFT
-    checkpoint = None if reason else newest
-    return Choice(
-        generation=previous + 1,
-        nodes=len(holdings),
-        checkpoint=checkpoint,
-        reason=reason,
-        drops_all=failure is FailureKind.RAISED,
-        reached=max(checkpoint.step, *(node.reached for node in survivors)) if checkpoint else 0,
-        # Without this limit, a collective that fails at each attempt would restart the job forever.
-        excuses_communication=failure is not FailureKind.COMMUNICATION,
-    )
+    if by_checkpoint and max(by_checkpoint).world_size != situation.world_size:
+        return _with_other_world_size(choice, max(by_checkpoint), situation)
+    if situation.damage:
+        return replace(choice, reason=situation.damage)
+    if complete := [key for key, parts in by_checkpoint.items() if is_complete(key, parts)]:
+        return replace(choice, action=Action.RESUME, checkpoint=max(complete))
+    if rejected_before > replaced_before:
+        return replace(choice, reason=DISCARDED)
+    has_trained = bool(by_checkpoint) or any(node.reached for node in holdings)
+    return replace(choice, reason=NONE_LEFT if has_trained or situation.is_restart else "")
 
 
-def replicated_node(node: int, nodes: int) -> int | None:
-    """Return the node whose replica this one holds, or None in a job of one node.
+def _from_directory(choice: Choice, stored: Stored, situation: Situation) -> Choice:
+    rejected_before = choice.history.rejected_before
+    completion = stored.completion
+    if CheckpointId(completion.generation + 1) <= rejected_before:
+        completion = Completion()
+    finished_generation = completion.generation if completion.has_job_finished else 0
+    candidates = {
+        it
+        for it in stored.checkpoints
+        if it >= rejected_before
+        and (it.kind is CheckpointKind.REGULAR or it.generation <= finished_generation)
+    }
+    history = choice.history.merge(StageHistory(completed_generation=completion.generation))
+    choice = replace(choice, history=history)
+    if finished_generation and all(it.generation <= finished_generation for it in candidates):
+        choice = replace(choice, finished=completion)
 
-    The two are as far apart as possible, since neighbors tend to share a rack.
-    """
-    return (node + nodes // 2) % nodes if nodes > 1 else None
+    damaged = dict(stored.damaged)
+    if intact := candidates - damaged.keys():
+        if max(intact).world_size != situation.world_size:
+            return _with_other_world_size(choice, max(intact), situation)
+        return replace(choice, action=Action.LOAD, checkpoint=max(intact))
+    if damaged:
+        why = (
+            f"no intact checkpoint is left: {'; '.join(damaged.values())}. Restore these files "
+            "from a backup, or pass another directory to train from the start"
+        )
+        return replace(choice, action=Action.REFUSE, reason=why)
+    return choice
 
 
-def needed_parts(
-    checkpoint: CheckpointId,
-    node: int,
-    ranks_by_node: Sequence[Sequence[int]],
-    holdings: Sequence[Holdings],
-) -> list[Part]:
-    """Return what a node must hold of a complete checkpoint, including the replica."""
-    ranks = list(ranks_by_node[node])
-    if (partner := replicated_node(node, len(ranks_by_node))) is not None:
-        ranks += ranks_by_node[partner]
-    shared = _shared_parts(checkpoint, holdings[node].parts)
-    if not shared:
-        shared = _shared_parts(checkpoint, {part for each in holdings for part in each.parts})
-    return [*(Part(checkpoint, rank) for rank in ranks), *shared]
-
-
-def _is_complete(checkpoint: CheckpointId, parts: Collection[Part]) -> bool:
-    has_all_ranks = all(Part(checkpoint, rank) in parts for rank in range(checkpoint.world_size))
-    return has_all_ranks and bool(_shared_parts(checkpoint, parts))
-
-
-def _shared_parts(checkpoint: CheckpointId, parts: Collection[Part]) -> list[Part]:
-    """Return a full set of slices, if there is one. Each node has one slice per rank."""
-    for slices in sorted({part.slices for part in parts} - {0}):
-        wanted = [Part(checkpoint, index, slices) for index in range(slices)]
-        if all(part in parts for part in wanted):
-            return wanted
-    return []
+def _with_other_world_size(choice: Choice, saved: CheckpointId, situation: Situation) -> Choice:
+    why = _OTHER_WORLD_SIZE.format(saved.world_size, situation.world_size)
+    if situation.directory:
+        return replace(choice, action=Action.REFUSE, reason=_KEEP_WORLD_SIZE.format(why))
+    return replace(choice, reason=why)

@@ -4,22 +4,45 @@ import collections
 import dataclasses
 from collections.abc import Callable
 
-import msgspec
+from msgspec.structs import replace
 
-from everstep.core.memory.messages import (
-    Abort,
-    Attempt,
-    Begin,
-    CheckpointId,
-    Choice,
-    Commit,
-    Contents,
-    Drop,
+from everstep.core.memory.choice import Action, Bounds, Choice
+from everstep.core.memory.history import (
+    SAME_FAILURES_MAX,
+    AttemptRecord,
     FailureKind,
     Holdings,
+    StageHistory,
+    WorkerFailure,
+)
+from everstep.core.memory.messages import (
+    Abort,
+    Begin,
+    Commit,
+    Discard,
+    Drop,
+    EndAttempt,
+    EnterLoop,
     Keep,
-    Part,
     PutStepRecord,
+    Retain,
+    Update,
+    UseDirectory,
+)
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, Contents, Part
+
+# The checkpoints are freed after this many kills for lack of host memory without a commit in
+# between. The second number applies if the kernel does not confirm the cause, as when a scheduler
+# enforces the limit.
+CONFIRMED_KILLS_MAX = 2
+SUSPECTED_KILLS_MAX = 3
+# Freeing them can help only if they take this much, relative to the memory that is still free.
+CONFIRMED_SHARE_MIN = 0.01
+SUSPECTED_SHARE_MIN = 0.25
+
+NO_HOST_MEMORY = (
+    "workers were killed repeatedly, apparently for lack of the host memory that the checkpoints "
+    "held. Give the job more memory"
 )
 
 
@@ -30,6 +53,21 @@ class Stage:
     parts: dict[Part, Contents] = dataclasses.field(default_factory=dict)
     step_records: dict[Part, bytes] = dataclasses.field(default_factory=dict)
     oldest_valid: CheckpointId = dataclasses.field(default_factory=CheckpointId)
+    history: StageHistory = dataclasses.field(default_factory=StageHistory)
+    # How the latest training of this name has begun.
+    begin: Begin = dataclasses.field(default_factory=lambda: Begin(Choice(generation=0, nodes=0)))
+    bounds: Bounds | None = None
+    # That training belongs to the current attempt.
+    is_in_use: bool = False
+
+    @property
+    def total_bytes(self) -> int:
+        return sum(contents.size for contents in self.parts.values())
+
+    def checkpoints(self, kind: CheckpointKind) -> list[CheckpointId]:
+        """Return those of which the node holds parts and that are not rejected, newest first."""
+        held = {part.checkpoint for part in self.parts if part.checkpoint.kind is kind}
+        return sorted((it for it in held if it >= self.history.rejected_before), reverse=True)
 
     def retain(self, is_needed: Callable[[Part], bool]) -> None:
         self.parts = {part: it for part, it in self.parts.items() if is_needed(part)}
@@ -39,64 +77,158 @@ class Stage:
         self.oldest_valid = max(self.oldest_valid, checkpoint)
         self.retain(lambda part: part.checkpoint >= checkpoint)
 
+    def complete(self) -> None:
+        """Note that the loop has ended, and that a later stage begins."""
+        self.history = replace(self.history, completed_generation=self.begin.choice.generation)
+        self.retain(lambda part: part.checkpoint.kind is CheckpointKind.REGULAR)
+
 
 class Inventory:
     """The agent closes the file of each part that is no longer listed here."""
 
     def __init__(self) -> None:
         self.stages: dict[str, Stage] = collections.defaultdict(Stage)
-        self._attempt = Attempt()
+        # The name of the stage that has begun, or has entered its loop, most recently.
+        self.current = ""
+        self._attempt = AttemptRecord()
+        # Only the first choice of an attempt knows how the previous attempt has ended.
         self._first_choice: Choice | None = None
-        # The running workers have resumed in this way, and have made no newer checkpoint since.
-        self._resume: Choice | None = None
+        self._has_attempt_ended = False
+        self._confirmed_kills = 0
+        self._suspected_kills = 0
+        self._has_counted_kill = False
+        self._why_disabled = ""
+        self._has_just_disabled = False
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the current attempt has begun any training."""
+        return self._first_choice is not None and not self._has_attempt_ended
 
     def holdings(self, name: str, reached: int) -> Holdings:
         stage = self.stages[name]
         return Holdings(
             parts=frozenset(stage.parts),
-            total_bytes=sum(contents.size for contents in stage.parts.values()),
+            total_bytes=stage.total_bytes,
             oldest_valid=stage.oldest_valid,
+            history=stage.history.merge(StageHistory(why_disabled=self._why_disabled)),
             attempt=self._attempt,
             reached=reached,
+            is_in_use=stage.is_in_use,
         )
 
-    def apply(
-        self, name: str, update: Begin | Keep | Commit | Abort | Drop | PutStepRecord
-    ) -> None:
+    def apply(self, name: str, update: Update) -> None:
         stage = self.stages[name]
         match update:
-            case Begin(choice, parts):
-                self._attempt = Attempt(generation=choice.generation, nodes=choice.nodes)
-                # Only the first stage's choice knows how the previous attempt has ended.
-                self._first_choice = self._first_choice or choice
-                if choice.checkpoint is not None:
-                    self._resume = self._first_choice
-                stage.retain(parts.__contains__)
-                for each in self.stages.values() if choice.drops_all else [stage]:
-                    each.drop_before(choice.checkpoint or CheckpointId(choice.generation))
+            case UseDirectory(path=path, job=job):
+                stage.history = replace(stage.history, directory=path, job=job)
+            case Begin():
+                self.current = name
+                self._begin_attempt(update.choice)
+                self._begin_stage(stage, update)
+            case EnterLoop(bounds):
+                self.current = name
+                stage.bounds = bounds
+                if stage.begin.choice.checkpoint is None:
+                    stage.history = replace(stage.history, first_start=bounds.start)
+            case EndAttempt():
+                stage.is_in_use = False
+                self._has_attempt_ended = True
             case Keep(part, contents) if part.checkpoint >= stage.oldest_valid:
                 stage.parts[part] = contents
             case PutStepRecord(part, record):
                 stage.step_records[part] = record
+            case Retain(parts):
+                stage.retain(parts.__contains__)
             case Abort(checkpoint):
                 stage.retain(lambda part: part.checkpoint != checkpoint)
-            case Commit(checkpoint) | Drop(checkpoint):
+            case Commit(checkpoint) | Drop(checkpoint) if checkpoint.kind is CheckpointKind.REGULAR:
                 stage.drop_before(checkpoint)
-                self._resume = None
+                self._attempt = replace(self._attempt, has_committed=True)
+                self._confirmed_kills = 0
+                self._suspected_kills = 0
+            case Discard(before):
+                # The files stay until the next checkpoint, since a resume may be reading them.
+                before = before or CheckpointId(self._attempt.generation + 1)
+                stage.history = stage.history.merge(StageHistory(rejected_before=before))
 
-    def note_new_workers(self) -> None:
+    def _begin_attempt(self, choice: Choice) -> None:
+        if not self.has_begun:
+            self._first_choice = choice
+            self._has_attempt_ended = False
+            self._attempt = AttemptRecord(earlier_repeats=choice.repeats)
+        self._attempt = replace(self._attempt, generation=choice.generation, nodes=choice.nodes)
+        if choice.action in (Action.RESUME, Action.LOAD):
+            self._attempt = replace(self._attempt, has_resumed=True, has_committed=False)
+
+    def _begin_stage(self, stage: Stage, begin: Begin) -> None:
+        choice = begin.choice
+        stage.is_in_use = True
+        stage.history = stage.history.merge(choice.history)
+        if choice.action is Action.SKIP:
+            return
+        stage.begin = begin
+        stage.bounds = None
+        stage.retain(lambda part: part.checkpoint == choice.checkpoint)
+        stage.drop_before(choice.checkpoint or CheckpointId(choice.generation))
+        for each in self.stages.values() if choice.rejects_all else ():
+            each.history = replace(each.history, rejected_before=CheckpointId(choice.generation))
+            each.drop_before(CheckpointId(choice.generation))
+
+    # ---- failures
+
+    def note_workers_gone(self) -> None:
         self._first_choice = None
-        self._resume = None
+        self._has_counted_kill = False
+        self._has_just_disabled = False
+        for stage in self.stages.values():
+            stage.is_in_use = False
 
-    def note_failure(self, kind: FailureKind, cause: str) -> bool:
-        """Return whether a resume may have caused this failure, which then uses up no restart.
+    def note_failure(self, failure: WorkerFailure) -> bool:
+        """Return whether the checkpoints may have caused this failure, which then is not counted.
 
-        If the real cause is a kill on another node, that node counts the restart for all.
+        Such failures lead to the script's own resume, so they cannot restart the job forever. If the
+        real cause is a kill on another node, that node counts the restart for all.
         """
-        if self._resume is None:
+        choice = self._first_choice
+        if choice is None or self._has_just_disabled:
+            return self._has_just_disabled
+        if failure.kind > self._attempt.failure.kind:
+            self._attempt = replace(self._attempt, failure=failure)
+        attempt = self._attempt
+        if not attempt.has_resumed or not choice.may_fall_back:
             return False
-        if kind > self._attempt.failure:
-            self._attempt = msgspec.structs.replace(self._attempt, failure=kind, cause=cause)
-        if kind is FailureKind.COMMUNICATION:
-            return self._resume.excuses_communication and self._resume.nodes > 1
-        return kind is FailureKind.RAISED
+        if attempt.is_failure_counted and 1 < attempt.repeats.count <= SAME_FAILURES_MAX:
+            return True
+        if choice.history.directory or attempt.has_committed:
+            return False
+        if attempt.failure.kind is FailureKind.COMMUNICATION:
+            return choice.excuses_communication and choice.nodes > 1
+        return attempt.has_raised_after_resume
+
+    def note_kill(self, free_bytes: int, *, is_confirmed: bool) -> bool:
+        """Count a SIGKILL that the agent has not sent. Return whether to call `disable`.
+
+        It is confirmed if the kernel has killed a process for lack of memory during this attempt.
+        """
+        if self._has_counted_kill:
+            return False
+        self._has_counted_kill = True
+        held_bytes = sum(stage.total_bytes for stage in self.stages.values())
+        if is_confirmed and held_bytes > CONFIRMED_SHARE_MIN * max(free_bytes, 0):
+            self._confirmed_kills += 1
+        if held_bytes > SUSPECTED_SHARE_MIN * max(free_bytes, 0):
+            self._suspected_kills += 1
+        return (
+            self._confirmed_kills >= CONFIRMED_KILLS_MAX
+            or self._suspected_kills >= SUSPECTED_KILLS_MAX
+        )
+
+    def disable(self) -> None:
+        """Free all checkpoints, and save none for the rest of the job."""
+        self._why_disabled = NO_HOST_MEMORY
+        self._has_just_disabled = True
+        self._confirmed_kills = 0
+        self._suspected_kills = 0
+        for stage in self.stages.values():
+            stage.drop_before(CheckpointId(self._attempt.generation + 1))

@@ -1,88 +1,16 @@
 """The messages about in-memory checkpoints between a worker and its agent.
 
-A running agent may start workers of a later release, so give each new field a default.
+A running agent may start workers of a later release, so give each new field a default. If an agent
+must understand a change, increase VERSION. Workers do not use an agent of another version.
 """
-
-import enum
 
 import msgspec
 
+from everstep.core.memory.choice import Bounds, Choice
+from everstep.core.memory.history import FailureKind
+from everstep.core.memory.parts import CheckpointId, Contents, Part
 
-class CheckpointId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Identifies a checkpoint. Of two ids, the greater is the newer."""
-
-    # This grows each time that the ranks enter a training loop.
-    generation: int = 0
-    step: int = 0
-    # This tells apart equal generations of two sets of nodes that knew nothing of each other.
-    nonce: str = ""
-    world_size: int = 0
-
-
-class Part(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Names one file of a checkpoint."""
-
-    checkpoint: CheckpointId
-    # With 0 slices, the file has the state that only rank `index` has. Otherwise the shared state
-    # is divided into that many slices, and the file has slice `index`.
-    index: int
-    slices: int = 0
-
-
-class Contents(msgspec.Struct, frozen=True, array_like=True):
-    """How many bytes of a file are in use, and their checksum."""
-
-    size: int
-    checksum: int
-
-
-class FailureKind(enum.IntEnum):
-    """How a worker has failed. A greater kind on one rank may cause the lesser ones on others."""
-
-    NONE = 0
-    # A collective has failed or timed out.
-    COMMUNICATION = 1
-    RAISED = 2
-    KILLED = 3
-
-
-class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """What an agent knows of the latest generation in which it took part."""
-
-    generation: int = 0
-    nodes: int = 0
-    # These are set only if a worker has failed after a resume, and before a newer checkpoint.
-    failure: FailureKind = FailureKind.NONE
-    cause: str = ""
-
-
-class Holdings(msgspec.Struct, frozen=True, kw_only=True):
-    """What one agent has for the checkpointer of one name."""
-
-    parts: frozenset[Part] = frozenset()
-    total_bytes: int = 0
-    # Checkpoints before this one were replaced or dropped, although another node may have them.
-    oldest_valid: CheckpointId = CheckpointId()
-    attempt: Attempt = Attempt()
-    # The node's latest workers have completed this many steps.
-    reached: int = 0
-
-
-class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """How a generation begins. All ranks compute the same."""
-
-    generation: int
-    nodes: int
-    checkpoint: CheckpointId | None = None
-    # Why there is no checkpoint to resume from. It is empty at the job's first start.
-    reason: str = ""
-    # The checkpoints of the script's other training stages are dropped too.
-    drops_all: bool = False
-    # The previous attempt has completed this many steps.
-    reached: int = 0
-    # A failed collective after this resume uses up no restart, since an exception on another node
-    # may have caused it.
-    excuses_communication: bool = True
+VERSION = 2
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +20,23 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # Other nodes reach this one at this address.
     host: str
     token: bytes
+    # An earlier attempt has failed, and this one has not begun any training yet.
     is_restart: bool
+    allows_restarts: bool = True
+    version: int = 1
+
+
+class WriterState(msgspec.Struct, frozen=True, kw_only=True):
+    """What the agent needs from the workers of a stage with a directory."""
+
+    # The node has been asked to stop, so all ranks should save and exit.
+    wants_stop: bool = False
+    is_write_due: bool = False
+    # The files of these checkpoints are being written, and must not change.
+    writing: frozenset[CheckpointId] = frozenset()
+
+
+# ---- queries
 
 
 class GetNode(msgspec.Struct, frozen=True, tag=True):
@@ -103,21 +47,8 @@ class GetHoldings(msgspec.Struct, frozen=True, tag=True):
     """The answer is the Holdings."""
 
 
-class Begin(msgspec.Struct, frozen=True, tag=True):
-    """A generation begins, and needs only these parts.
-
-    The worker attaches a file, into which it will write the number of each completed step.
-    """
-
-    choice: Choice
-    parts: frozenset[Part]
-
-
-class Keep(msgspec.Struct, frozen=True, tag=True):
-    """Keep the attached file. It is complete, and does not change while the agent has it."""
-
-    part: Part
-    contents: Contents
+class GetWriterState(msgspec.Struct, frozen=True, tag=True):
+    """The answer is the WriterState."""
 
 
 class Open(msgspec.Struct, frozen=True, tag=True):
@@ -126,36 +57,62 @@ class Open(msgspec.Struct, frozen=True, tag=True):
     part: Part
 
 
-class Commit(msgspec.Struct, frozen=True, tag=True):
-    """This checkpoint is complete on all ranks and replicated, so drop the older ones."""
-
-    checkpoint: CheckpointId
-    age_s: float = 0.0
-
-
-class Abort(msgspec.Struct, frozen=True, tag=True):
-    """This checkpoint could not be completed, so drop its parts."""
-
-    checkpoint: CheckpointId
-
-
-class Drop(msgspec.Struct, frozen=True, tag=True):
-    """Drop the checkpoints before this one, although none replaces them."""
-
-    before: CheckpointId
-
-
-class PutStepRecord(msgspec.Struct, frozen=True, tag=True):
-    """Keep what a rank has noted of the step that follows a checkpoint."""
-
-    part: Part
-    record: bytes
-
-
 class GetStepRecord(msgspec.Struct, frozen=True, tag=True):
-    """The answer is that record, or no bytes."""
+    """The answer is the record of PutStepRecord, or no bytes."""
 
     part: Part
+
+
+# ---- the course of a training
+
+
+class UseDirectory(msgspec.Struct, frozen=True, tag=True, kw_only=True):
+    """Write this stage's checkpoints to the directory."""
+
+    path: str
+    job: str
+    every_s: float
+    # This node shows other jobs that the directory is in use.
+    holds_claim: bool
+    # These are the script's, with secrets removed.
+    arguments: tuple[str, ...] = ()
+
+
+class Begin(msgspec.Struct, frozen=True, tag=True):
+    """A generation begins, in which this node runs these ranks."""
+
+    choice: Choice
+    ranks: tuple[int, ...] = ()
+
+
+class Track(msgspec.Struct, frozen=True, tag=True):
+    """The attached file shows the progress of this rank (monitor/progress_file.py)."""
+
+    rank: int
+
+
+class EnterLoop(msgspec.Struct, frozen=True, tag=True):
+    """The stage's outermost loop begins."""
+
+    bounds: Bounds
+
+
+class Stopped(msgspec.Struct, frozen=True, tag=True):
+    """All ranks exit at this step, since a node was asked to stop."""
+
+    step: int
+
+
+class Refused(msgspec.Struct, frozen=True, tag=True):
+    """The worker raises a ConfigError, which a restart would raise again."""
+
+
+class EndAttempt(msgspec.Struct, frozen=True, tag=True):
+    """This rank's training has failed, and begins again without new workers (`es.restartable`)."""
+
+    rank: int = 0
+    kind: FailureKind = FailureKind.NONE
+    cause: str = ""
 
 
 class Log(msgspec.Struct, frozen=True, tag=True):
@@ -165,8 +122,59 @@ class Log(msgspec.Struct, frozen=True, tag=True):
     is_warning: bool = False
 
 
-Query = GetNode | GetHoldings | Open | GetStepRecord
-Update = Begin | Keep | Commit | Abort | Drop | PutStepRecord | Log
+# ---- the checkpoints
+
+
+class Keep(msgspec.Struct, frozen=True, tag=True):
+    """Keep the attached file. It is complete, and does not change while the agent has it."""
+
+    part: Part
+    contents: Contents
+
+
+class Retain(msgspec.Struct, frozen=True, tag=True):
+    """The resumed checkpoint is replicated again, so this node needs only these parts."""
+
+    parts: frozenset[Part]
+
+
+class Commit(msgspec.Struct, frozen=True, tag=True):
+    """This checkpoint is complete on all ranks and replicated, so drop the older ones."""
+
+    checkpoint: CheckpointId
+    age_s: float = 0.0
+    # All nodes write it to the directory.
+    is_written: bool = False
+
+
+class Abort(msgspec.Struct, frozen=True, tag=True):
+    """Drop the parts of this checkpoint, and stop writing it."""
+
+    checkpoint: CheckpointId
+
+
+class Drop(msgspec.Struct, frozen=True, tag=True):
+    """Drop the checkpoints before this one from memory, although none replaces them."""
+
+    before: CheckpointId
+
+
+class Discard(msgspec.Struct, frozen=True, tag=True):
+    """Reject the checkpoints before this one, or all so far, in memory and in the directory."""
+
+    before: CheckpointId | None = None
+
+
+class PutStepRecord(msgspec.Struct, frozen=True, tag=True):
+    """Keep what a rank has noted of the step that follows a checkpoint."""
+
+    part: Part
+    record: bytes
+
+
+Query = GetNode | GetHoldings | GetWriterState | Open | GetStepRecord
+_TrainingUpdate = UseDirectory | Begin | Track | EnterLoop | Stopped | Refused | EndAttempt | Log
+Update = _TrainingUpdate | Keep | Retain | Commit | Abort | Drop | Discard | PutStepRecord
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

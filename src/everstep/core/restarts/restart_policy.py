@@ -99,7 +99,7 @@ _NO_VERDICT_TEXT = "its script has finished, but the lighthouse is unreachable, 
 _NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
 _AFTER_LOOP_TEXT = "this happened after its training loop"
 _BAD_RESUME_TEXT = (
-    "this happened just after a resume from memory, so it does not count as a restart"
+    "the in-memory checkpoint may have caused this, so it does not count as a restart"
 )
 _HANGS_TEXT = "the main rank has finished, and these workers have been idle since"
 _RERUN_DONE_TEXT = (

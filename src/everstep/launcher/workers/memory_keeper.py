@@ -5,244 +5,269 @@ have a name in a file system, so the kernel frees them when the job ends, howeve
 """
 
 import contextlib
-import logging
+import math
 import os
 import secrets
-import signal
 import socket
-import struct
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from threading import Lock
 
 import msgspec
 
-from everstep.core.error_kinds import is_communication_error, is_crash
-from everstep.core.memory.inventory import Inventory
-from everstep.core.memory.messages import (
-    Begin,
-    Choice,
-    Commit,
-    Drop,
-    FailureKind,
-    GetHoldings,
-    GetNode,
-    GetStepRecord,
-    Keep,
-    Log,
-    Node,
-    Open,
-    Part,
-    Request,
-    Update,
-)
-from everstep.core.node_news import MemoryNews, NodeNews
+from everstep.core.memory import messages
+from everstep.core.memory.history import FailureKind, Place, WorkerFailure
+from everstep.core.memory.inventory import NO_HOST_MEMORY, Inventory
+from everstep.core.memory.parts import Part
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.launcher.config.settings import JobSettings, RunAs
-from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure
-from everstep.net.local_messages import receive_with_file, send_with_file
+from everstep.launcher.workers.memory_failures import classify, may_lack_host_memory
+from everstep.launcher.workers.memory_log import MemoryLog
+from everstep.launcher.workers.memory_writes import MemoryWrites
+from everstep.launcher.workers.report import Failure
+from everstep.monitor.progress_file import RankProgress, read_rank_progress
+from everstep.net.local_server import LocalServer
+from everstep.net.memory_file import free_memory_bytes, oom_kills
 from everstep.settings.worker_environment import MEMORY_KEEPER
 
-# A worker that has connected sends its request at once, unless it is suspended.
-REQUEST_TIMEOUT_S = 30.0
-BACKLOG = 1024
-# Unchanged news is repeated at this interval, for a lighthouse that has restarted.
-NEWS_INTERVAL_S = 10.0
-WARNINGS_MAX = 5
-_PEER_CREDENTIALS = struct.Struct("iII")
-_decoder = msgspec.msgpack.Decoder(Request)
-
-log = logging.getLogger("everstep.launcher")
+# The scheduler may end the job at any time. So a node writes the checkpoint that it holds once it
+# has waited this long, for the step boundary of a stop or for other nodes.
+WRITE_AFTER_S = 5.0
+EXIT_POLL_S = 0.02
 
 
 class MemoryKeeper:
-    """Serves the workers of this node on a thread, one request per connection."""
+    """Serves the workers of this node on a thread. Any thread may call the methods."""
 
-    def __init__(self, settings: JobSettings) -> None:
+    def __init__(self, settings: JobSettings, on_stopped: Callable[[int], None]) -> None:
+        """`on_stopped` gets the step at which all ranks exit, since a node was asked to stop."""
         self._settings = settings
+        self._on_stopped = on_stopped
         self._id = secrets.token_hex(8)
-        self._listener: socket.socket | None = None
-        self._thread = threading.Thread(target=self._serve, name="everstep-memory", daemon=True)
-        self._is_closing = threading.Event()
-        # Only the thread uses the descriptors: those of the parts, and of each stage's step count.
-        self._files: dict[tuple[str, Part], int] = {}
-        self._step_files: dict[str, int] = {}
+        self._server = LocalServer(f"everstep-{self._id}", messages.Request, self._handle)
+        self.log = MemoryLog()
         # The lock guards the remaining fields.
-        self._lock = threading.Lock()
+        self._lock = Lock()
         self._inventory = Inventory()
-        self._round = ""
+        # These are the descriptors of the parts, and of each stage's progress files by rank.
+        self._files: dict[tuple[str, Part], int] = {}
+        self._progress_files: dict[str, dict[int, int]] = {}
+        self._writes = MemoryWrites(self._id, self._inventory, self._files, self.log)
         self._find_host: Callable[[], str] = socket.getfqdn
+        self._has_job_finished = False
+        # These describe the latest workers.
         self._is_restart = False
-        self._logged: set[str] = set()
-        self._news: MemoryNews | None = None
-        self._saved_at: dict[str, float] = {}
-        self._news_due_at = 0.0
+        self._oom_kills_before = 0
+        self._wants_stop = False
+        self.has_stopped = False
+        self.has_refused = False
+        self._write_at = math.inf
 
     def prepare(self, round_: RoundInfo, find_host: Callable[[], str], *, is_restart: bool) -> None:
         """Get ready for new workers. `find_host` returns this node's address, and may be slow."""
+        self.log.begin_round(str(round_.round))
         with self._lock:
-            self._round = str(round_.round)
             self._find_host = find_host
             self._is_restart = is_restart
-            self._inventory.note_new_workers()
-            self._logged.clear()
-            self._news = None
-        if self._listener is None:
-            self._listener = socket.socket(socket.AF_UNIX)
-            self._listener.bind(f"\0everstep-{self._id}")
-            self._listener.listen(BACKLOG)
-            self._thread.start()
+            self._oom_kills_before = oom_kills()
+            self._wants_stop = False
+            self.has_stopped = False
+            self.has_refused = False
+            self._write_at = math.inf
+        self._server.start()
 
     def variables(self) -> dict[str, str]:
-        return {MEMORY_KEEPER: f"everstep-{self._id}"} if self._listener is not None else {}
+        return {MEMORY_KEEPER: self._server.name} if self._server.is_started else {}
+
+    @property
+    def has_directory(self) -> bool:
+        return bool(self._writes.writers)
+
+    def progress(self) -> list[RankProgress]:
+        """Return that of each of the latest workers, if they have begun a training."""
+        with self._lock:
+            has_begun = self._inventory.has_begun
+            return list(self._progress(self._inventory.current).values()) if has_begun else []
 
     def note_failure(self, failure: Failure) -> bool:
-        """Return whether a resume from memory may have caused this failure of the workers."""
-        kind = _kind_of(failure, writes_errors=self._settings.run_as is not RunAs.COMMAND)
-        with self._lock:
-            return self._inventory.note_failure(kind, f"rank {failure.rank}: {failure.cause}")
+        """Return whether the checkpoints may have caused this failure of the workers."""
+        writes_errors = self._settings.run_as is not RunAs.COMMAND
+        with self._changing():
+            if self.has_stopped or self.has_refused:
+                return False
+            if self._files and may_lack_host_memory(failure):
+                is_confirmed = oom_kills() > self._oom_kills_before
+                if self._inventory.note_kill(free_memory_bytes(), is_confirmed=is_confirmed):
+                    self._writes.write_held()
+                    self._inventory.disable()
+                    text = f"this node frees its in-memory checkpoints: {NO_HOST_MEMORY}"
+                    self.log.note("", messages.Log(text, is_warning=True))
+            classified = classify(failure, self._place(failure.rank), writes_errors=writes_errors)
+            return self._inventory.note_failure(classified)
 
-    def take_news(self) -> NodeNews | None:
-        """Return what the lighthouse should be told now, if anything."""
-        now = time.monotonic()
+    def note_operator(self) -> None:
+        """Note that an operator ends the workers, so their end says nothing of the checkpoint."""
         with self._lock:
-            if self._news is None or now < self._news_due_at:
-                return None
-            self._news_due_at = now + NEWS_INTERVAL_S
-            saved_at = self._saved_at.get(self._news.name)
-            age_s = None if saved_at is None else now - saved_at
-            news = msgspec.structs.replace(self._news, age_s=age_s)
-            return NodeNews(round=self._round, memory=news)
+            self._inventory.note_failure(WorkerFailure(FailureKind.EXTERNAL))
 
-    def close(self) -> None:
-        if self._listener is not None:
-            self._is_closing.set()
-            self._listener.shutdown(socket.SHUT_RDWR)
-            self._thread.join()
-            self._listener.close()
-        for descriptor in (*self._files.values(), *self._step_files.values()):
+    def discard_all(self) -> None:
+        with self._changing():
+            for name in list(self._inventory.stages):
+                self._update(name, messages.Discard())
+
+    # ---- stopping, and writing to the directory
+
+    def request_stop(self) -> None:
+        """Ask all ranks to save at a step boundary and exit. This node then leaves the job."""
+        with self._lock:
+            self._wants_stop = True
+            self._write_at = time.monotonic() + WRITE_AFTER_S
+            self._announce_leaving()
+
+    def note_waiting(self) -> None:
+        """Note that the workers are gone, and that the node waits for the next round."""
+        with self._lock:
+            self._write_at = time.monotonic() + WRITE_AFTER_S
+            self._inventory.note_workers_gone()
+
+    def poll(self) -> None:
+        with self._lock:
+            for writer in self._writes.writers.values():
+                writer.warn_if_slow()
+            if time.monotonic() < self._write_at:
+                return
+            self._write_at = math.inf
+            if self._wants_stop:
+                self._writes.write_committed(self._inventory.current)
+            else:
+                self._writes.write_held()
+
+    def begin_exit(self, *, has_job_finished: bool) -> None:
+        """Begin the last writes. The workers must be gone."""
+        self._server.close()
+        self._has_job_finished = has_job_finished
+        with self._lock:
+            self._announce_leaving()
+            if not has_job_finished:
+                self._writes.write_held()
+            for name, stage in self._inventory.stages.items():
+                if has_job_finished and stage.is_in_use:
+                    self._writes.write_completion(name, has_job_finished=True)
+
+    def close(self, is_interrupted: Callable[[], bool]) -> bool:
+        """Wait for the writes, and free everything. Return False if a checkpoint is not stored."""
+        for writer in self._writes.writers.values():
+            while writer.is_advancing() and not is_interrupted():
+                time.sleep(EXIT_POLL_S)
+            writer.cancel(lambda _: True)
+            if writer.claim is not None:
+                writer.claim.release()
+        with self._changing():
+            name = self._inventory.current
+            is_stored = self._writes.report_result(name, has_job_finished=self._has_job_finished)
+            for name, stage in self._inventory.stages.items():
+                stage.retain(lambda _: False)
+                self._close_progress_files(name)
+        return is_stored
+
+    def _announce_leaving(self) -> None:
+        for writer in self._writes.writers.values():
+            if writer.claim is not None:
+                writer.claim.is_leaving = True
+
+    # ---- the workers' requests
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Hold the lock, and then close the files that the inventory has dropped."""
+        with self._lock:
+            yield
+            stages = self._inventory.stages.items()
+            held = {(name, part) for name, stage in stages for part in stage.parts}
+            dropped = [self._files.pop(key) for key in self._files.keys() - held]
+        # Freeing a large file takes a while.
+        for descriptor in dropped:
             os.close(descriptor)
 
-    # ---- the thread
-
-    def _serve(self) -> None:
-        assert self._listener is not None
-        while not self._is_closing.is_set():
-            # A worker may die at any point of its request.
-            with contextlib.suppress(OSError), self._listener.accept()[0] as connection:
-                if _user_of(connection) == os.geteuid():
-                    connection.settimeout(REQUEST_TIMEOUT_S)
-                    self._handle(connection)
-
-    def _handle(self, connection: socket.socket) -> None:
-        request, received = receive_with_file(connection, _decoder)
+    def _handle(self, request: messages.Request, received: int | None) -> tuple[object, int | None]:
         name = request.name
-        answer: object = None
-        attached = None
-        with self._lock:
-            stages = self._inventory.stages
+        with self._changing():
+            stage = self._inventory.stages[name]
             match request.message:
-                case GetNode():
-                    answer = self._describe_node()
-                case GetHoldings():
-                    answer = self._inventory.holdings(name, self._reached(name))
-                case GetStepRecord(part):
-                    answer = stages[name].step_records.get(part, b"")
-                case Open(part):
-                    answer = stages[name].parts.get(part)
-                    attached = self._files.get((name, part))
+                case messages.GetNode():
+                    return self._describe_node(), None
+                case messages.GetHoldings():
+                    reached = max((it.step for it in self._progress(name).values()), default=0)
+                    return self._inventory.holdings(name, reached), None
+                case messages.GetWriterState():
+                    state = self._writes.writers[name].state()
+                    return msgspec.structs.replace(state, wants_stop=self._wants_stop), None
+                case messages.GetStepRecord(part):
+                    return stage.step_records.get(part, b""), None
+                case messages.Open(part):
+                    if part in stage.parts:
+                        return stage.parts[part], os.dup(self._files[name, part])
                 case update:
-                    self._update(name, update)
-            held = {(each, part) for each, stage in stages.items() for part in stage.parts}
-        # Freeing a large file takes a while, so that happens outside the lock.
-        if received is not None:
-            self._store(request, received)
-        for key in self._files.keys() - held:
-            os.close(self._files.pop(key))
-        send_with_file(connection, answer, attached)
+                    self._update(name, update, received)
+        return None, None
 
-    def _describe_node(self) -> Node:
-        token = self._settings.token or b""
-        return Node(id=self._id, host=self._find_host(), token=token, is_restart=self._is_restart)
+    def _describe_node(self) -> messages.Node:
+        settings = self._settings
+        return messages.Node(
+            id=self._id,
+            host=self._find_host(),
+            token=settings.token or b"",
+            # The failure may have come before a later stage had begun.
+            is_restart=self._is_restart and not self._inventory.has_begun,
+            allows_restarts=settings.has_automatic_restarts or settings.node.max_restarts > 0,
+            version=messages.VERSION,
+        )
 
-    def _store(self, request: Request, descriptor: int) -> None:
-        if isinstance(request.message, Keep):
-            key = (request.name, request.message.part)
-            replaced = self._files.get(key)
-            self._files[key] = descriptor
-        else:
-            replaced = self._step_files.get(request.name)
-            self._step_files[request.name] = descriptor
-        if replaced is not None:
-            os.close(replaced)
-
-    def _reached(self, name: str) -> int:
-        if name not in self._step_files:
-            return 0
-        return int.from_bytes(os.pread(self._step_files[name], 8, 0), "little")
-
-    def _update(self, name: str, update: Update) -> None:
-        if isinstance(update, Log):
-            self._log(name, update)
-            return
-        self._inventory.apply(name, update)
+    def _update(self, name: str, update: messages.Update, received: int | None = None) -> None:
         match update:
-            case Begin(choice):
-                self._announce(name, choice)
-            case Commit(checkpoint, age_s):
-                self._saved_at[name] = time.monotonic() - age_s
-                self._change_news(name, step=checkpoint.step)
-            case Drop():
-                self._change_news(name, step=None)
+            case messages.Keep(part) if received is not None:
+                if (name, part) in self._files:
+                    os.close(self._files[name, part])
+                self._files[name, part] = received
+            case messages.Begin():
+                self._close_progress_files(name)
+            case messages.Track(rank) if received is not None:
+                self._progress_files.setdefault(name, {})[rank] = received
+            case messages.EnterLoop():
+                self._complete_earlier_stages()
+            case messages.Drop():
+                self._writes.write_committed(name)
+            case messages.EndAttempt(rank, kind, cause):
+                self._inventory.note_failure(WorkerFailure(kind, self._place(rank), cause=cause))
+            case messages.Refused():
+                self.has_refused = True
+            case messages.Stopped(step) if not self.has_stopped:
+                self.has_stopped = True
+                self._inventory.note_failure(WorkerFailure(FailureKind.EXTERNAL))
+                self._on_stopped(step)
+        self._inventory.apply(name, update)
+        self.log.note(name, update)
+        self._writes.note(name, update)
 
-    def _announce(self, name: str, choice: Choice) -> None:
-        step = None if choice.checkpoint is None else choice.checkpoint.step
-        repeated = choice.reached - (step or 0)
-        warnings = self._news.warnings if self._news is not None else ()
-        self._news = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
-        self._change_news(name, step=step, resumed_at=step, repeated=repeated)
-        if step is not None:
-            steps = "1 step is" if repeated == 1 else f"{repeated:,} steps are"
-            text = f"resuming from the in-memory checkpoint of step {step:,}; {steps} repeated"
-            self._log(name, Log(text))
-        elif choice.reason:
-            text = f"the script resumes from its own checkpoint, if any, and not from memory: {choice.reason}"
-            self._log(name, Log(text, is_warning=True))
+    def _complete_earlier_stages(self) -> None:
+        for name, stage in self._inventory.stages.items():
+            is_noted = stage.history.completed_generation >= stage.begin.choice.generation
+            has_ended = any(it.has_left_loop for it in self._progress(name).values())
+            if stage.is_in_use and not is_noted and has_ended:
+                self._writes.write_completion(name, has_job_finished=False)
+                stage.complete()
 
-    def _log(self, name: str, line: Log) -> None:
-        text = f"{name}: {line.text}" if name else line.text
-        if text in self._logged:
-            return
-        self._logged.add(text)
-        log.log(logging.WARNING if line.is_warning else logging.INFO, "%s", text)
-        if line.is_warning:
-            news = self._news = self._news or MemoryNews(name=name)
-            self._change_news(news.name, warnings=(*news.warnings, text)[-WARNINGS_MAX:])
+    def _progress(self, name: str) -> dict[int, RankProgress]:
+        files = self._progress_files.get(name, {})
+        return {rank: read_rank_progress(descriptor) for rank, descriptor in files.items()}
 
-    def _change_news(self, name: str, **fields: object) -> None:
-        """Change the news, which is about the latest training stage."""
-        if self._news is not None and self._news.name == name:
-            self._news = msgspec.structs.replace(self._news, **fields)
-            self._news_due_at = 0.0
+    def _place(self, rank: int) -> Place:
+        name = self._inventory.current
+        by_rank = self._progress(name)
+        # Under `mp.spawn`, the agent's ranks are not those of the script.
+        progress = by_rank.get(rank) or min(by_rank.values(), default=RankProgress())
+        return Place(name, progress.phase, progress.step)
 
-
-def _user_of(connection: socket.socket) -> int:
-    packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    _, user, _ = _PEER_CREDENTIALS.unpack(packed)
-    return int(user)
-
-
-def _kind_of(failure: Failure, *, writes_errors: bool) -> FailureKind:
-    """Classify a failure. Under `--no-python`, a worker writes no file about its exception."""
-    if failure.was_asked_to_end:
-        return FailureKind.NONE
-    stack = failure.raised.stack if failure.raised is not None else ""
-    # A failure has a detail if the agent has killed the worker, as it does after a hang.
-    if failure.detail or failure.status.code in CODES_OF_SIGNALS or is_crash(stack):
-        return FailureKind.KILLED
-    # NCCL's watchdog aborts a rank whose collective has failed.
-    has_aborted = not stack and failure.status.signal == signal.SIGABRT
-    if failure.is_caused_by_peer or has_aborted or is_communication_error(stack):
-        return FailureKind.COMMUNICATION
-    has_raised = bool(stack) if writes_errors else bool(failure.status.code)
-    return FailureKind.RAISED if has_raised else FailureKind.KILLED
+    def _close_progress_files(self, name: str) -> None:
+        for descriptor in self._progress_files.pop(name, {}).values():
+            os.close(descriptor)

@@ -26,7 +26,13 @@ from typing import Any
 import msgspec
 
 from everstep.core.rendezvous.node_messages import RoundInfo
-from everstep.core.restarts.restart_events import ScriptsRun, StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.restart_events import (
+    CODE_CONFIGURATION,
+    ScriptsRun,
+    StartWorkers,
+    Stop,
+    WorkerGone,
+)
 from everstep.core.restarts.script_note import ScriptNote
 from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
@@ -433,7 +439,7 @@ class GroupWorkers:
         """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""
         worker.status = dying_status(worker.process.pid)
         worker.died_at = time.time() - (time.monotonic() - at)
-        is_clean = worker.status.is_clean or self._is_replaced
+        is_clean = worker.status.is_clean or self._is_replaced or self._node.memory.has_stopped
         self._client.worker_ended(
             worker.name_at_lighthouse,
             worker.failure().cause,
@@ -448,7 +454,7 @@ class GroupWorkers:
         worker.status = status
         failure = None
         root_cause = None
-        if not status.is_clean:
+        if not status.is_clean and not self._node.memory.has_stopped:
             failure = worker.failure()
             # The root cause may be another worker, which failed earlier and is still cleaning up.
             failed = [other for other in self._workers.values() if other.has_failed()]
@@ -485,7 +491,7 @@ class GroupWorkers:
             group=self._start.group,
             start_number=self._start.start_number,
             local_rank=local_rank,
-            code=status.code,
+            code=CODE_CONFIGURATION if failure and self._node.memory.has_refused else status.code,
             signal=status.signal,
             detail=detail,
             error=error,

@@ -1,0 +1,141 @@
+"""What the agents remember of a job's earlier attempts.
+
+Each attempt begins by merging what its nodes know. So a spare learns all of it.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.error_kinds import has_child_died, is_communication_error, is_hardware_fault
+from everstep.core.memory.parts import CheckpointId, Part
+
+# The first failure at one place, and two more after resuming.
+SAME_FAILURES_MAX = 3
+
+
+class Phase(enum.IntEnum):
+    """How far a rank has come in one training stage."""
+
+    # The script's own code runs, before the loop.
+    SETUP = 0
+    # Everstep loads the objects, or moves the loop to the checkpoint's position.
+    RESUMING = 1
+    # The loop runs, or the code after it.
+    TRAINING = 2
+
+
+class Place(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """Where a rank is in the script."""
+
+    name: str = ""
+    phase: Phase = Phase.SETUP
+    step: int = 0
+
+
+class FailureKind(enum.IntEnum):
+    """How a worker has failed. A greater kind on one rank may cause the lesser ones on others."""
+
+    NONE = 0
+    # A collective has failed or timed out.
+    COMMUNICATION = 1
+    RAISED = 2
+    # The worker was killed, has crashed, or has hung.
+    KILLED = 3
+    # Neither the script nor its state can be the cause: an operator, a broken GPU or a lost node is.
+    EXTERNAL = 4
+
+
+def kind_of_exception(traceback: str) -> FailureKind:
+    if is_hardware_fault(traceback):
+        return FailureKind.EXTERNAL
+    if has_child_died(traceback):
+        return FailureKind.KILLED
+    return FailureKind.COMMUNICATION if is_communication_error(traceback) else FailureKind.RAISED
+
+
+class WorkerFailure(msgspec.Struct, frozen=True, order=True):
+    """Of the failures of one attempt, the greatest is taken for the cause."""
+
+    kind: FailureKind = FailureKind.NONE
+    place: Place = Place()
+    # The exception shows a bug or a wrong value, rather than an outage.
+    is_permanent: bool = False
+    cause: str = ""
+
+
+class Repeats(msgspec.Struct, frozen=True):
+    """The latest attempts have failed this often in a row at one place."""
+
+    place: Place = Place()
+    count: int = 0
+
+
+class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """What an agent knows of the latest attempt in which its workers began a training."""
+
+    generation: int = 0
+    nodes: int = 0
+    has_resumed: bool = False
+    # The attempt has committed a checkpoint since its latest resume.
+    has_committed: bool = False
+    earlier_repeats: Repeats = Repeats()
+    failure: WorkerFailure = WorkerFailure()
+
+    @property
+    def is_failure_counted(self) -> bool:
+        """Whether the failure may come back at the same place, if the job resumes."""
+        failure = self.failure
+        if failure.kind is FailureKind.RAISED:
+            return failure.place.phase is not Phase.SETUP or failure.is_permanent
+        is_internal = failure.kind in (FailureKind.COMMUNICATION, FailureKind.KILLED)
+        return is_internal and failure.place.phase is Phase.TRAINING
+
+    @property
+    def has_raised_after_resume(self) -> bool:
+        has_raised = self.failure.kind is FailureKind.RAISED and self.is_failure_counted
+        return has_raised and self.has_resumed and not self.has_committed
+
+    @property
+    def repeats(self) -> Repeats:
+        """The repeated failures, including that of this attempt."""
+        earlier = self.earlier_repeats
+        if not self.is_failure_counted:
+            return earlier
+        is_repeated = self.has_resumed and self.failure.place == earlier.place
+        return Repeats(self.failure.place, earlier.count + 1 if is_repeated else 1)
+
+
+class StageHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known of the training stage of one name."""
+
+    # The checkpoints before this one must not be used, neither from memory nor from the directory.
+    rejected_before: CheckpointId = CheckpointId()
+    # Why this stage has no in-memory checkpoints for the rest of the job.
+    why_disabled: str = ""
+    # The loop of a later stage has begun after this generation's loop had ended.
+    completed_generation: int = 0
+    # The number at which the loop began when nothing was restored.
+    first_start: int = 0
+    # The directory that the job has claimed, and the job's random id in that claim.
+    directory: str = ""
+    job: str = ""
+
+    def merge(self, other: "StageHistory") -> "StageHistory":
+        fields = self.__struct_fields__
+        return StageHistory(**{it: max(getattr(self, it), getattr(other, it)) for it in fields})
+
+
+class Holdings(msgspec.Struct, frozen=True, kw_only=True):
+    """What one agent has for the training stage of one name."""
+
+    parts: frozenset[Part] = frozenset()
+    total_bytes: int = 0
+    # Checkpoints before this one were replaced or dropped, although another node may have them.
+    oldest_valid: CheckpointId = CheckpointId()
+    history: StageHistory = StageHistory()
+    attempt: AttemptRecord = AttemptRecord()
+    # The node's latest workers have completed this many steps.
+    reached: int = 0
+    # The current attempt has begun a training of this name already.
+    is_in_use: bool = False

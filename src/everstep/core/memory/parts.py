@@ -1,0 +1,71 @@
+"""Names checkpoints and their files, and says which node holds which."""
+
+import enum
+from collections.abc import Collection
+
+import msgspec
+
+
+class CheckpointKind(enum.IntEnum):
+    """A restart resumes from memory only if the checkpoint is REGULAR."""
+
+    REGULAR = 0
+    # The loop has ended. A loop that resumed here would not run, and so would not set the variables
+    # that the code after it needs. This serves to export or extend a finished training.
+    FINAL = 1
+    # This is a copy of a checkpoint in the directory. It is neither replicated nor written again.
+    LOADED = 2
+
+
+class CheckpointId(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """Identifies a checkpoint. Of two ids, the greater is the newer."""
+
+    # This grows each time that the ranks begin a training, also from one job to the next.
+    generation: int = 0
+    # The number of optimizer steps that the loop has made.
+    step: int = 0
+    # This tells apart equal generations of two sets of nodes that knew nothing of each other.
+    nonce: str = ""
+    world_size: int = 0
+    kind: CheckpointKind = CheckpointKind.REGULAR
+
+
+class Part(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """Names one file of a checkpoint."""
+
+    checkpoint: CheckpointId
+    # With 0 slices, the file has the state that only rank `index` has. Otherwise the shared state
+    # is divided into that many slices, and the file has slice `index`.
+    index: int
+    slices: int = 0
+
+
+class Contents(msgspec.Struct, frozen=True, array_like=True):
+    """How many bytes of a file are in use, and their checksum."""
+
+    size: int
+    checksum: int
+    # A file that is replicated also has a checksum for each chunk (memory/transfer.py).
+    chunks: tuple[int, ...] = ()
+
+
+def replicated_node(node: int, nodes: int) -> int | None:
+    """Return the node whose replica this one holds, or None in a job of one node.
+
+    The two are as far apart as possible, since neighbors tend to share a rack.
+    """
+    return (node + nodes // 2) % nodes if nodes > 1 else None
+
+
+def is_complete(checkpoint: CheckpointId, parts: Collection[Part]) -> bool:
+    has_all_ranks = all(Part(checkpoint, rank) in parts for rank in range(checkpoint.world_size))
+    return has_all_ranks and bool(shared_parts(checkpoint, parts))
+
+
+def shared_parts(checkpoint: CheckpointId, parts: Collection[Part]) -> list[Part]:
+    """Return a full set of slices, if there is one. Each node has one slice per rank."""
+    for slices in sorted({part.slices for part in parts} - {0}):
+        wanted = [Part(checkpoint, index, slices) for index in range(slices)]
+        if all(part in parts for part in wanted):
+            return wanted
+    return []

@@ -1,0 +1,50 @@
+"""Classifies a worker's failure for the rules of in-memory checkpoints (core/memory/)."""
+
+import signal
+
+from everstep.core.error_kinds import ErrorKind, has_child_died
+from everstep.core.memory.history import FailureKind, Place, WorkerFailure, kind_of_exception
+from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure
+
+
+def classify(failure: Failure, place: Place, *, writes_errors: bool) -> WorkerFailure:
+    """Under `--no-python`, a worker writes no file about its exception."""
+    return WorkerFailure(
+        kind=_kind_of(failure, writes_errors=writes_errors),
+        place=place,
+        is_permanent=failure.raised is not None and failure.raised.kind >= ErrorKind.WRONG_VALUE,
+        cause=f"rank {failure.rank}: {failure.cause}",
+    )
+
+
+def may_lack_host_memory(failure: Failure) -> bool:
+    """Return whether the worker, or a child of it, has ended as the OOM killer would end it."""
+    if failure.was_asked_to_end or failure.detail:
+        return False
+    if failure.raised is not None:
+        return has_child_died(failure.raised.stack)
+    return _signal_of(failure) == signal.SIGKILL
+
+
+def _signal_of(failure: Failure) -> int | None:
+    code = failure.status.code
+    if code is not None and code in CODES_OF_SIGNALS:
+        return CODES_OF_SIGNALS.index(code) + 1
+    return failure.status.signal
+
+
+def _kind_of(failure: Failure, *, writes_errors: bool) -> FailureKind:
+    if failure.was_asked_to_end:
+        return FailureKind.NONE
+    # A failure has a detail if the agent has killed the worker, as it does after a hang.
+    if failure.detail:
+        return FailureKind.KILLED
+    number = _signal_of(failure)
+    if number in (signal.SIGTERM, signal.SIGINT):
+        return FailureKind.EXTERNAL
+    if failure.raised is not None and failure.status.code not in CODES_OF_SIGNALS:
+        return kind_of_exception(failure.raised.stack)
+    # NCCL's watchdog aborts a rank whose collective has failed.
+    if failure.is_caused_by_peer or number == signal.SIGABRT:
+        return FailureKind.COMMUNICATION
+    return FailureKind.KILLED if number or writes_errors else FailureKind.RAISED

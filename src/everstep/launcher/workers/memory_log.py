@@ -1,0 +1,109 @@
+"""Logs what happens to a node's in-memory checkpoints, and reports it to the lighthouse."""
+
+import logging
+import threading
+import time
+
+import msgspec
+
+from everstep.core.memory.choice import Action, Choice
+from everstep.core.memory.messages import Begin, Commit, Discard, Drop, EndAttempt, Log, Update
+from everstep.core.node_news import MemoryNews, NodeNews
+from everstep.core.status.explanation import span
+
+# An unchanged report is repeated at this interval, for a lighthouse that has restarted.
+REPORT_INTERVAL_S = 10.0
+WARNINGS_MAX = 5
+
+log = logging.getLogger("everstep.launcher")
+
+
+class MemoryLog:
+    """Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._round = ""
+        self._logged: set[str] = set()
+        self._news: MemoryNews | None = None
+        self._saved_at: dict[str, float] = {}
+        self._news_due_at = 0.0
+
+    def begin_round(self, round_: str) -> None:
+        with self._lock:
+            self._round = round_
+            self._logged.clear()
+            self._news = None
+
+    def age_s(self, name: str) -> float | None:
+        """Return the age of the stage's checkpoint, or None if this node has not saved it."""
+        saved_at = self._saved_at.get(name)
+        return None if saved_at is None else time.monotonic() - saved_at
+
+    def take_news(self) -> NodeNews | None:
+        """Return what the lighthouse should be told now, if anything."""
+        now = time.monotonic()
+        with self._lock:
+            if self._news is None or now < self._news_due_at:
+                return None
+            self._news_due_at = now + REPORT_INTERVAL_S
+            news = msgspec.structs.replace(self._news, age_s=self.age_s(self._news.name))
+            return NodeNews(round=self._round, memory=news)
+
+    def note(self, name: str, update: Update) -> None:
+        with self._lock:
+            match update:
+                case Log():
+                    self._log(name, update)
+                case Begin(choice) if choice.action is Action.SKIP:
+                    self._log(name, Log(f"nothing is restored, since {choice.reason}"))
+                case Begin(choice):
+                    self._announce(name, choice)
+                case Commit(checkpoint, age_s):
+                    self._saved_at[name] = time.monotonic() - age_s
+                    self._change_news(name, step=checkpoint.step)
+                case Drop():
+                    self._change_news(name, step=None)
+                case Discard():
+                    self._log(name, Log("the checkpoints so far are discarded"))
+                    self._change_news(name, step=None)
+                case EndAttempt():
+                    self._logged.clear()
+
+    def _announce(self, name: str, choice: Choice) -> None:
+        step = None if choice.checkpoint is None else choice.checkpoint.step
+        repeated = 0 if step is None else max(0, choice.reached - step)
+        warnings = self._news.warnings if self._news is not None else ()
+        self._news = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
+        self._change_news(name, step=step, resumed_at=step, repeated=repeated)
+        match choice.action:
+            case Action.RESUME:
+                steps = "1 step is" if repeated == 1 else f"{repeated:,} steps are"
+                text = f"resuming from the in-memory checkpoint of step {step:,}; {steps} repeated"
+                age_s = self.age_s(name)
+                self._log(name, Log(text if age_s is None else f"{text} (saved {span(age_s)} ago)"))
+            case Action.LOAD:
+                # The workers log this resume, since they have read the checkpoint's record.
+                self._saved_at.pop(name, None)
+            case Action.DISABLE:
+                text = f"training continues without in-memory checkpoints: {choice.reason}"
+                self._log(name, Log(text, is_warning=True))
+            case Action.START if choice.reason:
+                text = "the script resumes from its own checkpoint, if any, and not from memory"
+                self._log(name, Log(f"{text}: {choice.reason}", is_warning=True))
+
+    def _log(self, name: str, line: Log) -> None:
+        text = f"{name}: {line.text}" if name else line.text
+        if text in self._logged:
+            return
+        self._logged.add(text)
+        log.log(logging.WARNING if line.is_warning else logging.INFO, "%s", text)
+        if line.is_warning:
+            news = self._news = self._news or MemoryNews(name=name)
+            self._change_news(news.name, warnings=(*news.warnings, text)[-WARNINGS_MAX:])
+
+    def _change_news(self, name: str, **fields: object) -> None:
+        """Change the report, which is about the latest training stage."""
+        if self._news is not None and self._news.name == name:
+            self._news = msgspec.structs.replace(self._news, **fields)
+            self._news_due_at = 0.0

@@ -1,0 +1,60 @@
+"""Stops the workers of a job without replica groups, at a step boundary if they can save there.
+
+Workers whose checkpointer has a directory get no signal when their node leaves the job. They save,
+and exit by themselves. The signal follows only if that fails.
+"""
+
+import logging
+import signal
+import time
+
+from everstep.core.restarts.group_state import LAST_STEP_S
+from everstep.core.restarts.restart_events import Stop
+from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.workers import GroupWorkers
+
+log = logging.getLogger("everstep.launcher")
+
+
+class MemoryStop:
+    """Use this on the thread of the agent's loop."""
+
+    def __init__(self, keeper: MemoryKeeper) -> None:
+        self._keeper = keeper
+        # The workers that are on their way to a step boundary, and the signal that they would get.
+        self._pending: tuple[GroupWorkers, int] | None = None
+        self._deadline = 0.0
+
+    def ask(self, workers: GroupWorkers, number: int, *, is_leaving: bool) -> None:
+        """Ask the workers to end. The node `is_leaving` after a signal or an operator's order."""
+        self._pending = (workers, number)
+        workers.steps.mark_stopping()
+        if is_leaving and self._can_workers_save():
+            log.info("all ranks save a checkpoint at the next step boundary")
+            self._keeper.request_stop()
+            self._deadline = time.monotonic() + LAST_STEP_S
+        else:
+            self.signal_now()
+
+    def poll(self) -> bool:
+        """Return whether the workers need more time to save."""
+        if self._pending and (time.monotonic() > self._deadline or not self._can_workers_save()):
+            self.signal_now()
+        return self._pending is not None
+
+    def signal_now(self) -> None:
+        """Stop waiting for a step boundary, if the agent does."""
+        pending, self._pending = self._pending, None
+        if pending is None or self._keeper.has_stopped:
+            return
+        workers, number = pending
+        progress = self._keeper.progress()
+        if number == signal.SIGTERM and progress and all(it.catches_sigterm for it in progress):
+            # SIGTERM would end these scripts at once, but Everstep's handler takes it for a request
+            # to save. And no handler runs in a rank that waits in a collective.
+            number = signal.SIGKILL
+        workers.stop(Stop.ASK, number)
+
+    def _can_workers_save(self) -> bool:
+        progress = self._keeper.progress()
+        return bool(progress) and all(it.can_stop for it in progress)

@@ -1,0 +1,130 @@
+"""Decides when an agent writes the checkpoints that it holds to their directories (storage/)."""
+
+import functools
+import os
+import time
+from collections.abc import Mapping
+
+from everstep.core.memory.choice import Completion
+from everstep.core.memory.inventory import Inventory
+from everstep.core.memory.messages import Abort, Begin, Commit, Discard, Log, Update, UseDirectory
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.launcher.workers.memory_log import MemoryLog
+from everstep.storage.directory import CheckpointRecord
+from everstep.storage.node_write import NodeWrite
+from everstep.storage.writer import Writer
+
+
+class MemoryWrites:
+    """The MemoryKeeper calls these methods with its lock held."""
+
+    def __init__(
+        self, node: str, inventory: Inventory, files: Mapping[tuple[str, Part], int], log: MemoryLog
+    ) -> None:
+        self._node = node
+        self._stages = inventory.stages
+        self._files = files
+        self._log = log
+        # Each stage with a directory has a writer.
+        self.writers: dict[str, Writer] = {}
+
+    def note(self, name: str, update: Update) -> None:
+        """Follow an update that the inventory has applied."""
+        if isinstance(update, UseDirectory) and name not in self.writers:
+            self.writers[name] = Writer(update, self._node, functools.partial(self._log.note, name))
+        match update:
+            case UseDirectory(holds_claim=True):
+                self.writers[name].hold_claim()
+            case Begin(choice) if choice.rejects_all:
+                for each in self.writers:
+                    self._reject(each)
+            case Commit(checkpoint, is_written=True):
+                self._write(name, checkpoint)
+            case Abort(checkpoint) if name in self.writers:
+                self.writers[name].cancel(lambda it: it == checkpoint)
+            case Discard() if name in self.writers:
+                self._reject(name)
+
+    def write_committed(self, name: str) -> None:
+        """Write the stage's committed checkpoint, whose files running workers do not change."""
+        stage = self._stages[name]
+        if stage.oldest_valid in stage.checkpoints(CheckpointKind.REGULAR):
+            self._write(name, stage.oldest_valid)
+
+    def write_held(self) -> None:
+        """Write all that the workers have left, since the nodes may differ in their last commit."""
+        for name in self.writers:
+            for checkpoint in self._stages[name].checkpoints(CheckpointKind.REGULAR):
+                self._write(name, checkpoint)
+
+    def write_completion(self, name: str, *, has_job_finished: bool) -> None:
+        stage = self._stages[name]
+        if name not in self.writers or stage.bounds is None:
+            return
+        finals = stage.checkpoints(CheckpointKind.FINAL)
+        if has_job_finished and finals:
+            self._write(name, finals[0])
+        else:
+            self.write_committed(name)
+        if 0 in stage.begin.ranks:
+            completion = Completion(
+                generation=stage.begin.choice.generation,
+                stop=stage.bounds.stop,
+                has_job_finished=has_job_finished,
+            )
+            self.writers[name].add(completion)
+
+    def report_result(self, name: str, *, has_job_finished: bool) -> bool:
+        """Say what has become of the stage's checkpoint. Return False if it should be stored."""
+        stage = self._stages[name]
+        held = stage.checkpoints(CheckpointKind.REGULAR)
+        if has_job_finished:
+            held = stage.checkpoints(CheckpointKind.FINAL) or held
+        if not held or (has_job_finished and not stage.is_in_use):
+            return True
+        writer = self.writers.get(name)
+        if writer is None:
+            if not has_job_finished:
+                text = (
+                    f"this node discards its in-memory checkpoint of step {held[-1].step:,}. With "
+                    "es.MemoryCheckpointer(..., directory=...), the next job would continue there"
+                )
+                self._log.note(name, Log(text, is_warning=True))
+            return True
+        stored = [it for it in writer.published if it >= held[-1] and it.kind is held[-1].kind]
+        if not stored:
+            text = f"the checkpoint of step {held[-1].step:,} is NOT complete in {writer.settings.path}"
+            self._log.note(name, Log(text, is_warning=True))
+        elif not has_job_finished:
+            text = f"saved step {max(stored).step:,}; the same command resumes from there"
+            self._log.note(name, Log(text))
+        return bool(stored)
+
+    def _reject(self, name: str) -> None:
+        before = self._stages[name].history.rejected_before
+        self.writers[name].cancel(lambda it: it < before)
+        self.writers[name].add(before)
+
+    def _write(self, name: str, checkpoint: CheckpointId) -> None:
+        writer = self.writers.get(name)
+        stage = self._stages[name]
+        if writer is None or checkpoint in writer.published | writer.state().writing:
+            return
+        record = CheckpointRecord(
+            saved_at=time.time() - (self._log.age_s(name) or 0.0),
+            arguments=writer.settings.arguments,
+            first_start=stage.history.first_start,
+        )
+        files = {
+            part: (os.dup(self._files[name, part]), contents)
+            for part, contents in stage.parts.items()
+            if part.checkpoint == checkpoint
+        }
+        write = NodeWrite(
+            directory=writer.directory,
+            checkpoint=checkpoint,
+            record=record,
+            files=files,
+            ranks=stage.begin.ranks,
+        )
+        writer.add(write)

@@ -1,0 +1,100 @@
+"""Takes turns with the buffers of a rank's checkpoints.
+
+Usually there are two sets: that of the committed checkpoint, and that of the next. But the agent may
+still be writing the older one to the directory when its turn comes. Then a third set takes its place
+until that write ends, if the node has the memory. Otherwise the next save waits.
+"""
+
+import collections
+import dataclasses
+import time
+
+from everstep.core.memory.messages import Abort, GetWriterState, WriterState
+from everstep.core.memory.parts import CheckpointId
+from everstep.memory.agent import Agent
+from everstep.memory.buffers import Buffer
+from everstep.net.memory_file import free_memory_bytes
+
+# These are the keys of a rank's two buffers. A replica's buffer has its rank as the key.
+OWN = -1
+SLICE = -2
+# The third sets of a node's ranks may take this share of its free memory.
+THIRD_SET_SHARE = 0.5
+# A write that delays a save for this long is canceled, since the storage may never answer.
+DELAY_MAX_S = 1800.0
+
+_DELAYED = (
+    "the next in-memory checkpoint waits for a slow write to the directory, since host memory has "
+    "no room for a third copy"
+)
+
+
+@dataclasses.dataclass
+class BufferSet:
+    by_key: dict[int, Buffer] = dataclasses.field(
+        default_factory=lambda: collections.defaultdict(Buffer)
+    )
+    # This is the checkpoint that was last committed in these buffers.
+    checkpoint: CheckpointId = dataclasses.field(default_factory=CheckpointId)
+
+    def free(self) -> None:
+        for buffer in self.by_key.values():
+            buffer.free()
+
+
+class BufferSets:
+    """The training thread fills `next` while a save is due. All else is for the background."""
+
+    def __init__(self, agent: Agent, local_size: int, *, has_directory: bool) -> None:
+        self._agent = agent
+        self._local_size = local_size
+        self._has_directory = has_directory
+        self.next = BufferSet()
+        self._committed = BufferSet()
+        self._being_written: list[BufferSet] = []
+        self._delayed_since: float | None = None
+
+    def commit(self, checkpoint: CheckpointId) -> None:
+        self.next.checkpoint = checkpoint
+        self.next, self._committed = self._committed, self.next
+
+    def claim_next(self, *, may_wait: bool) -> bool:
+        """Return whether `next` may be overwritten."""
+        writing = self._writing()
+        for each in self._being_written:
+            if each.checkpoint not in writing:
+                each.free()
+        self._being_written = [it for it in self._being_written if it.checkpoint in writing]
+        if self.next.checkpoint in writing:
+            size = sum(len(buffer.data) for buffer in self.next.by_key.values())
+            self._delayed_since = self._delayed_since or time.monotonic()
+            if size * self._local_size <= THIRD_SET_SHARE * free_memory_bytes():
+                self._being_written.append(self.next)
+                self.next = BufferSet()
+            elif may_wait and time.monotonic() < self._delayed_since + DELAY_MAX_S:
+                self._agent.warn(_DELAYED)
+                return False
+            else:
+                self._agent.tell(Abort(self.next.checkpoint))
+        self._delayed_since = None
+        return True
+
+    def free_unused(self, *, is_dropped: bool) -> None:
+        """Free what the agent does not need, even if a loader's workers have inherited it."""
+        unused = [self.next, *self._being_written]
+        if is_dropped:
+            unused.append(self._committed)
+        writing = self._writing()
+        for each in unused:
+            if each.checkpoint not in writing:
+                each.free()
+
+    def close(self) -> None:
+        for each in (self.next, self._committed, *self._being_written):
+            for buffer in each.by_key.values():
+                buffer.close()
+
+    def _writing(self) -> frozenset[CheckpointId]:
+        if not self._has_directory:
+            return frozenset()
+        return self._agent.ask(GetWriterState(), WriterState).writing

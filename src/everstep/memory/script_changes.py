@@ -1,0 +1,116 @@
+"""Keeps what the script changes between `restore()` and its loop, or says that it cannot.
+
+The loop loads the checkpoint again, to undo the code at the start of an epoch. *Settings* are put
+back after each such load: the numbers and strings, and short lists of them, in the objects'
+attributes, in dicts and in parameter groups. Any other change is undone, with a warning.
+"""
+
+import copy
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from everstep.memory.objects import Objects
+from everstep.recovery.checksums import tensor_checksums
+from everstep.recovery.layout import as_bytes, lay_out
+from everstep.recovery.manifest import SCALARS, encode
+
+DEPTH_MAX = 3
+ITEMS_MAX = 1000
+NAMED_MAX = 5
+
+_MISSING = object()
+
+
+class ScriptChanges:
+    """Call the methods in the order of their definition."""
+
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+        self._checksums: dict[str, object] = {}
+        # The settings after `restore()`, and later only the changed ones, by table and key.
+        self._settings: dict[tuple[str, object], object] = {}
+        self._changed_objects: list[str] = []
+
+    def note_restored(self, state: Mapping[str, object]) -> None:
+        self._checksums = _checksums_of(state)
+        self._settings = self._read_settings()
+
+    def find(self, state: Mapping[str, object]) -> bool:
+        """Return whether the script has changed anything since then."""
+        before = self._checksums
+        self._checksums = _checksums_of(state)
+        self._changed_objects = [it for it in before if before[it] != self._checksums.get(it)]
+        self._settings = {
+            place: value
+            for place, value in self._read_settings().items()
+            if repr(self._settings.get(place, _MISSING)) != repr(value)
+        }
+        return bool(self._changed_objects)
+
+    def put_back(self) -> list[str]:
+        """Call this after each load. It returns a phrase for each setting that the load had undone."""
+        tables = dict(self._tables()) if self._settings else {}
+        phrases = []
+        for (path, key), value in self._settings.items():
+            if path in tables and repr(loaded := tables[path].get(key, _MISSING)) != repr(value):
+                if isinstance(loaded, list) and isinstance(value, list):
+                    loaded[:] = value
+                else:
+                    tables[path][key] = copy.copy(value)
+                phrases.append(f"{path}.{key} to {value!r:.60}")
+        return phrases
+
+    def warnings(self, kept: list[str], state: Mapping[str, object]) -> Iterator[str]:
+        """Say what has become of the changes, given the result of `put_back`."""
+        if kept:
+            yield (
+                f"after restore(), the script has set {', '.join(kept[:NAMED_MAX])}. That is kept, "
+                "so the result may differ from that of an undisturbed run"
+            )
+        loaded = _checksums_of({name: state[name] for name in self._changed_objects})
+        if undone := [repr(name) for name in loaded if loaded[name] != self._checksums[name]]:
+            yield (
+                f"the script has changed {', '.join(undone)} after restore(), and the loop undoes "
+                "that. Only numbers and strings are kept. Make other changes within the loop"
+            )
+
+    def _read_settings(self) -> dict[tuple[str, object], object]:
+        return {
+            (path, key): copy.copy(value)
+            for path, table in self._tables()
+            for key, value in table.items()
+            if _is_setting(value)
+        }
+
+    def _tables(self) -> Iterator[tuple[str, dict[Any, Any]]]:
+        for name, it in self._objects.by_name.items():
+            if isinstance(it, torch.optim.Optimizer):
+                for index, group in enumerate(it.param_groups):
+                    yield f"{name}.param_groups[{index}]", group
+            elif not isinstance(it, torch.nn.Module):
+                table = it if isinstance(it, dict) else getattr(it, "__dict__", {})
+                yield from _nested_tables(name, table, DEPTH_MAX)
+
+
+def _nested_tables(path: str, table: Any, depth: int) -> Iterator[tuple[str, dict[Any, Any]]]:
+    if isinstance(table, dict) and depth and len(table) <= ITEMS_MAX:
+        yield path, table
+        for key, value in table.items():
+            yield from _nested_tables(f"{path}.{key}", value, depth - 1)
+
+
+def _is_setting(value: Any) -> bool:
+    items = value if type(value) in (list, tuple) else [value]
+    return len(items) <= ITEMS_MAX and all(isinstance(it, tuple(SCALARS)) for it in items)
+
+
+def _checksums_of(state: Mapping[str, object]) -> dict[str, object]:
+    checksums: dict[str, object] = {}
+    # The entry without a name has the gradients.
+    for name in filter(None, state):
+        manifest, sources = lay_out({name: state[name]})
+        tensors = {str(index): as_bytes(source) for index, source in enumerate(sources)}
+        checksums[name] = (encode(manifest), tensor_checksums(tensors))
+    return checksums

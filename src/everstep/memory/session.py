@@ -1,0 +1,519 @@
+"""The in-memory checkpoints of one training, on one rank. This file knows no loop and no loader.
+
+The script's loops (training.py) and the trainers' adapters drive a Session in the same way:
+
+    session = Session.open(options, bounds)     # None if nothing can be saved
+    session.restore(objects)                    # optional, for the script's own `restore()`
+    session.begin(objects, bounds)
+    if session.position is not None:            # the caller's own bytes, from `save`
+        session.load()                          # optional, as often as needed on the way there
+        session.resume()                        # at the point of the save
+    for each step:
+        if session.is_due():
+            session.save(position)              # raises TrainingStopped at a stop
+        ...
+        session.end_step()
+    session.save_final(position)                # only if the loop has run to its end
+    session.finish()                            # in any case
+
+All ranks make the same calls, on their training threads. Only `discard` is not collective.
+"""
+
+import contextlib
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Collection, Iterator
+
+import msgspec
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from everstep.collectives.torch_private.tracing import untraced
+from everstep.core.memory import messages
+from everstep.core.memory.choice import (
+    STAGE_IS_COMPLETE,
+    Action,
+    Bounds,
+    Choice,
+    Situation,
+    why_finished,
+)
+from everstep.core.memory.history import FailureKind, Phase, kind_of_exception
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.errors import ConfigError, PeerLost, RecoveryFailed, first_line
+from everstep.inspection.saved_values import SavedValues
+from everstep.memory import resume
+from everstep.memory.agent import Agent
+from everstep.memory.committer import SaveRequest
+from everstep.memory.connect import connect
+from everstep.memory.forgotten import ForgottenState
+from everstep.memory.health import HealthCheck
+from everstep.memory.objects import Objects
+from everstep.memory.optimizer_steps import OptimizerSteps
+from everstep.memory.options import Options
+from everstep.memory.peers import Peers
+from everstep.memory.random_state import States, get_states, set_states
+from everstep.memory.saver import Saver
+from everstep.memory.script_changes import ScriptChanges
+from everstep.memory.state_files import read_position, read_state
+from everstep.memory.step_check import FirstExecution, Integers, Repetition
+from everstep.memory.stop_signal import StopSignal, TrainingStopped
+from everstep.monitor.progress_file import ProgressFile
+from everstep.monitor.saves import not_a_hang
+from everstep.recovery.batch_checksum import UNKNOWN
+from everstep.running_function import RUNNING, at_early_end
+from everstep.settings.worker_environment import memory_keeper
+
+# This is the key of the unused gradients in the state. No object has this name.
+_GRADIENTS = ""
+
+OTHER_LOOPS = (
+    "the script's loops differ from those in which the checkpoint was saved. After a restart, only "
+    "the start of memory.epochs() or memory.steps() may change"
+)
+_NO_RESTARTS = (
+    "a failed worker ends this job, and its in-memory checkpoints are lost with it. Pass "
+    "--max-restarts to `everstep run`, or `directory=` to es.MemoryCheckpointer"
+)
+_CANNOT_LOAD = (
+    "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "
+    "script, or pass another directory. es.MemoryCheckpointer.read() returns the stored objects"
+)
+_LOADS_AGAIN = (
+    "another training stage has come between restore() and the loop, so the loop loads the "
+    "checkpoint again. That undoes any setting that the script has changed in between"
+)
+
+
+class _Saved(msgspec.Struct, frozen=True, kw_only=True):
+    """What a checkpoint has besides the objects. This is a stored format."""
+
+    position: bytes
+    generators: States
+    integers: Integers = {}
+    steps_in_epoch: int = 0
+    batch_checksum: int = UNKNOWN
+
+
+class Session:
+    """Create this with `open`."""
+
+    # This is the session that has most recently loaded or trained any objects.
+    _latest: "weakref.ref[Session] | None" = None
+
+    # `restore` or `begin` sets these.
+    objects: Objects
+    optimizers: OptimizerSteps
+    # `begin` sets these.
+    saver: Saver
+    _health: HealthCheck
+    _forgotten: ForgottenState
+
+    def __init__(
+        self, options: Options, agent: Agent, peers: Peers, choice: Choice, parts: list[Part]
+    ) -> None:
+        self.options = options
+        self.agent = agent
+        self.rank = peers.rank
+        self._peers = peers
+        self._choice = choice
+        # The parts to resume from, if any: the rank's own, and then the slices.
+        self._parts = parts
+        # This is the checkpoint's, until the training has resumed there.
+        self._saved: _Saved | None = None
+        # The number of optimizer steps, including those before the checkpoint.
+        self.step = 0
+        self.was_restored = False
+        # The caller may replace this, to have the loop's integer variables compared after a resume.
+        self.integers: Callable[[], Integers] = dict
+        self._progress = ProgressFile()
+        self._replicas = resume.Replicas(agent, peers, choice, parts)
+        self._changes: ScriptChanges | None = None
+        self._keeps_changes = False
+        self._check: FirstExecution | Repetition | None = None
+        self._has_begun = False
+        self._has_discarded = False
+        self._has_saved = False
+        self._follows_step = False
+        # `state_dict()` may step an optimizer, in order to initialize it.
+        self._is_reading_state = False
+        self._at_finish = contextlib.ExitStack()
+
+    @classmethod
+    def open(
+        cls, options: Options, bounds: Bounds | None = None, *, has_discarded: bool = False
+    ) -> "Session | None":
+        """Meet the other ranks, and choose a checkpoint. Return None if nothing is to be saved.
+
+        Pass no `bounds` only if the script has a resume of its own, to which the job can fall back.
+        """
+        agent = Agent(memory_keeper(), options.name)
+        with _failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
+            if (connected := connect(agent, options)) is None:
+                return None
+            node, peers = connected
+            on_error.callback(peers.close)
+            at_early_end(lambda error: _end_attempt(agent, peers.rank, error))
+            situation = Situation(
+                world_size=peers.world_size,
+                bounds=bounds,
+                directory=options.directory,
+                is_restart=node.is_restart,
+                has_discarded=has_discarded,
+            )
+            try:
+                choice, parts = resume.begin(agent, peers, options, situation)
+                if choice.action is Action.REFUSE:
+                    raise ConfigError(choice.reason)
+            except ConfigError as error:
+                refusal = _refusal(agent, options, str(error))
+                peers.barrier()
+                raise refusal from None
+            if choice.action in (Action.SKIP, Action.DISABLE):
+                return None
+            if not (node.allows_restarts or options.directory or RUNNING):
+                agent.warn(_NO_RESTARTS)
+            session = cls(options, agent, peers, choice, parts)
+            session._start()
+            on_error.pop_all()
+        return session
+
+    def _start(self) -> None:
+        self._progress.open(self._choice.reached if self._parts else 0)
+        self._at_finish.callback(self._progress.close)
+        self.agent.tell(messages.Track(self.rank), self._progress.descriptor)
+        at_early_end(self._on_early_end)
+        self._replicas.start()
+        if self._parts:
+            self.step = self._parts[0].checkpoint.step
+            with self.agent.open(self._parts[0]) as file:
+                self._saved = msgspec.msgpack.decode(read_position(file.map()), type=_Saved)
+
+    @property
+    def position(self) -> bytes | None:
+        """The position at which the training is to resume, or None if it has or need not."""
+        return None if self._saved is None else self._saved.position
+
+    def any_rank(self, flag: bool) -> bool:
+        """Wait for all ranks, without a timeout. This works only until `resume` is called."""
+        with _failing_with_peers():
+            return self._peers.all_reduce(flag, max)
+
+    # ---- beginning
+
+    def restore(self, objects: Objects) -> bool:
+        """Load the objects before the loop. Return False if there is no checkpoint."""
+        self._adopt(objects)
+        if self._saved is None:
+            return False
+        self._changes = None
+        self._progress.update(phase=Phase.RESUMING)
+        self.load()
+        self._changes = ScriptChanges(objects)
+        self._changes.note_restored(self._state())
+        self._progress.update(phase=Phase.SETUP)
+        self.was_restored = True
+        return True
+
+    def begin(self, objects: Objects, bounds: Bounds) -> bool:
+        """Enter the outermost loop. Return False, and finish, if it is to restore nothing."""
+        self._adopt(objects)
+        if self.any_rank(self._has_discarded):
+            self.discard()
+            self._choice = msgspec.structs.replace(
+                self._choice, action=Action.START, checkpoint=None, finished=None
+            )
+            self._saved = None
+            self._changes = None
+            self.step = 0
+        if why := why_finished(self._choice, bounds):
+            raise _refusal(self.agent, self.options, why)
+        are_objects_restored = Session._latest is not None and Session._latest() is self
+        if bounds.is_empty and self._choice.is_stage_complete and not are_objects_restored:
+            self.agent.tell(messages.Log(f"nothing is restored, since {STAGE_IS_COMPLETE}"))
+            self.finish()
+            return False
+
+        self.agent.tell(messages.EnterLoop(bounds))
+        self._progress.update(phase=Phase.RESUMING)
+        self._find_changes(are_objects_restored=are_objects_restored)
+        Session._latest = weakref.ref(self)
+        self._forgotten = ForgottenState(objects)
+        self._health = HealthCheck(objects)
+        self.saver = Saver(
+            self.agent, self._peers, self._choice, self.options, self._health, self._progress
+        )
+        self._has_begun = True
+        hook = untraced(lambda optimizer, *_: self._after_optimizer_step(optimizer))
+        self._at_finish.enter_context(register_optimizer_step_post_hook(hook))
+        if self._saved is None:
+            self._start_saving()
+        return True
+
+    def _adopt(self, objects: Objects) -> None:
+        self.objects = objects
+        self.optimizers = OptimizerSteps(objects.by_name)
+
+    def _find_changes(self, *, are_objects_restored: bool) -> None:
+        changes, self._changes = self._changes, None
+        if changes is None:
+            return
+        if not are_objects_restored:
+            self.agent.tell(messages.Log(_LOADS_AGAIN))
+        elif self.any_rank(changes.find(self._state())):
+            self.load()
+            kept = changes.put_back()
+            for warning in changes.warnings(kept, self._state()):
+                self.agent.warn(warning)
+            self._changes = changes
+            self._keeps_changes = self.any_rank(bool(kept))
+
+    def _start_saving(self) -> None:
+        if warning := self._health.note_start():
+            self.agent.warn(warning)
+        self.saver.start(self._replicas.finish)
+        handler = StopSignal(self.saver)
+        catches_sigterm = bool(self.options.directory) and handler.install()
+        self._at_finish.callback(handler.remove)
+        self._progress.update(step=self.step, phase=Phase.TRAINING, catches_sigterm=catches_sigterm)
+
+    # ---- resuming
+
+    def load(self, without: Collection[object] = (), *, is_final: bool = False) -> None:
+        """Load the objects, except for these, which the caller restores itself."""
+        Session._latest = weakref.ref(self)
+        # The files are mapped only briefly, or a loader's workers would keep them alive.
+        files = []
+        for part in self._parts:
+            with self.agent.open(part) as file:
+                files.append(file.map())
+        try:
+            state = read_state(files, self._state(without), self.objects.dicts())
+            with self._reading_state():
+                self.objects.load(state, is_final=is_final)
+            if is_final:
+                self.optimizers.restore_gradients(state[_GRADIENTS])
+        except Exception as error:
+            # The script's objects may raise anything.
+            if self.options.directory and _kind_of(error) is FailureKind.RAISED:
+                raise self.mismatch(str(error)) from error
+            raise
+        if self._changes is not None:
+            self._changes.put_back()
+
+    def mismatch(self, why: str) -> Exception:
+        """Return what to raise if the checkpoint does not fit the script.
+
+        With a directory, that ends the job. Otherwise the script restarts, and resumes by itself.
+        """
+        if self.options.directory:
+            return _refusal(self.agent, self.options, _CANNOT_LOAD.format(why))
+        return RecoveryFailed(why)
+
+    def resume(self, without: Collection[object] = (), batch_checksum: int = UNKNOWN) -> None:
+        """Put everything as it was at the save, and begin to check the next step."""
+        saved = self._saved
+        assert saved is not None
+        self.load(without, is_final=True)
+        set_states(self.objects.generators(), saved.generators)
+        self._saved = None
+        if self._keeps_changes:
+            self.saver.report(None)
+        else:
+            self._check = check = Repetition(self.agent, self._parts[0])
+            check.note_start(saved.integers, self.integers())
+            check.note_batch(saved.batch_checksum, batch_checksum)
+        self._start_saving()
+        # As the first save of this process, this only measures the state.
+        self.save(saved.position, without, batch_checksum, saved.steps_in_epoch)
+
+    # ---- steps
+
+    def _after_optimizer_step(self, optimizer: Optimizer) -> None:
+        followed = self.optimizers.followed(optimizer)
+        if self._is_reading_state or followed is None:
+            return
+        if self._saved is not None:
+            raise self.mismatch(OTHER_LOOPS)
+        is_first = not self.optimizers.stepped
+        self.optimizers.note_step(followed)
+        if is_first:
+            self._progress.update(step=self.step + 1)
+            if self._check is not None:
+                self._check.note_optimizer_step(self.optimizers.learning_rates())
+
+    def begin_iteration(self) -> None:
+        """Note that gradients may accumulate from now on, so no save is due before the next step."""
+        self._follows_step = False
+
+    def end_step(self, *, is_step: bool = False) -> bool:
+        """Count a step if an optimizer has made one since the last call, and return whether it has.
+
+        A trainer that counts its steps itself, including the skipped ones, passes `is_step`.
+        """
+        if not self.optimizers.stepped and not is_step:
+            return False
+        if self._check is not None:
+            self._check.note_end(self.optimizers.learning_rates(), self.integers())
+            self._end_check()
+        self.step += 1
+        if is_step:
+            self._progress.update(step=self.step)
+        self._follows_step = self.optimizers.end_step()
+        return True
+
+    def _end_check(self) -> None:
+        if isinstance(self._check, Repetition):
+            self.saver.report(self._check.comparison)
+        self._check = None
+
+    # ---- saving
+
+    def is_due(self) -> bool:
+        """Return whether to call `save` now. If the loop cannot, the save stays due."""
+        is_due = self._follows_step and self.saver.is_due(self.step)
+        if self.saver.why_never_saved:
+            why = f"in-memory checkpoints are impossible: {self.saver.why_never_saved}"
+            raise _refusal(self.agent, self.options, why)
+        return is_due
+
+    def save(
+        self,
+        position: bytes,
+        without: Collection[object] = (),
+        batch_checksum: int = UNKNOWN,
+        steps_in_epoch: int = 0,
+        kind: CheckpointKind = CheckpointKind.REGULAR,
+    ) -> None:
+        """Save between two steps. `batch_checksum` is that of the next batch, if it was read."""
+        began_at = time.monotonic()
+        saved = _Saved(
+            position=position,
+            generators=get_states(self.objects.generators()),
+            integers=self.integers(),
+            steps_in_epoch=steps_in_epoch,
+            batch_checksum=batch_checksum,
+        )
+        try:
+            state = self._state(without)
+            request = SaveRequest(
+                state=state,
+                position=msgspec.msgpack.encode(saved),
+                step=self.step,
+                steps_in_epoch=steps_in_epoch,
+                kind=kind,
+                began_at=began_at,
+            )
+            if kind is CheckpointKind.FINAL or self.step >= self.saver.schedule.stop_step:
+                self._save_last(request)
+                return
+            checkpoint = self.saver.save(request)
+        except (ConfigError, OSError) as error:
+            # At the first step nothing is lost yet. Later, the training is worth more.
+            if not self._has_saved and isinstance(error, ConfigError):
+                self.agent.tell(messages.Refused())
+                raise ConfigError(f"es.MemoryCheckpointer cannot save: {error}") from None
+            self.saver.stop(str(error))
+            return
+        if checkpoint is not None:
+            self._check = FirstExecution(self.agent, Part(checkpoint, self.rank))
+        if self.rank == 0:
+            self._warn_of_forgotten_state(state, without)
+        self._has_saved = True
+
+    def save_final(self, position: bytes, without: Collection[object] = ()) -> None:
+        """With a directory, save at the end of the loop. A larger `stop` resumes at `position`."""
+        if self.options.directory and self.step and self._saved is None:
+            self.save(position, without, kind=CheckpointKind.FINAL)
+
+    def _save_last(self, request: SaveRequest) -> None:
+        self._end_check()
+        with not_a_hang():
+            self.saver.save_last(request)
+        if self.saver.has_stopped:
+            raise TrainingStopped
+
+    @contextlib.contextmanager
+    def _reading_state(self) -> Iterator[None]:
+        self._is_reading_state = True
+        try:
+            yield
+        finally:
+            self._is_reading_state = False
+
+    def _state(self, without: Collection[object] = ()) -> dict[str, object]:
+        with self._reading_state():
+            state = self.objects.state(without=without)
+        return state | {_GRADIENTS: self.optimizers.unused_gradients()}
+
+    def _warn_of_forgotten_state(
+        self, state: dict[str, object], without: Collection[object]
+    ) -> None:
+        if self._has_saved:
+            warnings = self._forgotten.look()
+        else:
+            del state[_GRADIENTS]
+            saved = SavedValues(state, self.objects.by_name)
+            state.clear()
+            saved.state_dropped()
+            warnings = self._forgotten.search(saved, without)
+        for warning in warnings:
+            self.agent.warn(warning)
+
+    # ---- ending
+
+    def discard(self) -> None:
+        """Reject all checkpoints so far, including one that is being saved."""
+        self._has_discarded = True
+        before = CheckpointId(self._choice.generation, self.step + 1 if self._has_begun else 0)
+        self.agent.tell(messages.Discard(before))
+        if self._has_begun:
+            self.saver.share_discard(before)
+
+    def finish(self) -> None:
+        """Stop saving. The checkpoint stays, since the code after the loop may fail too."""
+        if not self._has_begun:
+            self._peers.close()
+        else:
+            self._end_check()
+            self.saver.stop()
+            self.saver.wait_for_report()
+            if self._saved is None:
+                self._progress.update(has_left_loop=True, catches_sigterm=False)
+        self._at_finish.close()
+
+    def _on_early_end(self, _: BaseException) -> None:
+        """End the background thread, since `es.restartable` is about to call the script again."""
+        self._peers.close()
+        self.finish()
+        if self._has_begun:
+            self.saver.join()
+            if self.saver.has_stopped:
+                raise TrainingStopped
+
+
+@contextlib.contextmanager
+def _failing_with_peers() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise PeerLost(f"another rank failed while the training began ({error})") from error
+
+
+def _refusal(agent: Agent, options: Options, why: str) -> ConfigError:
+    """Return an error after which the agent does not restart the job."""
+    agent.tell(messages.Refused())
+    return ConfigError(f"cannot use the directory {options.directory}: {why}")
+
+
+def _kind_of(error: BaseException) -> FailureKind:
+    if not isinstance(error, Exception):
+        # The function was interrupted, because it hung or another rank failed.
+        return FailureKind.COMMUNICATION
+    return kind_of_exception("".join(traceback.format_exception(error)))
+
+
+def _end_attempt(agent: Agent, rank: int, error: BaseException) -> None:
+    cause = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
+    agent.tell(messages.EndAttempt(rank, _kind_of(error), cause))

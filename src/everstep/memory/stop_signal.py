@@ -1,0 +1,60 @@
+"""Turns a SIGTERM to a worker into a request to save and stop.
+
+The agent needs no signal for that. But a scheduler or a shutdown may signal every process.
+"""
+
+import os
+import signal
+import threading
+
+from everstep.exit_codes import ExitCode
+from everstep.memory.saver import Saver
+
+
+class TrainingStopped(SystemExit):
+    """Ends the script at a step boundary, so that the code after its loop does not run."""
+
+    def __init__(self) -> None:
+        super().__init__(int(ExitCode.DRAINED))
+
+
+class StopSignal:
+    """The handler of SIGTERM."""
+
+    def __init__(self, saver: Saver) -> None:
+        self._saver = saver
+
+    def __call__(self, *_: object) -> None:
+        if self._saver.is_running or self._saver.has_stopped:
+            self._saver.wants_stop = True
+        else:
+            _reset()
+            signal.raise_signal(signal.SIGTERM)
+
+    def install(self) -> bool:
+        """Return False, and do nothing, if the script handles the signal itself."""
+        if not _is_main_thread() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+            return False
+        signal.signal(signal.SIGTERM, self)
+        return True
+
+    def remove(self) -> None:
+        """A signal that has not led to a stop takes its usual effect now."""
+        is_installed = signal.getsignal(signal.SIGTERM) is self
+        if is_installed and _is_main_thread() and not self._saver.has_stopped:
+            _reset()
+            if self._saver.wants_stop:
+                signal.raise_signal(signal.SIGTERM)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _reset() -> None:
+    if isinstance(signal.getsignal(signal.SIGTERM), StopSignal):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+# `multiprocessing` ends its children with SIGTERM.
+os.register_at_fork(after_in_child=_reset)

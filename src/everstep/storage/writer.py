@@ -1,0 +1,150 @@
+"""Runs one agent's writes to a directory on a thread, and reports how they go.
+
+The storage may block a call for hours, so no other thread of the agent touches it.
+"""
+
+import collections
+import threading
+import time
+from collections.abc import Callable
+
+from everstep.core.memory.choice import Completion
+from everstep.core.memory.messages import Log, UseDirectory, WriterState
+from everstep.core.memory.parts import CheckpointId, Part
+from everstep.storage.claim import Claim
+from everstep.storage.directory import COMPLETION, INCOMPLETE, Directory
+from everstep.storage.files import write_record
+from everstep.storage.node_write import NodeWrite, WriteCanceled
+
+# A task is tried this often, a second apart. After that, a newer checkpoint is due in RETRY_S.
+TRIES = 3
+TRY_PAUSE_S = 1.0
+RETRY_S = 60.0
+# The user is warned of a write that takes longer than this, or than the interval of the writes.
+SLOW_S = 600.0
+# An agent that exits stops waiting for a write that has made no progress for this long.
+STALLED_S = 600.0
+
+# A CheckpointId asks to set aside the checkpoints before it.
+Task = NodeWrite | Completion | CheckpointId
+
+
+class Writer:
+    """Any thread may call the public methods, which do not block."""
+
+    def __init__(self, settings: UseDirectory, node: str, report: Callable[[Log], None]) -> None:
+        self.settings = settings
+        self.directory = Directory(settings.path)
+        self._node = node
+        self._report = report
+        self.claim: Claim | None = None
+        # These are the checkpoints that this node has seen published.
+        self.published: set[CheckpointId] = set()
+        self._due_at = time.monotonic() + settings.every_s
+        self._began_at = 0.0
+        # The lock guards the tasks. The first one is running, and without any there is no thread.
+        self._lock = threading.Lock()
+        self._tasks: collections.deque[Task] = collections.deque()
+
+    def hold_claim(self) -> None:
+        if self.claim is None:
+            self.claim = Claim(self.directory.path, self.settings.job, self._node)
+            self.claim.start()
+
+    def add(self, task: Task) -> None:
+        with self._lock:
+            self._tasks.append(task)
+            if len(self._tasks) == 1:
+                self._began_at = time.monotonic()
+                threading.Thread(target=self._run, name="everstep-storage", daemon=True).start()
+
+    def cancel(self, is_unwanted: Callable[[CheckpointId], bool]) -> None:
+        """Cancel writes. Their files may change as soon as this returns."""
+        for write in self._writes():
+            write.is_canceled |= is_unwanted(write.checkpoint)
+
+    def state(self) -> WriterState:
+        writing = frozenset(it.checkpoint for it in self._writes() if not it.is_canceled)
+        is_due = not self._tasks and time.monotonic() >= self._due_at
+        return WriterState(is_write_due=is_due, writing=writing)
+
+    def is_advancing(self) -> bool:
+        """Return whether it is worth waiting for the remaining tasks."""
+        advanced_at = max([self._began_at, *(it.advanced_at for it in self._writes()[:1])])
+        return bool(self._tasks) and time.monotonic() < advanced_at + STALLED_S
+
+    def warn_if_slow(self) -> None:
+        limit_s = min(SLOW_S, max(self.settings.every_s, TRIES * TRY_PAUSE_S))
+        if self._tasks and time.monotonic() > self._began_at + limit_s:
+            self._warn(f"a write to {self.directory.path} has not finished after {limit_s:g} s")
+
+    def _writes(self) -> list[NodeWrite]:
+        with self._lock:
+            return [task for task in self._tasks if isinstance(task, NodeWrite)]
+
+    def _warn(self, text: str) -> None:
+        self._report(Log(f"{text}. Check the storage", is_warning=True))
+
+    # ---- the thread
+
+    def _run(self) -> None:
+        while True:
+            task = self._tasks[0]
+            self._began_at = time.monotonic()
+            for tries_left in reversed(range(TRIES)):
+                if self._try(task, is_last_try=not tries_left):
+                    break
+            if isinstance(task, NodeWrite):
+                task.close()
+                is_published = task.checkpoint in self.published
+                self._due_at = self._began_at + self.settings.every_s
+                if not is_published:
+                    self._due_at = min(self._due_at, time.monotonic() + RETRY_S)
+            with self._lock:
+                self._tasks.popleft()
+                if not self._tasks:
+                    return
+
+    def _try(self, task: Task, *, is_last_try: bool) -> bool:
+        """Return False if the task has failed."""
+        try:
+            if self.claim is not None:
+                self.claim.check()
+            match task:
+                case NodeWrite():
+                    self._write(task)
+                case Completion():
+                    write_record(self.directory.path / COMPLETION, task)
+                case CheckpointId():
+                    for folder in self.directory.reject(task, self.settings.job):
+                        self._report(Log(f"a rejected checkpoint is set aside as {folder}"))
+        except WriteCanceled:
+            pass
+        except OSError as error:
+            if is_last_try:
+                self._warn(f"cannot write to {self.directory.path}: {error.strerror or error}")
+            else:
+                time.sleep(TRY_PAUSE_S)
+            return False
+        return True
+
+    def _write(self, write: NodeWrite) -> None:
+        checkpoint = write.checkpoint
+        # Two nodes hold rank 0's part. They clean up, so that a thousand do not.
+        cleans_up = Part(checkpoint, 0) in write.files
+        if cleans_up:
+            # Failed writes must not fill the disk. Slower nodes may still complete the latest one.
+            incomplete = self.directory.checkpoints(INCOMPLETE)
+            for previous in [it for it in incomplete if it < checkpoint][:1]:
+                self.directory.delete_incomplete(previous)
+        if not write.run(may_wait=lambda: len(self._writes()) == 1):
+            if len(self._writes()) == 1 and not write.is_canceled:
+                self._warn(f"other nodes have not written their files to {self.directory.path}")
+            return
+        self.directory.apply_rejections(self.settings.job)
+        self.published.update(self.directory.checkpoints())
+        if checkpoint in self.published:
+            folder = self.directory.folder(checkpoint)
+            self._report(Log(f"wrote {folder} in {time.monotonic() - self._began_at:.1f} s"))
+        if cleans_up:
+            self.directory.delete_old()
