@@ -101,6 +101,15 @@ CHECKS = (
         smaller=("--mib", "4"),
     ),
     Check(
+        name="copy",
+        claim="the bandwidth of a save's copy into pinned memory, beside torch's own copies",
+        limit_s=60,
+        command=("bench/memory_copy.py",),
+        takes_device=False,
+        needs_gpu=True,
+        smaller=("--mib", "64"),
+    ),
+    Check(
         name="step",
         claim="two groups train; a group killed in a reduction, and in the vote, returns, and nobody loses a step",
         limit_s=120,

@@ -49,6 +49,21 @@ def aborts_held() -> Iterator[None]:
         _library().fakegpu_hold_aborts(0)
 
 
+@contextlib.contextmanager
+def pinning_refused() -> Iterator[None]:
+    """Within the block `cudaHostRegister` fails."""
+    _library().fakegpu_refuse_to_pin(1)
+    try:
+        yield
+    finally:
+        _library().fakegpu_refuse_to_pin(0)
+
+
+def take_last_error() -> int:
+    """Return and clear the error that torch would raise after this thread's next real kernel."""
+    return _library().cudaGetLastError()
+
+
 def aborts_waiting() -> int:
     """Return how many calls of `ncclCommAbort` are being held."""
     return _library().fakegpu_aborts_waiting()

@@ -78,6 +78,25 @@ class Memory {
     free(address);
   }
 
+  cudaError_t pin(void* address, size_t bytes) {
+    if (sticky) return sticky;
+    if (refuses_to_pin) return fail(cudaErrorMemoryAllocation);
+    if (!is_ordinary(address)) return fail(cudaErrorHostMemoryAlreadyRegistered);
+    std::lock_guard lock(mutex_);
+    contexts |= 1 << current_device;
+    blocks_[static_cast<const char*>(address)] = {bytes, cudaMemoryTypeHost, current_device};
+    return cudaSuccess;
+  }
+
+  cudaError_t unpin(void* address) {
+    std::lock_guard lock(mutex_);
+    contexts |= 1 << current_device;
+    bool was_pinned = blocks_.erase(static_cast<const char*>(address));
+    return was_pinned ? cudaSuccess : fail(cudaErrorHostMemoryNotRegistered);
+  }
+
+  std::atomic<bool> refuses_to_pin = false;
+
   Block block_of(const void* pointer) {
     auto address = static_cast<const char*>(pointer);
     std::lock_guard lock(mutex_);
@@ -211,6 +230,8 @@ void fakegpu_listen_to_waits(void (*listener)(const char*)) { wait_listener = li
 int fakegpu_queries_with_gil() { return queries_with_gil; }
 
 int fakegpu_contexts() { return contexts; }
+
+void fakegpu_refuse_to_pin(int refuses) { memory.refuses_to_pin = refuses; }
 
 void fakegpu_fail() { sticky = cudaErrorIllegalAddress; }
 
@@ -352,6 +373,10 @@ cudaError_t cudaFreeHost(void* address) {
   memory.release(address);
   return cudaSuccess;
 }
+
+cudaError_t cudaHostRegister(void* address, size_t bytes, unsigned) { return memory.pin(address, bytes); }
+
+cudaError_t cudaHostUnregister(void* address) { return memory.unpin(address); }
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* address) {
   Block block = memory.block_of(address);

@@ -5,9 +5,11 @@ import mmap
 import os
 from typing import NamedTuple
 
+import torch
 import xxhash
 
 from everstep.core.memory.parts import Contents
+from everstep.memory import pinning
 from everstep.net.memory_file import memory_file
 
 # A file is this much longer than its contents, whose size varies a little from save to save. Pages
@@ -30,6 +32,7 @@ class Buffer:
         self._mapping = memoryview(b"")
         # These are the bytes in use.
         self.data = self._mapping
+        self._has_tried_pinning = False
 
     def resize(self, size: int) -> None:
         """Make `data` this long, with undefined contents. The agent must not hold the file."""
@@ -42,17 +45,26 @@ class Buffer:
             ctypes.memset(ctypes.byref(ctypes.c_char.from_buffer(self._mapping)), 0, size)
         self.data = self._mapping[:size]
 
+    def pin(self, gpu: torch.device) -> None:
+        """Prepare for copies from a GPU. This takes long only the first time for each file."""
+        if not self._has_tried_pinning:
+            self._has_tried_pinning = True
+            pinning.pin(self._mapping, gpu)
+
     def contents(self) -> Contents:
         return Contents(len(self.data), checksum(self.data))
 
     def free(self) -> None:
         """Release the memory, even if a DataLoader's worker has inherited the file."""
+        pinning.unpin(self._mapping)
         if self.descriptor >= 0:
             os.ftruncate(self.descriptor, 0)
         self.close()
 
     def close(self) -> None:
         """Leave the file to the agent."""
+        pinning.unpin(self._mapping)
+        self._has_tried_pinning = False
         if self.descriptor >= 0:
             os.close(self.descriptor)
         self.descriptor = -1

@@ -98,18 +98,24 @@ class LiveState:
         """Copy the own regions, and slice `index`. Return the copies of regions on the CPU."""
         own.resize(self.sizes.own(self.shared))
         slice_.resize(self.sizes.of_slice(self.shared, index, slices))
-        files = {0: own.data, 1 + index: slice_.data}
+        files = {0: own, 1 + index: slice_}
         copies = {}
         places = _places(self.sizes.by_key, self.shared, slices)
         for key, place in places.items():
-            if place.file in files and (target := files[place.file][place.span]):
+            if place.file in files and (target := files[place.file].data[place.span]):
                 source = as_bytes(self._sources[key])
                 if source.is_cpu:
                     target[:] = memory_of(source)
                     copies[key] = target
-                else:
-                    torch.frombuffer(target, dtype=torch.uint8).copy_(source)
+                    continue
+                if source.is_cuda:
+                    files[place.file].pin(source.device)
+                torch.frombuffer(target, dtype=torch.uint8).copy_(
+                    source, non_blocking=source.is_cuda
+                )
         own.data[-self.sizes.description :] = self._trailer(places[key] for key in self._sources)
+        for gpu in self.gpus:
+            torch.cuda.current_stream(gpu).synchronize()
         return copies
 
     def _trailer(self, places: Iterable[_Place]) -> bytes:

@@ -1,0 +1,59 @@
+"""Pins the memory of a checkpoint's file, so that a GPU writes to it directly and asynchronously."""
+
+import contextlib
+import ctypes
+import functools
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+
+# With cudaHostRegisterPortable, the memory counts as pinned for all GPUs.
+_PORTABLE = 1
+
+log = logging.getLogger("everstep")
+# This keeps each pinned mapping alive. CUDA would take another one at its address for the same.
+_pinned: dict[int, tuple[memoryview, torch.device]] = {}
+
+
+def pin(memory: memoryview, gpu: torch.device) -> None:
+    """Pin the memory until `unpin`, or warn. Copies into it work either way."""
+    address = _address_of(memory)
+
+    def register() -> int:
+        torch.cuda.set_device(gpu)
+        return int(_runtime().cudaHostRegister(address, len(memory), _PORTABLE))
+
+    # CUDA remembers a thread's last error, and torch would raise it after the script's next kernel.
+    with ThreadPoolExecutor(1, "everstep-pin") as thread:
+        error = thread.submit(register).result()
+    if error:
+        _warn_once(error)
+    else:
+        _pinned[address] = (memory, gpu)
+
+
+def unpin(memory: memoryview) -> None:
+    if memory and (address := _address_of(memory)) in _pinned:
+        _, gpu = _pinned.pop(address)
+        # The GPU may have failed. On any other, this thread would create a CUDA context.
+        with contextlib.suppress(RuntimeError), torch.cuda.device(gpu):
+            _runtime().cudaHostUnregister(address)
+
+
+def _runtime() -> Any:
+    return torch.cuda.cudart()  # type: ignore[no-untyped-call]
+
+
+def _address_of(memory: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+@functools.cache
+def _warn_once(error: int) -> None:
+    log.warning(
+        "in-memory checkpoints pause the training for longer, since their memory cannot be pinned "
+        "(CUDA error %d)",
+        error,
+    )
