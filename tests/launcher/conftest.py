@@ -8,7 +8,8 @@ import pytest
 from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import WatchedProcess
 from everstep.launcher.workers.interpreter import Launch
-from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.standby_pool import Standbys
+from everstep.launcher.workers.starter import Starter
 from tests.launcher.workers.workers import Scripts, Worker, without_python
 
 
@@ -18,8 +19,8 @@ class StandbyStarter(Starter):
     def start(self, launch: Launch) -> WatchedProcess:
         if launch.run_as is RunAs.COMMAND:
             return super().start(launch)
-        self.prepare_standby(launch.environment)
-        (pid,) = self.standby_pids
+        self.standbys.load(launch.environment)
+        (pid,) = self.standbys.pids
         process = super().start(launch)
         assert process.pid == pid
         return process

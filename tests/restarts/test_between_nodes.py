@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.kit.agents import ROOT
 from tests.support.namespaces import why_not
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
@@ -64,3 +65,36 @@ def test_replicas_take_the_network_of_the_collectives(spawn, tmp_path):
         assert nodes.agents["node1"].wait(DEADLINE_S) == 0
         received = dict(re.findall(r"(eth0|ib0): *(\d+)", nodes.log("node1")))
         assert int(received["eth0"]) < 4 << 20 < int(received["ib0"])
+
+
+IMPORTS = """
+import os, signal, sys
+was_ready = "timm" in sys.modules
+os.environ["PYTORCH_ALLOC_CONF"] = "large"
+import torch, timm
+print("running", was_ready, torch.allocator, file=sys.stderr)
+signal.pause()
+"""
+
+
+def test_a_spare_has_imported_what_the_other_nodes_workers_have(spawn, tmp_path):
+    # These libraries have the names of real ones, but load at once.
+    packages = tmp_path / "site-packages"
+    (packages / "torch").mkdir(parents=True)
+    (packages / "timm").mkdir()
+    (packages / "torch/__init__.py").write_text(
+        "import os\nallocator = os.getenv('PYTORCH_ALLOC_CONF')"
+    )
+    (packages / "torch/_dynamo.py").touch()
+    (packages / "timm/__init__.py").touch()
+    (tmp_path / "imports.py").write_text(IMPORTS)
+    words = f"run --log-level debug --nnodes 2 {MEETING} {tmp_path}/imports.py"
+    with Nodes(spawn, tmp_path, 3, PYTHONPATH=f"{packages}:{ROOT}/src", **NO_STORE) as nodes:
+        nodes.agents = {name: nodes.everstep(name, words) for name in ("node0", "node1")}
+        nodes.until_logged("node1", "running False large")
+        nodes.agents["node2"] = nodes.everstep("node2", words)
+        nodes.until_logged("node2", "a standby is ready")
+
+        nodes.agents["node1"].kill()
+        nodes.until_logged("node2", " large")
+        assert "running True large" in nodes.log("node2")

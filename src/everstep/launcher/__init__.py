@@ -3,7 +3,7 @@
 Begin with run.py and agent.py. No module here imports torch, except for workers/store_host.py in
 its own process.
 
-A *standby* is an interpreter that has imported torch in advance, and waits to become a worker.
+A *standby* is an interpreter that has imported libraries in advance, and waits to become a worker.
 Groups are *named* if the command line says which this node runs, by `--replica-groups N` or
 `--replica-group-id`, and *automatic* if the lighthouse assigns them.
 """

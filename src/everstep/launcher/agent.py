@@ -383,6 +383,8 @@ class Agent:
                 self._start_again_with_job_ranks(name)
         if memory_news := self._node.memory.log.take_news():
             self._rendezvous[WORLD].tell(memory_news)
+        if WORLD in self._rendezvous:
+            self._rendezvous[WORLD].share_imports(self._node.starter.standbys)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
             self._rendezvous[WORLD].regroup(wants_job_ranks=self._node.wants_job_ranks())
         if self._assignment_client is None:

@@ -16,11 +16,15 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from everstep.core.import_plan import ImportPlan
 from everstep.core.rendezvous.node_messages import (
     ExcludedNode,
     ExcludeNode,
+    JobImports,
+    NodeHeartbeat,
     RendezvousClosed,
     RoundInfo,
+    ToNode,
 )
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
@@ -38,8 +42,9 @@ from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.workers.replica_network import choose_replica_network
+from everstep.launcher.workers.standby_pool import StandbyPool
 from everstep.launcher.workers.store_host import StoreHost
-from everstep.launcher.workers.worker_variables import agent_hosts_store
+from everstep.launcher.workers.worker_variables import agent_hosts_store, spare_environments
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
 from everstep.link.websocket.dial import LinkTarget
@@ -113,6 +118,10 @@ class GroupRendezvous(NodeClient):
         # What `_state_as_events` returned when `_watch` last looked.
         self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
+        # The lock of `_changed` guards these: the plan that was sent on the present link, and one
+        # that has arrived and is not used yet.
+        self._sent_plan: ImportPlan | None = None
+        self._received_plan: ImportPlan | None = None
         self._thread = threading.Thread(
             target=self._run, name=f"everstep-rounds-{group}", daemon=True
         )
@@ -167,6 +176,38 @@ class GroupRendezvous(NodeClient):
 
     def wait_left(self) -> None:
         self._thread.join(LEAVE_TIMEOUT_S)
+
+    # ---- warm spares
+
+    def share_imports(self, standbys: StandbyPool) -> None:
+        """Report what the workers import or, on a spare, prepare standbys for that. Call it often."""
+        with self._changed:
+            if not self._settings.use_standbys or not self.is_registered:
+                return
+            received, self._received_plan = self._received_plan, None
+            has_had_workers = self._machine.last is not None
+            if not has_had_workers:
+                self._send([NodeHeartbeat(wants_imports=True)])
+            elif standbys.settled_plan != self._sent_plan:
+                self._sent_plan = standbys.settled_plan
+                self._send([NodeHeartbeat(imports=self._sent_plan)])
+        if not has_had_workers and received is not None and received.is_safe:
+            standbys.warm_spare(spare_environments(self._settings), received)
+            if agent_hosts_store(self._settings):
+                # This node may come to replace that of rank 0.
+                self._stores.prepare()
+
+    def on_open(self) -> None:
+        with self._changed:
+            self._sent_plan = None
+            super().on_open()
+
+    def on_message(self, message: ToNode) -> None:
+        if isinstance(message, JobImports):
+            with self._changed:
+                self._received_plan = message.plan
+        else:
+            super().on_message(message)
 
     # ---- the thread that waits
 

@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from everstep.core.import_plan import COMPILER
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
@@ -36,8 +37,8 @@ from everstep.launcher.hosting.failover import Access, access_to_lighthouse
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.launcher.reports.network_news import log_network
 from everstep.launcher.reports.notifier import Notifier
-from everstep.launcher.script import COMPILER
-from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.standby_pool import Standbys
+from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.worker_variables import common_environment
 from everstep.link.group_assignment import AssignmentClient
 from everstep.monitor.reader import Monitor
@@ -249,8 +250,10 @@ def _make_starter(settings: JobSettings) -> Starter:
     search_path = str(Path(settings.options.script).resolve().parent) if is_script else os.getcwd()
     standbys = Standbys(
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
-        preload=(*preload, *settings.options.preload),
-        has_users_modules=bool(settings.options.preload),
+        preload=tuple(preload),
+        users_modules=settings.options.preload,
+        # In replica groups Everstep replaces functions of torch, which a library may import by name.
+        learns_libraries=not settings.replica_groups,
         search_path=search_path,
     )
     return Starter(settings.python, standbys)

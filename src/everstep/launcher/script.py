@@ -3,7 +3,7 @@
 The agent (`everstep run`, see starter.py) starts an interpreter that calls `main`. The interpreter
 waits until the agent tells it what to run: a script, a module or any program. From then on it
 behaves as `python script.py` does, with the same `__main__`, argv, path, tracebacks and exit
-status. A standby imports torch before it waits, for a quick restart.
+status. A standby imports torch and other libraries before it waits (standby.py).
 
 The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
 
@@ -12,11 +12,9 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
                               three standard streams. If the channel closes instead, this process
                               exits, since the agent no longer needs it.
     STARTED   to the agent    The script is about to begin.
-    IMPORTED  to the agent    The script is importing torch. The message names the environment
-                              variables that the script has changed so far. If one of them may
-                              affect the import, the next start uses no standby: a standby imports
-                              torch before the script has set the variable. A second IMPORTED says
-                              the same for torch's compiler, which every optimizer imports.
+    PLAN      to the agent    The script has imported torch, or a further library. The message says
+                              what a standby may import for it (import_recorder.py).
+    REFUSED   to the agent    This standby must not import one of its modules, and exits.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -24,7 +22,7 @@ import builtins
 import contextlib
 import ctypes
 import faulthandler
-import importlib
+import functools
 import importlib.machinery
 import io
 import json
@@ -35,11 +33,14 @@ import socket
 import sys
 import threading
 import types
+from typing import Any, NoReturn
 
 from everstep.core.commands import shell_command
-from everstep.import_hooks import before_import
+from everstep.core.import_plan import EMPTY_PLAN, ImportPlan
 from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
+from everstep.launcher.import_recorder import ImportRecorder
 from everstep.launcher.main_first import cover_other_groups
+from everstep.launcher.standby import Standby
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.debugger import excuse_sessions
 from everstep.monitor.error_file import shown_frames, write_error
@@ -53,14 +54,14 @@ from everstep.settings.worker_environment import do_ranks_span_groups
 READY = b"S"
 GO = b"G"
 STARTED = b"R"
+PLAN = b"P"
 IMPORTED = b"T"
+REFUSED = b"X"
 PROBLEM = b"E"
 GO_DESCRIPTORS = 4
-MESSAGE_BYTES_MAX = 65536
+# A plan is also passed as an argument, for which Linux allows 128 KiB.
+MESSAGE_BYTES_MAX = 100_000
 PROBLEM_BYTES_MAX = 4096
-
-# This takes as long to import as the rest of torch.
-COMPILER = "torch._dynamo"
 
 # These are values of `settings.RunAs`. Importing that module would cost each worker 0.1 s.
 MODULE = "module"
@@ -86,25 +87,34 @@ _pid_and_main_thread: tuple[int, int] = (0, 0)
 def main() -> None:
     """Wait for the agent's GO, and run what it names.
 
-    The arguments are CHANNEL_FD AGENT_PID SEARCH_PATH MODULES PADDING. A standby imports MODULES
-    in advance, with the folder SEARCH_PATH first in `sys.path`. For any other interpreter both are
-    empty. The padding only makes room for the title that `ps` shows (`set_title`).
+    The arguments are CHANNEL_FD AGENT_PID SEARCH_PATH MODULES PADDING [PLAN]. A standby imports
+    MODULES and those of PLAN in advance, with the folder SEARCH_PATH first in `sys.path`. For any
+    other interpreter they are empty. The padding only makes room for the title that `ps` shows
+    (`set_title`). An agent before release 0.8 passes no PLAN.
     """
-    channel_fd, agent_pid, search_path, modules, _ = sys.argv[1:]
+    channel_fd, agent_pid, search_path, modules, _, *rest = sys.argv[1:]
     os.set_inheritable(int(channel_fd), False)
     channel = socket.socket(fileno=int(channel_fd))
+    plan = _parse_plan(rest[0]) if rest else EMPTY_PLAN
+    standby = Standby(plan, os.environ, functools.partial(_refuse_import, channel))
     try:
         tie_to_agent(int(agent_pid))
-        _preload(modules, search_path)
+        if modules:
+            _load(standby, modules.split(","), search_path)
         channel.send(READY)
         message, fds, _, _ = socket.recv_fds(channel, len(GO), GO_DESCRIPTORS)
         if not message:
             os._exit(CODE_NOT_RUN)
-        run_as, target, args = _adopt_launch(fds)
+        work = _adopt_launch(fds)
+        os.environ.update(standby.variables)
+        standby.check_files()
     except (OSError, ImportError) as error:
         send_problem(channel, str(error))
         os._exit(CODE_NOT_RUN)
-    run(channel, run_as, target, args)
+    report = functools.partial(_send_plan if rest else _send_imported, channel)
+    records_libraries = work.get("records_libraries", False)
+    recorder = ImportRecorder(plan, os.environ, report, records_libraries=records_libraries)
+    run(channel, recorder, work["run_as"], work["target"], work["args"])
 
 
 def tie_to_agent(agent_pid: int) -> None:
@@ -145,86 +155,71 @@ def die_with_parent(pid: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _preload(modules: str, search_path: str) -> None:
-    """Import the comma-separated `modules` in a standby. Raises ImportError if an import fails."""
-    if not modules:
-        return
+def _load(standby: Standby, modules: list[str], search_path: str) -> None:
+    """Make the standby's imports. Raises ImportError if one of `modules` fails."""
     set_first_path(search_path)
-    module = ""
-    try:
-        for module in modules.split(","):
-            importlib.import_module(module)
-    except BaseException as error:
-        # A module may raise anything. The agent gets the text, and logs it.
-        raise ImportError(f"importing {module} failed: {type(error).__name__}: {error}") from error
+    standby.load(modules)
     # Remove `search_path` again, since `run` will add the script's own folder.
     if search_path in sys.path:
         sys.path.remove(search_path)
     set_title(["everstep-standby"])
 
 
-def _adopt_launch(fds: list[int]) -> tuple[str, str, list[str]]:
+def _adopt_launch(fds: list[int]) -> dict[str, Any]:
     """Adopt the environment, the working folder and the streams that came with GO.
 
-    Returns how to run the target, the target, and its arguments.
+    Returns the description of what to run.
     """
     work_fd, *stream_fds = fds
     with open(work_fd, "rb") as file:
         # The descriptor shares its offset with the agent's, which has just written the file.
         file.seek(0)
-        work = json.load(file)
+        work: dict[str, Any] = json.load(file)
     for number, fd in enumerate(stream_fds):
         os.dup2(fd, number)
         os.close(fd)
     os.environ.clear()
     os.environ.update(work["environment"])
     os.chdir(work["cwd"])
-    return work["run_as"], work["target"], work["args"]
+    return work
 
 
 def send_problem(channel: socket.socket, text: str) -> None:
     """Tell the agent why the script could not be run, if the agent still listens."""
+    _send(channel, PROBLEM + text.encode(errors="replace")[:PROBLEM_BYTES_MAX])
+
+
+def _refuse_import(channel: socket.socket, module: str, why: str) -> NoReturn:
+    _send(channel, REFUSED + json.dumps([module, why[:PROBLEM_BYTES_MAX]]).encode())
+    os._exit(CODE_NOT_RUN)
+
+
+def _parse_plan(text: str) -> ImportPlan:
+    def frozen(value: Any) -> Any:
+        return tuple(map(frozen, value)) if isinstance(value, list) else value
+
+    return ImportPlan(**{name: frozen(value) for name, value in json.loads(text).items()})
+
+
+def _send_plan(channel: socket.socket, plan: ImportPlan) -> None:
+    _send(channel, PLAN + json.dumps(vars(plan)).encode())
+
+
+def _send_imported(channel: socket.socket, plan: ImportPlan) -> None:
+    """Report to an agent before release 0.8, which expects the variables that the script has set."""
+    changed = [] if plan.imports_torch_like(EMPTY_PLAN) else ["TORCH_* or others"]
+    _send(channel, IMPORTED + json.dumps(changed).encode())
+
+
+def _send(channel: socket.socket, message: bytes) -> None:
+    """Send a message, if the agent still listens."""
     with contextlib.suppress(OSError):
-        channel.send(PROBLEM + text.encode(errors="replace")[:PROBLEM_BYTES_MAX])
+        channel.send(message, socket.MSG_NOSIGNAL)
 
 
-class _TorchImportReport:
-    """Tells the agent which variables the script has changed before torch, and its compiler."""
-
-    def __init__(self, channel: socket.socket) -> None:
-        self._channel = channel
-        self._pid = os.getpid()
-        self._variables_at_start = dict(os.environ)
-        self._has_reported_torch = False
-
-    def before_torch(self) -> None:
-        # A script may try a failed import again. The agent would take that for the compiler's.
-        if not self._has_reported_torch:
-            self._has_reported_torch = True
-            self._report()
-
-    def before_compiler(self) -> None:
-        self._report()
-        self._channel.close()
-
-    def _report(self) -> None:
-        # A forked child sends nothing, since its variables may differ from the worker's.
-        if os.getpid() == self._pid:
-            _send_imported(self._channel, self._changed_variables())
-
-    def _changed_variables(self) -> list[str]:
-        names = {*self._variables_at_start, *os.environ}
-        return [
-            name for name in names if self._variables_at_start.get(name) != os.environ.get(name)
-        ]
-
-
-def _send_imported(channel: socket.socket, changed: list[str]) -> None:
-    with contextlib.suppress(OSError):
-        channel.send(IMPORTED + json.dumps(changed).encode())
-
-
-def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> None:
+def run(
+    channel: socket.socket, recorder: ImportRecorder, run_as: str, target: str, args: list[str]
+) -> None:
     """Turn this process into the script, the module or the program.
 
     The caller should have few frames on the stack, since they stay there while the script runs.
@@ -252,7 +247,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     # If the agent has asked for it, count the optimizer's steps once torch is imported.
     count_steps()
     _prepare_for_other_groups()
-    _report_import_of_torch(channel)
+    recorder.start()
 
     # The script gets a fresh `__main__`. The present one belongs to the `python -c` code that has
     # called `main`, and is still on the stack. `old_main` keeps it alive until the script ends.
@@ -330,20 +325,6 @@ def _write_whole_lines_if_shared() -> None:
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(line_buffering=True, write_through=False)
-
-
-def _report_import_of_torch(channel: socket.socket) -> None:
-    """Send IMPORTED now if torch is imported already, or else when the script imports it."""
-    if "torch" in sys.modules:
-        # This process was a standby, so it reports no changed variables. The agent prepares a
-        # standby only after an earlier start has shown that the script's variables do not affect
-        # the import of torch.
-        _send_imported(channel, [])
-        channel.close()
-    else:
-        report = _TorchImportReport(channel)
-        before_import("torch", report.before_torch)
-        before_import(COMPILER, report.before_compiler)
 
 
 def _exec(channel: socket.socket, command: list[str]) -> None:

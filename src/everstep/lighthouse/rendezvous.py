@@ -13,6 +13,7 @@ import itertools
 import logging
 import secrets
 import time
+import weakref
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -27,6 +28,7 @@ from everstep.core.rendezvous.node_messages import (
     FromAgent,
     FromNode,
     Incident,
+    JobImports,
     LogsShown,
     NodeHeartbeat,
     NodeHello,
@@ -40,6 +42,7 @@ from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.status.explanation import one_line, spares_left
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.event_stream import EventStreams
+from everstep.lighthouse.import_plans import ImportPlans
 from everstep.lighthouse.job import Job
 from everstep.lighthouse.orders import Orders
 from everstep.link.websocket.server import LinkServer
@@ -102,6 +105,9 @@ class RendezvousServer:
         self._worker_reports: dict[int, WorkersRunning] = {}
         # The requests for logs that are not answered yet, by link and number of the request.
         self._pending_logs: dict[tuple[int, int], asyncio.Future[str]] = {}
+        self._import_plans: weakref.WeakKeyDictionary[Rendezvous, ImportPlans] = (
+            weakref.WeakKeyDictionary()
+        )
         # This numbers the requests for logs, and the lines about lost nodes.
         self._numbers = itertools.count()
 
@@ -253,6 +259,8 @@ class RendezvousServer:
             self._jobs.orders(self._job_of[link]).on_news(link, message.news)
         if isinstance(message, NodeHeartbeat) and message.ranks is not None:
             self._jobs.orders(self._job_of[link]).on_ranks(link, message.ranks)
+        if isinstance(message, NodeHeartbeat):
+            self._share_imports(self._import_plans[rendezvous], link, message)
         if isinstance(message, WorkersFailed) and message.exonerated:
             # Another node of the group may have reported the same already.
             with contextlib.suppress(LookupError):
@@ -265,6 +273,13 @@ class RendezvousServer:
             code = exit_code_in_reason(message.reason)
             message = msgspec.structs.replace(message, exit_code=code)
         rendezvous.receive(NodeMessage(link, message))
+
+    def _share_imports(self, plans: ImportPlans, link: int, heartbeat: NodeHeartbeat) -> None:
+        if heartbeat.imports is not None:
+            plans.note(link, heartbeat.imports)
+        if heartbeat.wants_imports and (plan := plans.take_news_for(link)) is not None:
+            assert self._server is not None
+            self._server.send(JobImports(plan), [link])
 
     def _register(self, link: int, hello: NodeHello) -> "Rendezvous | None":
         """Add a link to the rendezvous that it names, or else close the link and return None."""
@@ -307,6 +322,7 @@ class RendezvousServer:
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
             rendezvous.open_links.discard(link)
+            self._import_plans[rendezvous].forget(link)
             rendezvous.receive(LinkClosed(link, detail))
 
     def _close_link(self, link: int, reason: str) -> None:
@@ -348,6 +364,7 @@ class RendezvousServer:
         machine = RendezvousMachine(config, shared.exclusions, shared.vacancies)
         rendezvous = Job(job_id, machine, self._server, self._crashed, publish)
         self._by_job_and_group[job_id, group] = rendezvous
+        self._import_plans[rendezvous] = ImportPlans()
         rendezvous.start()
         return rendezvous
 

@@ -8,7 +8,8 @@ import signal
 import sys
 from pathlib import Path
 
-from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.standby_pool import Standbys
+from everstep.launcher.workers.starter import Starter
 from tests.launcher.workers.workers import Scripts, environment
 
 
@@ -26,8 +27,8 @@ def main() -> None:
         process = starter.start(launch)
         process.watch(lambda _: say("death"), lambda status: say("exit", status.describe()))
         say("worker", process.pid)
-    starter.prepare_standby(environment())
-    say("standby", *starter.standby_pids)
+    starter.standbys.load(environment())
+    say("standby", *starter.standbys.pids)
     say("all started")
     signal.pause()
 

@@ -12,7 +12,8 @@ import pytest
 
 from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.interpreter import WorkerNotStarted
-from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.standby_pool import Standbys
+from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.store_host import StoreHost
 from tests.launcher.workers.workers import DEADLINE_S, Scripts, Worker, environment, nothing_left
 from tests.support import proc
@@ -72,8 +73,8 @@ def test_the_second_start_of_a_script_that_imports_torch_finds_it_loaded(
         for was_loaded in (False, True, True):
             with Worker(starter, with_torch.script(text)) as worker:
                 assert worker.read_line() == f"{was_loaded} 1"
-                wait_until(lambda: starter.standby_pids)
-        left = starter.standby_pids
+                wait_until(lambda: starter.standbys.pids)
+        left = starter.standbys.pids
         starter.close()
         assert not any(map(proc.is_alive, left))
 
@@ -92,7 +93,7 @@ def test_variables_that_a_script_sets_before_it_imports_torch_are_heeded_at_ever
         wait_until(
             lambda: "everstep-standby" not in {thread.name for thread in threading.enumerate()}
         )
-        assert starter.standby_pids == ()
+        assert starter.standbys.pids == ()
         starter.close()
 
 
@@ -117,12 +118,13 @@ def test_a_standby_has_torchs_compiler_unless_the_script_configures_that(
 ):
     def has_settled():
         threads = {thread.name for thread in threading.enumerate()}
-        return starter.standby_pids and "everstep-standby" not in threads
+        return starter.standbys.pids and "everstep-standby" not in threads
 
     starter = Starter(standbys=Standbys(count=1, preload=("torch", "torch._dynamo"), after_s=0.0))
     launch = scripts.script(CONFIGURES_COMPILER.format(variable=variable))
     with contextlib.closing(starter):
-        with Worker(starter, launch):
+        with Worker(starter, launch) as worker:
+            worker.read_line()
             wait_until(has_settled, 4 * DEADLINE_S)
         with Worker(starter, launch) as worker:
             assert worker.read_line() == second_start
@@ -130,13 +132,13 @@ def test_a_standby_has_torchs_compiler_unless_the_script_configures_that(
 
 def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
     starter = Starter(standbys=Standbys(count=1, preload=(), after_s=3600.0))
-    starter.prepare_standby(environment(LANG="C", RANK="0"))
+    starter.standbys.load(environment(LANG="C", RANK="0"))
     text = "import os, sys\nprint(os.environ['LANG'], os.environ['RANK'], sys.flags.optimize)"
     with Worker(
         starter, scripts.script(text, LANG="C.UTF-8", RANK="1", PYTHONOPTIMIZE="1")
     ) as worker:
         assert worker.read_line() == "C.UTF-8 1 1"
-    (standby,) = starter.standby_pids
+    (standby,) = starter.standbys.pids
     with Worker(starter, scripts.script(text, LANG="C", RANK="1")) as worker:
         assert worker.read_line() == "C 1 0"
         assert worker.pid == standby
@@ -147,22 +149,24 @@ def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
 def test_a_standby_that_may_have_started_cuda_is_not_taken_for_other_gpus(
     scripts, has_users_modules
 ):
-    settings = Standbys(count=1, preload=(), has_users_modules=has_users_modules, after_s=3600.0)
+    settings = Standbys(
+        count=1, preload=(), users_modules=("json",) * has_users_modules, after_s=3600.0
+    )
     starter = Starter(standbys=settings)
-    starter.prepare_standby(environment(CUDA_VISIBLE_DEVICES="0"))
-    (standby,) = starter.standby_pids
+    starter.standbys.load(environment(CUDA_VISIBLE_DEVICES="0"))
+    (standby,) = starter.standbys.pids
     with Worker(starter, scripts.script("print(1)", CUDA_VISIBLE_DEVICES="1")) as worker:
         assert (worker.pid == standby) != has_users_modules
     starter.close()
 
 
 def test_a_standby_whose_modules_have_read_other_ranks_makes_room_for_one_with_job_ranks(scripts):
-    settings = Standbys(count=1, preload=(), has_users_modules=True, after_s=3600.0)
+    settings = Standbys(count=1, preload=(), users_modules=("json",), after_s=3600.0)
     starter = Starter(standbys=settings)
     job_ranks = {"RANK": "1", "WORLD_SIZE": "2", "EVERSTEP_GROUP_SIZE": "1"}
     for prepared_with in ({"RANK": "0", "WORLD_SIZE": "1"}, job_ranks):
-        starter.prepare_standby(environment(**prepared_with))
-        (standby,) = starter.standby_pids
+        starter.standbys.load(environment(**prepared_with))
+        (standby,) = starter.standbys.pids
         with Worker(starter, scripts.script("print(1)", **job_ranks)) as worker:
             assert (worker.pid == standby) == (prepared_with is job_ranks)
     starter.close()
@@ -174,8 +178,8 @@ def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
 ) -> None:
     with nothing_left():
         starter = Starter(standbys=Standbys(count=1, preload=(), after_s=3600.0))
-        starter.prepare_standby(environment())
-        (standby,) = starter.standby_pids
+        starter.standbys.load(environment())
+        (standby,) = starter.standbys.pids
         os.kill(standby, number)
         wait_until(lambda: proc.stat_of(standby).state in "TZ")  # type: ignore[union-attr]
         with Worker(starter, scripts.script(UP)) as worker:
@@ -204,7 +208,7 @@ def test_a_standby_imports_with_a_low_priority_and_its_worker_has_the_usual_one(
     (with_torch.folder / "torch" / "__init__.py").write_text(NOTES_PRIORITY)
     with contextlib.closing(Starter(standbys=standbys(with_torch.folder))) as starter:
         launch = with_torch.script(SAYS_PRIORITY)
-        starter.prepare_standby(launch.environment)
+        starter.standbys.load(launch.environment)
         with Worker(starter, launch) as worker:
             assert worker.read_line() == "True True"
 
@@ -213,7 +217,7 @@ def test_a_module_that_cannot_be_preloaded_is_named(tmp_path: Path) -> None:
     (tmp_path / "fails.py").write_text("raise OSError('no licence')")
     starter = Starter(standbys=Standbys(count=1, preload=("fails",), search_path=str(tmp_path)))
     with pytest.raises(WorkerNotStarted, match="importing fails failed: OSError: no licence"):
-        starter.prepare_standby(environment())
+        starter.standbys.load(environment())
     starter.close()
 
 

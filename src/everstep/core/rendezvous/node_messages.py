@@ -22,6 +22,7 @@ import enum
 import msgspec
 
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
+from everstep.core.import_plan import ImportPlan
 from everstep.core.node_news import Launched, NodeNews, Order, StepTimes
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
@@ -257,6 +258,9 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     news: NodeNews | None = None
     # This is sent only while a collective is stuck.
     ranks: NodeRanks | None = None
+    # What the node's workers import. A spare asks for that instead, and is sent JobImports.
+    imports: ImportPlan | None = None
+    wants_imports: bool = False
 
 
 class Ending(enum.IntEnum):
@@ -621,6 +625,12 @@ class Fence(msgspec.Struct, frozen=True, tag="fence"):
     why: str = ""
 
 
+class JobImports(msgspec.Struct, frozen=True, tag="job_imports"):
+    """Tells a spare that has asked what the other nodes' workers import."""
+
+    plan: ImportPlan
+
+
 class ShowLogs(msgspec.Struct, frozen=True, tag="show_logs"):
     """The operator wants to read the ends of the workers' logs. The node chooses the files."""
 
@@ -661,5 +671,5 @@ _RendezvousRequest = (
 )
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
-_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice
+_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
 ToNode = NodeWelcome | _RoundNews | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

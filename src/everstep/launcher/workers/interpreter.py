@@ -19,6 +19,7 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from everstep.core.import_plan import EMPTY_PLAN, ImportPlan
 from everstep.errors import EverstepError
 from everstep.launcher import script
 from everstep.launcher.config.settings import RunAs
@@ -41,6 +42,15 @@ main()"""
 
 class WorkerNotStarted(EverstepError):
     """A worker could not be started, for example because its program is missing."""
+
+
+class ImportRefused(WorkerNotStarted):
+    """A standby has found that only a worker may import `module`."""
+
+    def __init__(self, module: str, why: str) -> None:
+        super().__init__(f"{module}: {why}")
+        self.module = module
+        self.why = why
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -72,7 +82,7 @@ class Descriptors(NamedTuple):
 
 
 @contextlib.contextmanager
-def descriptors_for(launch: Launch) -> Iterator[Descriptors]:
+def descriptors_for(launch: Launch, *, records_libraries: bool) -> Iterator[Descriptors]:
     """Yield the descriptors for this launch, and close those that were opened for it."""
     work = {
         "run_as": launch.run_as.value,
@@ -80,6 +90,7 @@ def descriptors_for(launch: Launch) -> Iterator[Descriptors]:
         "args": launch.args,
         "environment": dict(launch.environment),
         "cwd": launch.cwd,
+        "records_libraries": records_libraries,
     }
     with contextlib.ExitStack() as stack:
         # A file is needed, since an environment can exceed the maximum size of a message.
@@ -108,6 +119,7 @@ class Interpreter:
     pid: int
     channel: socket.socket
     environment: Mapping[str, str]
+    plan: ImportPlan
 
     def become_worker(self, launch: Launch, fds: Descriptors) -> None:
         """Send GO, and return once the script or program begins.
@@ -149,6 +161,7 @@ class Spawner:
         *,
         preload: tuple[str, ...] = (),
         search_path: str = "",
+        plan: ImportPlan = EMPTY_PLAN,
     ) -> Interpreter:
         """Start an interpreter, and return it once it has imported `preload` and waits for GO."""
         agent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -159,6 +172,7 @@ class Spawner:
                 search_path,
                 ",".join(preload),
                 TITLE_PADDING,
+                json.dumps(vars(plan)),
             ]
             command = [self._python, "-u", "-c", BOOTSTRAP_CODE, *args]
             try:
@@ -169,7 +183,7 @@ class Spawner:
             except (OSError, ValueError, RuntimeError) as error:
                 agent_end.close()
                 raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
-        interpreter = Interpreter(pid, agent_end, environment)
+        interpreter = Interpreter(pid, agent_end, environment, plan)
         try:
             with low_priority(pid) if preload else contextlib.nullcontext():
                 _expect(interpreter, script.READY, timeout_s)
@@ -208,6 +222,8 @@ def _expect(interpreter: Interpreter, expected: bytes, timeout_s: float) -> None
         raise WorkerNotStarted(f"a worker exited during startup: {error}") from error
     if message.startswith(script.PROBLEM):
         raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
+    if message.startswith(script.REFUSED):
+        raise ImportRefused(*json.loads(message.removeprefix(script.REFUSED)))
     if message != expected:
         raise WorkerNotStarted(
             "the process exited before it reached the script; its stderr may say why"

@@ -59,6 +59,12 @@ class StoreHost:
         """The id of the process that hosts the stores, or 0 if none runs."""
         return self._process.pid if self._process is not None else 0
 
+    def prepare(self) -> None:
+        """Start the process now, so that it has imported torch when the first store is needed."""
+        with self._lock:
+            if self._process is None:
+                self._start()
+
     def open(self, group: str, host: str, port: int = ANY_PORT) -> str:
         """Open a new store for the group, and return its HOST:PORT. Workers may connect at once.
 
@@ -66,8 +72,8 @@ class StoreHost:
         """
         with self.listen(group, host, port) as listener:
             port = listener.getsockname()[1]
+            self._groups_with_old_store.add(group)
             self._send_command(group, host, listener)
-        self._groups_with_old_store.add(group)
         return joined((host, port))
 
     def reserve(self, group: str, host: str, port: int = ANY_PORT) -> str:
@@ -140,7 +146,9 @@ class StoreHost:
             if self._process is not process:
                 return
             self._process = None
-        self._on_end(f"the workers' store exited: exit code {code}")
+        # A process that was only prepared has served no worker.
+        if self._groups_with_old_store:
+            self._on_end(f"the workers' store exited: exit code {code}")
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""

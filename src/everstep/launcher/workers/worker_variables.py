@@ -58,7 +58,6 @@ def rank_environment(
         RESTARTS_UNLIMITED if settings.has_automatic_restarts else settings.node.max_restarts
     )
     environment = dict(settings.environment) | {
-        "LOCAL_RANK": str(index_on_node),
         "RANK": str(ranks.base_rank + local_rank),
         # In torchrun's names a "group" is a node, and not a replica group.
         "GROUP_RANK": str(round_.rank),
@@ -85,8 +84,18 @@ def rank_environment(
     elif ranks.world_size > 1:
         # This tells the workers that they all form one world, as under torchrun.
         environment["EVERSTEP_GROUPING"] = Grouping.WORLD.value
+    return environment | _device_variables(settings, start.group, index_on_node)
 
-    devices = _devices_of(settings, start.group)
+
+def spare_environments(settings: JobSettings) -> list[dict[str, str]]:
+    """Return what a spare of a plain world knows of its workers' environments, without a round."""
+    local_ranks = range(settings.node.local_world_size)
+    return [{**settings.environment, **_device_variables(settings, "", it)} for it in local_ranks]
+
+
+def _device_variables(settings: JobSettings, group: str, index_on_node: int) -> dict[str, str]:
+    environment = {"LOCAL_RANK": str(index_on_node)}
+    devices = _devices_of(settings, group)
     if settings.options.virtual_local_rank:
         # The worker sees only its own GPU, which is then its device 0.
         environment["LOCAL_RANK"] = "0"

@@ -1,0 +1,155 @@
+"""Makes a standby's imports, and checks that the script will not notice them.
+
+A library's import depends on what else is installed. So the standby *refuses* a module of its plan
+(core/import_plan.py) whose import does something that only a worker may do. It then exits, and the
+agent starts another with a shorter plan.
+"""
+
+import contextlib
+import functools
+import importlib
+import os
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from types import ModuleType
+from typing import NoReturn
+
+from everstep.core.import_plan import WORKER_PREFIXES, ImportPlan
+from everstep.import_hooks import after_import, before_import
+from everstep.launcher import loaded_modules
+
+# This function of torch.cuda queues a call until CUDA starts, before there is a context on a GPU.
+_LAZY_CALL = "_lazy_call"
+
+
+class Standby:
+    """The imports of this process before it becomes a worker. `environ` is its live environment.
+
+    `refuse(module, why)` must end the process, since a library may catch any exception.
+    """
+
+    def __init__(
+        self,
+        plan: ImportPlan,
+        environ: MutableMapping[str, str],
+        refuse: Callable[[str, str], NoReturn],
+    ) -> None:
+        self._plan = plan
+        self._environ = environ
+        self._refuse = refuse
+        # The plan's module that is being imported, or "".
+        self._importing = ""
+        # The modification times of the imported files, and of the folders that pip installs into.
+        self._modified_at: dict[str, int | None] = {}
+        # The imports have set these variables. They would have done so in the worker, too.
+        self.variables: dict[str, str] = {}
+
+    def load(self, preload: Sequence[str]) -> None:
+        """Import `preload`, and then the plan's modules. Raises ImportError for the former."""
+        folders = loaded_modules.PACKAGE_FOLDERS
+        self._modified_at = {folder: _modified_at(folder) for folder in folders}
+        self._environ.update(self._plan.allocator)
+        before = dict(self._environ)
+        for module in preload:
+            _import(module)
+        if self._plan.modules:
+            self._import_plan()
+        self.variables = dict(self._environ.items() - before.items())
+        for file in loaded_modules.files_by_module().values():
+            self._modified_at[file] = _modified_at(file)
+
+    def check_files(self) -> None:
+        """Raise ImportError if a new interpreter would now run other code."""
+        changed = [path for path, at in self._modified_at.items() if _modified_at(path) != at]
+        for path, checksum in self._plan.sources:
+            if loaded_modules.checksum_of(path) != checksum:
+                changed.append(path)
+        if changed:
+            raise ImportError(f"{changed[0]} has changed")
+
+    def _import_plan(self) -> None:
+        # This import would slow down the start of every worker.
+        import logging
+
+        for name in self._plan.own_modules:
+            why = f"it imports {name}, which the script has or hides itself"
+            before_import(name, functools.partial(self._object, why))
+        after_import("torch.cuda", self._watch_cuda)
+        had_children = _has_children()
+        handlers = list(logging.root.handlers)
+        with _watching_reads(self._environ, self._on_read):
+            for module in self._plan.modules:
+                self._importing = module
+                try:
+                    _import(module)
+                except ImportError as error:
+                    self._object(str(error))
+                if _has_children() and not had_children:
+                    self._object("it starts a process")
+                if logging.root.handlers != handlers:
+                    # The script's own `logging.basicConfig` would then do nothing.
+                    self._object("it configures logging")
+        self._importing = ""
+
+    def _watch_cuda(self, cuda: ModuleType) -> None:
+        getattr(cuda, _LAZY_CALL)(functools.partial(self._object, "it starts CUDA"))
+
+    def _on_read(self, name: str) -> None:
+        if name.startswith(WORKER_PREFIXES) or name in self._plan.variables:
+            self._object(f"it reads {name}")
+
+    def _object(self, why: str) -> None:
+        """Refuse the module that is being imported. The hooks that call this stay in the worker."""
+        if self._importing:
+            self._refuse(self._importing, why)
+
+
+class _ListedName(str):
+    """A variable's name that comes from iterating over the environment, as a copy of it does."""
+
+    __slots__ = ()
+
+
+@contextlib.contextmanager
+def _watching_reads(
+    environ: MutableMapping[str, str], on_read: Callable[[str], None]
+) -> Iterator[None]:
+    """Call `on_read` for each variable that is looked up by its name. Python has no hook for that."""
+    plain = type(environ)
+
+    def get(self: MutableMapping[str, str], name: str) -> str:
+        if type(name) is str:
+            on_read(name)
+        return plain.__getitem__(self, name)
+
+    def iterate(self: MutableMapping[str, str]) -> Iterator[str]:
+        return map(_ListedName, plain.__iter__(self))
+
+    environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": get, "__iter__": iterate})
+    try:
+        yield
+    finally:
+        environ.__class__ = plain
+
+
+def _import(module: str) -> None:
+    try:
+        importlib.import_module(module)
+    except BaseException as error:
+        # A module may raise anything. The agent gets the text, and logs it.
+        raise ImportError(f"importing {module} failed: {type(error).__name__}: {error}") from error
+
+
+def _has_children() -> bool:
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _modified_at(path: str) -> int | None:
+    """Return None for a module that has no file of its own, as in an archive, or no longer has."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return None

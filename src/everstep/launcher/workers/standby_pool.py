@@ -1,0 +1,257 @@
+"""Keeps a standby ready for each worker of this node, so that a restart need not import anything.
+
+The workers report what a standby may import (core/import_plan.py). Once they have stopped
+importing, a thread loads the standbys one by one. It replaces a standby whose plan is outdated.
+"""
+
+import dataclasses
+import logging
+import mmap
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from everstep.core.import_plan import (
+    COMPILER,
+    EMPTY_PLAN,
+    LATE_READ_PREFIXES,
+    VISIBLE_DEVICES,
+    ImportPlan,
+    common_plan,
+    differing_variables,
+)
+from everstep.launcher.workers.interpreter import (
+    ImportRefused,
+    Interpreter,
+    Spawner,
+    WorkerNotStarted,
+)
+from everstep.net.memory_file import free_memory_bytes
+from everstep.settings.worker_environment import GROUP_SIZE
+
+# This is long, since thousands of interpreters may load from a shared file system at once.
+IMPORT_TIMEOUT_S = 600.0
+# The standbys take at most this share of the free memory, which in-memory checkpoints leave unused.
+MEMORY_SHARE_MAX = 0.2
+
+Environment = Mapping[str, str]
+# This identifies a worker of this node, over all of its starts.
+_WorkerKey = tuple[str | None, ...]
+
+log = logging.getLogger("everstep.launcher")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Standbys:
+    """Says how many standbys there may be, and what they import."""
+
+    count: int = 0
+    preload: tuple[str, ...] = ("torch",)
+    # The modules of `--preload`. One of them may start CUDA, or read the rank.
+    users_modules: tuple[str, ...] = ()
+    # Standbys also import the safe libraries that the workers have imported.
+    learns_libraries: bool = False
+    # This folder stands first in `sys.path` while the modules are imported.
+    search_path: str = ""
+    # Standbys load this long after the workers' latest import, so as not to compete with them for
+    # the CPUs.
+    after_s: float = 5.0
+    memory_share_max: float = MEMORY_SHARE_MAX
+
+
+class StandbyPool:
+    """The standbys of one node. Any thread may call it."""
+
+    def __init__(self, spawner: Spawner, settings: Standbys) -> None:
+        self._spawner = spawner
+        self._settings = settings
+        # The condition's lock guards all fields below.
+        self._changed = threading.Condition()
+        self._standbys: list[Interpreter] = []
+        # The environments of the workers that are to get a standby, the latest last.
+        self._environments: dict[_WorkerKey, Environment] = {}
+        self._plans: dict[_WorkerKey, ImportPlan] = {}
+        # A spare has this plan from the other nodes, until its own workers start.
+        self._plan_of_others: ImportPlan | None = None
+        self._refused: set[str] = set()
+        # When to load the missing standbys. This is None unless the loading thread runs.
+        self._load_at: float | None = None
+        self._is_closed = False
+        # What the workers had in common when they last stopped importing.
+        self.settled_plan: ImportPlan | None = None
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        with self._changed:
+            return tuple(standby.pid for standby in self._standbys)
+
+    def take(self, environment: Environment) -> Interpreter | None:
+        """Remove and return a standby that fits this worker, if there is one."""
+        with self._changed:
+            self._plan_of_others = None
+            if self._load_at is not None:
+                self._load_in(self._settings.after_s)
+            for standby in self._standbys:
+                if self._fits(standby, environment):
+                    self._standbys.remove(standby)
+                    return standby
+        return None
+
+    def note_plan(self, environment: Environment, plan: ImportPlan) -> None:
+        """Take note of what the worker with this environment has imported so far."""
+        with self._changed:
+            self._want_standby_for(environment)
+            self._plans[_key_of(environment)] = plan
+            self._load_in(self._settings.after_s)
+        self._discard(lambda standby: not standby.plan.imports_torch_like(plan))
+
+    def warm_spare(self, environments: Sequence[Environment], plan: ImportPlan) -> None:
+        """Load standbys for workers that have never run here, by the other nodes' plan."""
+        # These standbys have no rank, so the user's modules get the same checks as a library.
+        modules = (*plan.modules, *self._settings.users_modules)
+        with self._changed:
+            for environment in environments:
+                self._want_standby_for(environment)
+            self._plan_of_others = dataclasses.replace(plan, modules=modules)
+            self._load_in(0.0)
+        self._discard(lambda standby: not standby.plan.imports_torch_like(plan))
+
+    def load(self, environment: Environment, plan: ImportPlan = EMPTY_PLAN) -> None:
+        """Load the standby of one worker, in place of its present one. Raises WorkerNotStarted."""
+        settings = self._settings
+        preload = [it for it in settings.preload if plan.allows_compiler or it != COMPILER]
+        if "RANK" in environment:
+            preload += settings.users_modules
+        with open(os.devnull, "r+b") as devnull:
+            stdin = stdout = stderr = devnull.fileno()
+            new = self._spawner.start(
+                environment,
+                (stdin, stdout, stderr),
+                IMPORT_TIMEOUT_S,
+                preload=tuple(preload),
+                search_path=settings.search_path,
+                plan=plan,
+            )
+        log.debug("a standby is ready: pid=%d modules=%s", new.pid, ",".join(plan.modules))
+
+        def is_unwanted(standby: Interpreter) -> bool:
+            if standby is new:
+                # The pool may have changed while it was loading.
+                return self._is_closed or not plan.imports_torch_like(self._wanted_plan() or plan)
+            key = _key_of(standby.environment)
+            return key == _key_of(environment) or key not in self._environments
+
+        with self._changed:
+            self._standbys.append(new)
+            self._discard(is_unwanted)
+
+    def close(self) -> None:
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
+        self._discard(lambda _: True)
+
+    def _discard(self, is_unwanted: Callable[[Interpreter], bool]) -> None:
+        with self._changed:
+            unwanted = list(filter(is_unwanted, self._standbys))
+            self._standbys = [it for it in self._standbys if it not in unwanted]
+        for standby in unwanted:
+            standby.discard()
+
+    def _fits(self, standby: Interpreter, wanted: Environment) -> bool:
+        """Return whether the environments differ only in variables that no import has read."""
+        differing = differing_variables(standby.environment, wanted)
+        has_users_modules = bool(self._settings.users_modules)
+        if VISIBLE_DEVICES in differing and (has_users_modules or standby.plan.modules):
+            return False
+        has_job_ranks = GROUP_SIZE in wanted
+        if has_users_modules and has_job_ranks and differing & {"RANK", "WORLD_SIZE"}:
+            return False
+        return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
+
+    # ---- the loading thread
+
+    def _load_missing(self) -> None:
+        while (missing := self._wait_for_missing()) is not None:
+            try:
+                self.load(*missing)
+            except ImportRefused as refusal:  # noqa: PERF203 - each pass starts a process
+                log.info("standbys do not import %s in advance: %s", refusal.module, refusal.why)
+                with self._changed:
+                    self._refused.add(refusal.module)
+            except WorkerNotStarted as error:
+                with self._changed:
+                    self._load_at = None
+                    if not self._is_closed:
+                        log.warning(
+                            "restarts will take seconds longer, since no spare interpreter could "
+                            "be prepared: %s",
+                            error,
+                        )
+                return
+
+    def _wait_for_missing(self) -> tuple[Environment, ImportPlan] | None:
+        """Return the next standby to load when it is due, or None if the thread is to end."""
+        with self._changed:
+            assert self._load_at is not None
+            while not self._is_closed and (wait_s := self._load_at - time.monotonic()) > 0:
+                self._changed.wait(wait_s)
+            plan = self._wanted_plan()
+            self.settled_plan = plan if self._plans else None
+            if plan is not None and plan.allows_torch and not self._is_closed:
+                for environment in self._environments.values():
+                    if not self._has_standby(environment, plan):
+                        if self._has_memory_for_another():
+                            return environment, plan
+                        break
+            self._load_at = None
+            return None
+
+    # ---- under the lock
+
+    def _want_standby_for(self, environment: Environment) -> None:
+        self._environments[_key_of(environment)] = environment
+        if len(self._environments) > self._settings.count:
+            del self._environments[next(iter(self._environments))]
+
+    def _load_in(self, seconds: float) -> None:
+        if self._load_at is None:
+            threading.Thread(
+                target=self._load_missing, name="everstep-standby", daemon=True
+            ).start()
+        self._load_at = time.monotonic() + seconds
+        self._changed.notify()
+
+    def _wanted_plan(self) -> ImportPlan | None:
+        plan = common_plan(list(self._plans.values())) if self._plans else self._plan_of_others
+        return None if plan is None else plan.before(self._refused)
+
+    def _has_standby(self, environment: Environment, plan: ImportPlan) -> bool:
+        own = (it for it in self._standbys if _key_of(it.environment) == _key_of(environment))
+        return any(standby.plan == plan and self._fits(standby, environment) for standby in own)
+
+    def _has_memory_for_another(self) -> bool:
+        sizes = [_private_bytes(standby.pid) for standby in self._standbys]
+        if not sizes:
+            return True
+        allowed = self._settings.memory_share_max * (free_memory_bytes() + sum(sizes))
+        if sum(sizes) + max(sizes) <= allowed:
+            return True
+        log.info(
+            "restarts may take seconds longer: host memory has room for only %d standbys of %d MiB",
+            len(sizes),
+            max(sizes) >> 20,
+        )
+        return False
+
+
+def _key_of(environment: Environment) -> _WorkerKey:
+    return tuple(map(environment.get, ("REPLICA_GROUP_ID", "LOCAL_RANK", VISIBLE_DEVICES)))
+
+
+def _private_bytes(pid: int) -> int:
+    """Return a child's memory without its mapped files, which it shares with the workers."""
+    _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()
+    return (int(resident) - int(shared)) * mmap.PAGESIZE

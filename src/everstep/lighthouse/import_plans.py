@@ -1,0 +1,33 @@
+"""Passes on to spares what the workers of a rendezvous import (core/import_plan.py)."""
+
+from everstep.core.import_plan import ImportPlan, common_plan
+
+
+class ImportPlans:
+    """The plans of the connected nodes of one rendezvous, by their links."""
+
+    def __init__(self) -> None:
+        self._reported: dict[int, ImportPlan] = {}
+        self._sent: dict[int, ImportPlan] = {}
+        # What the reported plans have in common, or None if that must be computed again.
+        self._common: ImportPlan | None = None
+
+    def note(self, link: int, plan: ImportPlan) -> None:
+        self._reported[link] = plan
+        self._common = None
+
+    def forget(self, link: int) -> None:
+        self._sent.pop(link, None)
+        if self._reported.pop(link, None) is not None:
+            self._common = None
+
+    def take_news_for(self, link: int) -> ImportPlan | None:
+        """Return the plan that suits all nodes, unless there is none or this link has it."""
+        if not self._reported:
+            return None
+        if self._common is None:
+            self._common = common_plan(list(dict.fromkeys(self._reported.values())))
+        if self._sent.get(link) == self._common:
+            return None
+        self._sent[link] = self._common
+        return self._common

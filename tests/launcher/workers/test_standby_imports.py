@@ -1,0 +1,160 @@
+"""Standbys import the script's libraries, and the script behaves as in a new interpreter.
+
+The libraries here have the names of real ones, but load at once.
+"""
+
+import contextlib
+import dataclasses
+import threading
+
+import pytest
+
+from everstep.core.import_plan import ImportPlan, common_plan
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.standby_pool import Standbys
+from everstep.launcher.workers.starter import Starter
+from tests.launcher.workers.workers import DEADLINE_S, Worker, environment
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cold
+
+TORCH = """
+import os
+allocator = os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
+def relu(): return "torch's"
+"""
+SCRIPT = """
+import os, sys
+print(*(name for name in ("torch", "transformers", "deepspeed", "mine") if name in sys.modules))
+{before_torch}
+import torch
+{before_library}
+import transformers, deepspeed, mine
+print(transformers.seen, torch.allocator, os.environ.get("SET_BY_LIBRARY"))
+"""
+
+
+class Node:
+    def __init__(self, scripts):
+        self._scripts = scripts
+        self.packages = scripts.folder / "site-packages"
+        self.packages.mkdir()
+        (self.packages / "torch.py").write_text(TORCH)
+        (self.packages / "deepspeed.py").touch()
+        (self.packages / "unsloth.py").touch()
+        (scripts.folder / "mine.py").touch()
+        folder = str(scripts.folder)
+        settings = Standbys(count=1, learns_libraries=True, search_path=folder, after_s=0.05)
+        self.starter = Starter(standbys=settings)
+
+    def install(self, code):
+        (self.packages / "transformers.py").write_text(f"import os\nseen = None\n{code}")
+
+    def write_script(self, before_torch="", before_library=""):
+        self._scripts.script(
+            SCRIPT.format(before_torch=before_torch, before_library=before_library)
+        )
+
+    def run(self, rank="0"):
+        """Return what was imported in advance, and what the script has seen."""
+        variables = {"PYTHONPATH": str(self.packages), "PYTHONDONTWRITEBYTECODE": "1", "RANK": rank}
+        launch = self._scripts.launch(RunAs.SCRIPT, "script.py", **variables)
+        before = set(threading.enumerate())
+        with Worker(self.starter, launch) as worker:
+            assert worker.wait().is_clean, worker.err
+        wait_for_standbys(before)
+        return tuple(worker.out.decode().splitlines())
+
+
+def wait_for_standbys(other_threads):
+    def are_loaded():
+        names = {thread.name for thread in set(threading.enumerate()) - other_threads}
+        return not names & {"everstep-imports", "everstep-standby"}
+
+    wait_until(are_loaded, 4 * DEADLINE_S)
+
+
+@pytest.fixture
+def node(scripts):
+    node = Node(scripts)
+    with contextlib.closing(node.starter):
+        yield node
+
+
+def test_a_safe_library_is_imported_in_advance_with_the_allocators_variable(node):
+    node.install("os.environ['SET_BY_LIBRARY'] = 'yes'; os.environ.copy()")
+    node.write_script(before_torch="os.environ['PYTORCH_CUDA_ALLOC_CONF'] = 'large'")
+    assert node.run() == ("", "None large yes")
+    for _ in range(2):
+        assert node.run() == ("torch transformers", "None large yes")
+
+
+def variant(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(
+    ("script", "library", "seen"),
+    [
+        ("os.environ['HF_HOME'] = 'a'", "seen = dict(os.environ).get('HF_HOME')", "a"),
+        ("", "seen = os.getenv('RANK')", "1"),
+        ("torch.relu = lambda: 'mine'", "from torch import relu; seen = relu()", "mine"),
+        ("", "import mine", "None"),
+        variant("os.environ['WANDB_MODE'] = 'a'", "seen = os.getenv('WANDB_MODE')", "a"),
+        variant("os.environ['CUDA_VISIBLE_DEVICES'] = '3'", "", "None"),
+        variant("import unsloth", "", "None"),
+        variant(
+            "sys.modules['wave'] = None", "try: import wave\nexcept ImportError: seen = 1", "1"
+        ),
+        variant("", "import subprocess; child = subprocess.Popen('true')", "None"),
+        variant("", "import logging; logging.basicConfig()", "None"),
+        variant("", "from __main__ import torch", "None"),
+    ],
+)
+def test_a_library_whose_import_depends_on_the_worker_is_left_to_it(node, script, library, seen):
+    node.install(library)
+    node.write_script(before_library=script)
+    node.run()
+    assert node.run(rank="1") == ("torch", f"{seen} None None")
+
+
+def test_the_users_module_with_the_name_of_a_library_is_not_imported_in_advance(node, tmp_path):
+    node.install("")
+    (tmp_path / "transformers.py").write_text("seen = 'mine'")
+    node.write_script()
+    node.run()
+    assert node.run() == ("torch", "mine None None")
+
+
+def test_an_upgrade_or_an_edit_of_the_script_costs_one_start_in_a_new_interpreter(node):
+    node.install("seen = 1")
+    node.write_script()
+    node.run()
+    node.install("seen = 2")
+    assert node.run() == ("", "2 None None")
+    node.write_script(before_torch="os.environ['PYTORCH_CUDA_ALLOC_CONF'] = 'new'")
+    assert node.run() == ("", "2 new None")
+    assert node.run() == ("torch transformers", "2 new None")
+
+
+def test_a_standby_suits_every_rank():
+    one = ImportPlan(modules=("numpy", "pandas", "timm"), variables=("WANDB_MODE",))
+    other = ImportPlan(modules=("numpy", "timm"))
+    assert common_plan([one, other]) == dataclasses.replace(one, modules=("numpy", "timm"))
+    assert not common_plan([ImportPlan(allocator=(("PYTORCH_ALLOC_CONF", "a"),)), one]).allows_torch
+
+
+def test_another_node_can_name_only_safe_libraries_and_the_allocators_variables():
+    assert ImportPlan(modules=("timm.layers",), allocator=(("PYTORCH_ALLOC_CONF", ""),)).is_safe
+    assert not ImportPlan(modules=("train",)).is_safe
+    assert not ImportPlan(allocator=(("LD_PRELOAD", "a"),)).is_safe
+
+
+@pytest.mark.parametrize(("share", "count"), [(0.2, 2), (1e-9, 1)])
+def test_standbys_take_only_their_share_of_the_memory(share, count):
+    before = set(threading.enumerate())
+    settings = Standbys(count=2, preload=(), memory_share_max=share)
+    with contextlib.closing(Starter(standbys=settings)) as starter:
+        starter.standbys.warm_spare([environment(LOCAL_RANK=it) for it in "01"], ImportPlan())
+        wait_for_standbys(before)
+        assert len(starter.standbys.pids) == count
