@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.inspection.parameter_bytes import plain_tensors
 from everstep.recovery.manifest import Tagged
@@ -28,10 +29,15 @@ class SavedValues:
         # These two leave out the optimizers and scalers that are registered as such.
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
+        # These are the keys in the states of objects that may have saved another's numbers.
+        self.keys: set[str] = set()
         for name, part in state.items():
             owner = owners[name]
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
+            is_opaque = may_hold_others and not isinstance(owner, dict | LRScheduler)
             for value in _values_in(part):
+                if is_opaque and isinstance(value, dict):
+                    self.keys.update(key.lstrip("_") for key in value if isinstance(key, str))
                 if isinstance(value, torch.Tensor):
                     references = map(weakref.ref, _storages_of(value))
                     self._tensors += ((it, tuple(value.shape)) for it in references)
@@ -53,7 +59,8 @@ class SavedValues:
 
     def may_hold(self, tensor: torch.Tensor) -> bool:
         """Return whether the state had this tensor's memory, or a copy of something of its shape."""
-        is_copied = tuple(tensor.shape) in self._copied_shapes
+        shapes = (tuple(it.shape) for it in (tensor, *plain_tensors(tensor)))
+        is_copied = not self._copied_shapes.isdisjoint(shapes)
         return is_copied or any(it.data_ptr() in self._addresses for it in _storages_of(tensor))
 
 

@@ -11,7 +11,7 @@ import inspect
 import itertools
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -25,17 +25,22 @@ STATEFUL = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler)
 _LEAVES = (str, bytes, int, float, type(None), type, types.ModuleType, torch.Tensor)
 
 
-def find_objects(kinds: tuple[type, ...]) -> dict[str, Any]:
-    """Return each object of these classes under the shortest expression for it, such as `self.ema`."""
+def find_objects(kinds: tuple[type, ...], roots: Iterable[object] | None = None) -> dict[str, Any]:
+    """Return each object of these classes under the shortest expression for it, such as `self.ema`.
+
+    With `roots`, the search begins there instead of at the script's variables.
+    """
+    variables = _variables() if roots is None else [(str(n), it) for n, it in enumerate(roots)]
     found = {}
     # This holds the objects too, so that no id is used twice.
     seen: dict[int, object] = {}
-    queue = collections.deque((name, value, 0) for name, value in _variables())
+    queue = collections.deque((name, value, 0) for name, value in variables)
     while queue:
         name, value, depth = queue.popleft()
         # `isinstance` would ask the object for its class, and a proxy may raise then.
         kind = type(value)
-        if issubclass(kind, _LEAVES) or id(value) in seen or _is_ours(kind.__module__):
+        is_skipped = roots is None and _is_ours(kind.__module__)
+        if issubclass(kind, _LEAVES) or id(value) in seen or is_skipped:
             continue
         seen[id(value)] = value
         if issubclass(kind, kinds):

@@ -57,7 +57,7 @@ class UnsavedObjects:
         taken = _ids_of(registered)
         candidates = []
         for variable, found in find_objects(STATEFUL).items():
-            with _ignoring_errors(variable):
+            with ignoring_errors(variable):
                 if id(found) not in taken:
                     tensors = _tensors_of(found)
                     unsaved = _unsaved(found, tensors, taken, saved)
@@ -70,7 +70,7 @@ class UnsavedObjects:
             taken.update(id(tensors[name]) for name in own)
             if own or not tensors:
                 ignored = frozenset(tensors.keys() - own)
-                with _ignoring_errors(variable):
+                with ignoring_errors(variable):
                     reading = _read(found, ignored, set())
                     self._watched.append(_Watched(variable, weakref.ref(found), ignored, reading))
 
@@ -86,7 +86,7 @@ class UnsavedObjects:
             found = each.reference()
             if found is None or id(found) in ids:
                 continue
-            with _ignoring_errors(each.variable):
+            with ignoring_errors(each.variable):
                 reading = _read(found, each.ignored, ids)
                 if reading.layout == each.reading.layout and reading.values != each.reading.values:
                     changed[each.variable] = type(found).__name__
@@ -99,13 +99,13 @@ def _ids_of(owners: Collection[object]) -> set[int]:
     """Return the ids of these objects, and those of their tensors."""
     ids = set(map(id, owners))
     for owner in owners:
-        with _ignoring_errors(type(owner).__name__):
+        with ignoring_errors(type(owner).__name__):
             ids.update(map(id, _tensors_of(owner).values()))
     return ids
 
 
 @contextlib.contextmanager
-def _ignoring_errors(name: str) -> Iterator[None]:
+def ignoring_errors(name: str) -> Iterator[None]:
     try:
         yield
     except Exception:

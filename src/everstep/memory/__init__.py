@@ -23,12 +23,15 @@ These serve them:
     random_state.py     the states of random number generators
     readers.py          continues a range or a loader at a position
     map_reader.py       does that for a map-style DataLoader, without reading the epoch again
-    step_check.py       compares the first repeated step with its first execution
+    step_check.py       compares the first repeated steps with their first execution
+    norms.py            the norms of a step's gradients and weights, for that comparison
+    ddp_check.py        warns if DDP's parameters differ between the ranks
     forgotten.py        warns about objects that the script has not passed
     schedule.py         the step of the next save
     host_memory.py      whether the nodes have room
     state_files.py      copies tensors into a checkpoint's files, and back
     buffers.py          the files themselves
+    pinning.py          lets a GPU write to them directly
     peers.py            the connections between ranks
     agent.py            the connection to the agent
 

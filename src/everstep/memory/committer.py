@@ -26,6 +26,7 @@ from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
 from everstep.memory.agent import Agent
 from everstep.memory.buffer_sets import OWN, SLICE, BufferSets
 from everstep.memory.buffers import checksum
+from everstep.memory.ddp_check import DdpChecksums, ddp_warnings, merge_checksums
 from everstep.memory.health import HealthCheck
 from everstep.memory.host_memory import allowing_growth, why_too_small
 from everstep.memory.peers import Peers
@@ -68,6 +69,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     assumed_shared: set[int] = set()
     # Why the state is not worth resuming from.
     defect: str = ""
+    ddp: DdpChecksums = {}
 
     def merge(self, other: "Report") -> "Report":
         return Report(
@@ -76,6 +78,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
             checksums=dict(self.checksums.items() & other.checksums.items()),
             assumed_shared=self.assumed_shared | other.assumed_shared,
             defect=self.defect or other.defect,
+            ddp=merge_checksums(self.ddp, other.ddp),
         )
 
 
@@ -139,6 +142,7 @@ class Committer:
             checksums=live.checksums(compared - copies.keys()),
             assumed_shared=live.shared,
             defect=self._health.defect() if fits else "",
+            ddp=self._health.ddp.checksums(),
         )
         return Copy(
             report=report,
@@ -178,6 +182,8 @@ class Committer:
             kept = f"; that of step {self.committed.step:,} is kept" if self.committed.step else ""
             self._agent.warn(f"no in-memory checkpoint is saved, since {report.defect}{kept}")
             return SaveCost(copy.pause_s)
+        for warning in ddp_warnings(report.ddp):
+            self._agent.warn(warning)
         assert copy.sizes is not None
         self._sizes = copy.sizes
         self._shared = set(report.checksums)

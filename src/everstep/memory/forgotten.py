@@ -1,16 +1,21 @@
 """Warns, before anything fails, about state that a resume from memory would not restore."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import Any
 
+from torch.nn import Module
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from everstep.collectives.torch_private.loaders import LoaderIterator
 from everstep.inspection.saved_values import SavedValues
 from everstep.inspection.script_variables import STATEFUL, find_objects
+from everstep.inspection.stateful_objects import HasStateDict, StatefulObjects
 from everstep.inspection.unsaved_objects import UnsavedObjects
+from everstep.memory.contents import deepspeed, tags
+from everstep.memory.contents.adapters import has_state_dict
+from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
-from everstep.recovery.seeker import is_stateful
 
 _NOT_REGISTERED = (
     "{} ({}) changes during training and is not registered, so a resume from memory would not "
@@ -31,12 +36,43 @@ class ForgottenState:
     """Searches the script's variables at the first save, and looks for changes at later ones."""
 
     def __init__(self, objects: Objects) -> None:
+        self._objects = objects
         self._given = list(objects.by_name.values())
         self._unsaved = UnsavedObjects()
+        self._others = StatefulObjects()
+        self._has_searched = False
 
-    def search(self, saved: SavedValues, restored: Collection[object]) -> list[str]:
-        """Return the first warnings. `restored` has the loader of the training loop."""
+    def warnings(self, state: dict[str, object], restored: Collection[object]) -> list[str]:
+        """Call this after each save, with its state, which it may empty.
+
+        `restored` has the loaders that are saved with the position.
+        """
+        if not self._has_searched:
+            self._has_searched = True
+            return self._search(self._take_values(state), restored)
+        changed = self._others.take_changed()
+        if self._unsaved.is_watching:
+            changed |= self._unsaved.take_changed(self._given)
+        return [_NOT_REGISTERED.format(*names) for names in changed.items()]
+
+    def _take_values(self, state: dict[str, object]) -> SavedValues:
+        """Note what the state has, including the objects within the given ones, and drop it."""
+        owners = self._objects.by_name
+        # Only one rank gets here, and `state_dict()` may be a collective.
+        encoder = Encoder(calls_state_dict=False)
+        saved = SavedValues(encoder.encode({it: _own_part(state[it]) for it in owners}), owners)
+        nested = list(filter(has_state_dict, encoder.instances))
+        self._given += [*nested, *find_objects(STATEFUL, filter(_is_opaque, nested)).values()]
+        for engine in list(filter(deepspeed.is_engine, self._given)):
+            self._given += [deepspeed.optimizer_of(engine), *deepspeed.parts_of(engine).values()]
+        del encoder
+        state.clear()
+        saved.state_dropped()
+        return saved
+
+    def _search(self, saved: SavedValues, restored: Collection[object]) -> list[str]:
         self._unsaved.search(saved, self._given)
+        self._watch_others(saved, restored)
         warnings = []
         for variable, found in find_objects((LRScheduler, DataLoader)).items():
             if isinstance(found, LRScheduler):
@@ -44,15 +80,33 @@ class ForgottenState:
                     warnings.append(_NOT_REGISTERED.format(variable, type(found).__name__))
             elif _draws_seed_once(found) and not any(found is it for it in restored):
                 warnings.append(_PERSISTENT.format(variable))
-        if not restored and not any(map(_is_opaque, self._given)):
+        if not self._may_save_data(restored):
             warnings += map(_OWN_ITERATOR.format, find_objects((LoaderIterator,)))
         return warnings
 
-    def look(self) -> list[str]:
-        if not self._unsaved.is_watching:
-            return []
-        changed = self._unsaved.take_changed(self._given)
-        return [_NOT_REGISTERED.format(*names) for names in changed.items()]
+    def _watch_others(self, saved: SavedValues, restored: Collection[object]) -> None:
+        """Watch the objects with `state_dict()` that are none of torch's, such as an EMA."""
+        engines = filter(deepspeed.is_engine, self._given)
+        covered = {*map(id, self._given), *_ids_within([*restored, *engines])}
+        held = _ids_within(it for it in self._given if not isinstance(it, Module))
+        for variable, found in find_objects((HasStateDict,)).items():
+            # A second loader is usually for validation, and starts anew each time.
+            is_other_data = isinstance(found, Iterable) and self._may_save_data(restored)
+            is_torchs = isinstance(found, (*STATEFUL, LRScheduler))
+            if not (id(found) in covered or is_other_data or is_torchs):
+                self._others.watch(variable, found, saved, is_held=id(found) in held)
+
+    def _may_save_data(self, restored: Collection[object]) -> bool:
+        return bool(restored) or any(map(_is_opaque, self._given))
+
+
+def _ids_within(roots: Iterable[object]) -> set[int]:
+    return set(map(id, find_objects((HasStateDict,), roots).values()))
+
+
+def _own_part(state: Any) -> object:
+    """Leave out an optimizer's parameters. Their module must still be passed, for its buffers."""
+    return state.content["state_dict"] if isinstance(state.tag, tags.Optimizer) else state
 
 
 def _may_save(given: object, scheduler: LRScheduler) -> bool:
@@ -64,7 +118,7 @@ def _may_save(given: object, scheduler: LRScheduler) -> bool:
 
 def _is_opaque(given: object) -> bool:
     """Return whether the object has a state that may include anything."""
-    return is_stateful(given) and not isinstance(given, (*STATEFUL, LRScheduler))
+    return has_state_dict(given) and not isinstance(given, (*STATEFUL, LRScheduler))
 
 
 def _draws_seed_once(loader: object) -> bool:

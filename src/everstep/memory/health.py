@@ -6,6 +6,7 @@ from collections.abc import Iterable
 import torch
 
 from everstep.collectives.torch_private.script_groups import has_nccl_failed
+from everstep.memory.ddp_check import DdpCheck
 from everstep.memory.objects import Objects
 from everstep.settings.worker_environment import does_nccl_abort_on_error
 
@@ -22,6 +23,7 @@ class HealthCheck:
 
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
+        self.ddp = DdpCheck(objects)
         # Some parameters are never finite, such as a bias that masks with -inf.
         self._allowed = 0
 

@@ -25,9 +25,7 @@ class Objects:
         _check(objects)
         self.by_name: dict[str, Any] = dict(objects)
         self._engines = [it for it in objects.values() if deepspeed.is_engine(it)]
-        self._modules = {
-            name: it for name, it in objects.items() if isinstance(it, torch.nn.Module)
-        }
+        self.modules = {name: it for name, it in objects.items() if isinstance(it, torch.nn.Module)}
 
     def generators(self) -> dict[str, Any]:
         """Return the process's random number generators, and those among the objects."""
@@ -43,7 +41,7 @@ class Objects:
         state: dict[str, object] = dict.fromkeys(self.by_name, Tagged(tags.Elsewhere(), None))
         # The modules come first. After an evaluation, FSDP has other parameters than the optimizer
         # until it is asked for its state.
-        for name, it in (self._modules | self.by_name).items():
+        for name, it in (self.modules | self.by_name).items():
             is_elsewhere = (
                 random_state.is_generator(it)
                 or any(it is other for other in without)
@@ -72,7 +70,7 @@ class Objects:
             if isinstance(it, torch.optim.Optimizer):
                 parameters += parameters_of(it)
         if not parameters:
-            for module in self._modules.values():
+            for module in self.modules.values():
                 parameters += (it for it in module.parameters() if it.requires_grad)
         return float_values({id(it): it for it in parameters}.values())
 
@@ -103,7 +101,7 @@ class Objects:
 
     def _adapter_of(self, it: object, *, is_final: bool = True) -> Adapter:
         if isinstance(it, torch.optim.Optimizer):
-            return OptimizerAdapter(it, self._modules, is_final=is_final)
+            return OptimizerAdapter(it, self.modules, is_final=is_final)
         return adapter_of(it)
 
 

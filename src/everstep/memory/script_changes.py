@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
 from everstep.recovery.checksums import tensor_checksums
 from everstep.recovery.layout import as_bytes, lay_out
@@ -110,7 +111,7 @@ def _checksums_of(state: Mapping[str, object]) -> dict[str, object]:
     checksums: dict[str, object] = {}
     # The entry without a name has the gradients.
     for name in filter(None, state):
-        manifest, sources = lay_out({name: state[name]})
+        manifest, sources = lay_out(Encoder().encode({name: state[name]}))
         tensors = {str(index): as_bytes(source) for index, source in enumerate(sources)}
         checksums[name] = (encode(manifest), tensor_checksums(tensors))
     return checksums

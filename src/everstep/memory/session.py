@@ -42,7 +42,6 @@ from everstep.core.memory.choice import (
 from everstep.core.memory.history import FailureKind, Phase, kind_of_exception
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
 from everstep.errors import ConfigError, PeerLost, RecoveryFailed, first_line
-from everstep.inspection.saved_values import SavedValues
 from everstep.memory import resume
 from everstep.memory.agent import Agent
 from everstep.memory.committer import SaveRequest
@@ -57,7 +56,7 @@ from everstep.memory.random_state import States, get_states, set_states
 from everstep.memory.saver import Saver
 from everstep.memory.script_changes import ScriptChanges
 from everstep.memory.state_files import read_position, read_state
-from everstep.memory.step_check import FirstExecution, Integers, Repetition
+from everstep.memory.step_check import Integers, StepChecks
 from everstep.memory.stop_signal import StopSignal, TrainingStopped
 from everstep.monitor.progress_file import ProgressFile
 from everstep.monitor.saves import not_a_hang
@@ -109,6 +108,7 @@ class Session:
     saver: Saver
     _health: HealthCheck
     _forgotten: ForgottenState
+    _checks: StepChecks
 
     def __init__(
         self, options: Options, agent: Agent, peers: Peers, choice: Choice, parts: list[Part]
@@ -131,7 +131,6 @@ class Session:
         self._replicas = resume.Replicas(agent, peers, choice, parts)
         self._changes: ScriptChanges | None = None
         self._keeps_changes = False
-        self._check: FirstExecution | Repetition | None = None
         self._has_begun = False
         self._has_discarded = False
         self._has_saved = False
@@ -244,6 +243,7 @@ class Session:
         self.saver = Saver(
             self.agent, self._peers, self._choice, self.options, self._health, self._progress
         )
+        self._checks = StepChecks(self.agent, self.optimizers, self.saver.report)
         self._has_begun = True
         hook = untraced(lambda optimizer, *_: self._after_optimizer_step(optimizer))
         self._at_finish.enter_context(register_optimizer_step_post_hook(hook))
@@ -321,7 +321,7 @@ class Session:
         if self._keeps_changes:
             self.saver.report(None)
         else:
-            self._check = check = Repetition(self.agent, self._parts[0])
+            check = self._checks.compare(self._parts[0])
             check.note_start(saved.integers, self.integers())
             check.note_batch(saved.batch_checksum, batch_checksum)
         self._start_saving()
@@ -340,8 +340,7 @@ class Session:
         self.optimizers.note_step(followed)
         if is_first:
             self._progress.update(step=self.step + 1)
-            if self._check is not None:
-                self._check.note_optimizer_step(self.optimizers.learning_rates())
+        self._checks.note_optimizer_step(optimizer, is_first=is_first)
 
     def begin_iteration(self) -> None:
         """Note that gradients may accumulate from now on, so no save is due before the next step."""
@@ -354,19 +353,12 @@ class Session:
         """
         if not self.optimizers.stepped and not is_step:
             return False
-        if self._check is not None:
-            self._check.note_end(self.optimizers.learning_rates(), self.integers())
-            self._end_check()
+        self._checks.end_step(self.integers)
         self.step += 1
         if is_step:
             self._progress.update(step=self.step)
         self._follows_step = self.optimizers.end_step()
         return True
-
-    def _end_check(self) -> None:
-        if isinstance(self._check, Repetition):
-            self.saver.report(self._check.comparison)
-        self._check = None
 
     # ---- saving
 
@@ -387,7 +379,7 @@ class Session:
         kind: CheckpointKind = CheckpointKind.REGULAR,
     ) -> None:
         """Save between two steps. `batch_checksum` is that of the next batch, if it was read."""
-        began_at = time.monotonic()
+        began_at = time.monotonic() - self._checks.take_cost_s()
         saved = _Saved(
             position=position,
             generators=get_states(self.objects.generators()),
@@ -417,9 +409,10 @@ class Session:
             self.saver.stop(str(error))
             return
         if checkpoint is not None:
-            self._check = FirstExecution(self.agent, Part(checkpoint, self.rank))
+            self._checks.record(Part(checkpoint, self.rank))
         if self.rank == 0:
-            self._warn_of_forgotten_state(state, without)
+            for warning in self._forgotten.warnings(state, without):
+                self.agent.warn(warning)
         self._has_saved = True
 
     def save_final(self, position: bytes, without: Collection[object] = ()) -> None:
@@ -428,7 +421,7 @@ class Session:
             self.save(position, without, kind=CheckpointKind.FINAL)
 
     def _save_last(self, request: SaveRequest) -> None:
-        self._end_check()
+        self._checks.end()
         with not_a_hang():
             self.saver.save_last(request)
         if self.saver.has_stopped:
@@ -447,20 +440,6 @@ class Session:
             state = self.objects.state(without=without)
         return state | {_GRADIENTS: self.optimizers.unused_gradients()}
 
-    def _warn_of_forgotten_state(
-        self, state: dict[str, object], without: Collection[object]
-    ) -> None:
-        if self._has_saved:
-            warnings = self._forgotten.look()
-        else:
-            del state[_GRADIENTS]
-            saved = SavedValues(state, self.objects.by_name)
-            state.clear()
-            saved.state_dropped()
-            warnings = self._forgotten.search(saved, without)
-        for warning in warnings:
-            self.agent.warn(warning)
-
     # ---- ending
 
     def discard(self) -> None:
@@ -476,7 +455,7 @@ class Session:
         if not self._has_begun:
             self._peers.close()
         else:
-            self._end_check()
+            self._checks.end()
             self.saver.stop()
             self.saver.wait_for_report()
             if self._saved is None:

@@ -1,21 +1,31 @@
-"""Compares the first step after a resume with its first execution, to reveal forgotten state.
+"""Compares the first steps after a resume with their first execution, to reveal forgotten state.
 
-The checkpoint has what is known when that step begins. The rest is recorded during the step, and
-only the rank's own agent keeps it. So it is missing if the node was lost, or the step was cut short.
+The checkpoint has what is known when the first step begins. The rest is recorded during the steps,
+and only the rank's own agent keeps it. So it is missing if the node was lost, or a step failed.
 """
 
 import itertools
 import math
+import time
+from collections.abc import Callable
 
 import msgspec
+from torch.optim import Optimizer
 
 from everstep.core.memory.messages import GetStepRecord, Log, PutStepRecord
 from everstep.core.memory.parts import Part
 from everstep.errors import RecoveryFailed
 from everstep.memory.agent import Agent
+from everstep.memory.norms import GRADIENTS, WEIGHTS, Norms, StepNorms, deviation
+from everstep.memory.optimizer_steps import OptimizerSteps
 from everstep.recovery.batch_checksum import UNKNOWN
 
 DIFFERENCES_MAX = 8
+# The norms are compared in this many steps. A wrong update shows in the next step's gradients.
+STEPS_COMPARED = 2
+# GPUs are not deterministic, so only larger deviations get a warning. bfloat16 rounds by up to 0.4 %,
+# and a step changes the weights far less than the gradients.
+DEVIATIONS_MAX = {GRADIENTS: 0.02, WEIGHTS: 0.001}
 
 LearningRates = dict[str, list[float]]
 Integers = dict[str, int]
@@ -30,6 +40,8 @@ class _Record(msgspec.Struct):
     # These are taken when the iteration is over, so a scheduler has set the next rates.
     rates_after: LearningRates | None = None
     integers_after: Integers | None = None
+    # This has an entry for each step. The fields above are only of the first.
+    norms: list[Norms] = []
 
 
 class Comparison(msgspec.Struct, kw_only=True):
@@ -41,6 +53,8 @@ class Comparison(msgspec.Struct, kw_only=True):
     compared: dict[str, int]
     # A sentence for the batch, and for each variable, that differs.
     differences: dict[str, str] = {}
+    # The largest deviation of the norms that are not equal, and its step.
+    deviations: dict[str, tuple[float, int]] = {}
 
     def merge(self, other: "Comparison") -> "Comparison":
         subjects = self.compared | other.compared
@@ -50,36 +64,106 @@ class Comparison(msgspec.Struct, kw_only=True):
             ranks=self.ranks + other.ranks,
             compared={it: self.compared.get(it, 0) + other.compared.get(it, 0) for it in subjects},
             differences=dict(itertools.islice(differences, DIFFERENCES_MAX)),
+            deviations=dict(sorted([*self.deviations.items(), *other.deviations.items()])),
         )
 
     def line(self) -> Log:
         step = f"step {self.step:,}"
-        if self.differences:
+        deviations = [
+            f"{subject} deviate by {100 * size:.3g} % in step {at:,}"
+            for subject, (size, at) in self.deviations.items()
+        ]
+        is_large = any(size > DEVIATIONS_MAX[it] for it, (size, _) in self.deviations.items())
+        if self.differences or is_large:
+            differences = "; ".join([*self.differences.values(), *deviations])
             return Log(
-                f"the repeated {step} differs from its first execution: "
-                f"{'; '.join(self.differences.values())}. The result may be wrong. Pass the missing "
-                "state to es.MemoryCheckpointer (`everstep help memory-checkpoints`)",
+                f"the repeated {step} differs from its first execution: {differences}. The result "
+                "may be wrong. Pass the missing state to es.MemoryCheckpointer "
+                "(`everstep help memory-objects`)",
                 is_warning=True,
             )
         same = ", ".join(
             subject if count == self.ranks else f"{subject} ({count} of {self.ranks} ranks)"
             for subject, count in self.compared.items()
-            if count
+            if count and subject not in self.deviations
         )
         unknown = " or ".join(subject for subject, count in self.compared.items() if not count)
         if not same:
             return Log(f"could not compare {step} with its first execution, which was not recorded")
         text = f"the repeated {step} matches its first execution in {same}"
+        if deviations:
+            text += f"; {' and '.join(deviations)}, which may be rounding"
         return Log(f"{text}; could not compare {unknown}" if unknown else text)
 
 
+class StepChecks:
+    """Records the steps after each save, and checks those after a resume. Others cost nothing."""
+
+    def __init__(
+        self, agent: Agent, optimizers: OptimizerSteps, report: Callable[[Comparison], None]
+    ) -> None:
+        self._agent = agent
+        self._optimizers = optimizers
+        self._report = report
+        # A save may come while an earlier check is in its second step.
+        self._checks: list[FirstExecution | Repetition] = []
+        self._norms = StepNorms()
+        self._cost_s = 0.0
+
+    def record(self, part: Part) -> None:
+        self._checks.append(FirstExecution(self._agent, part))
+
+    def compare(self, part: Part) -> "Repetition":
+        """Begin the comparison, which is reported once. The caller adds what the checkpoint has."""
+        repetition = Repetition(self._agent, part)
+        self._checks.append(repetition)
+        return repetition
+
+    def note_optimizer_step(self, optimizer: Optimizer, *, is_first: bool) -> None:
+        for check in self._checks:
+            if is_first and not check.steps:
+                check.note_optimizer_step(self._optimizers.learning_rates())
+        if self._checks:
+            began_at = time.monotonic()
+            self._norms.add(optimizer)
+            self._cost_s += time.monotonic() - began_at
+
+    def end_step(self, integers: Callable[[], Integers]) -> None:
+        norms = self._norms.take()
+        for check in list(self._checks):
+            if not check.steps:
+                check.note_end(self._optimizers.learning_rates(), integers())
+            check.note_norms(norms)
+            if check.is_complete:
+                self._end(check)
+
+    def take_cost_s(self) -> float:
+        """Return the time that the norms have taken. It counts toward the cost of saving."""
+        cost_s, self._cost_s = self._cost_s, 0.0
+        return cost_s
+
+    def end(self) -> None:
+        for check in list(self._checks):
+            self._end(check)
+
+    def _end(self, check: "FirstExecution | Repetition") -> None:
+        self._checks.remove(check)
+        if isinstance(check, Repetition):
+            self._report(check.comparison)
+
+
 class FirstExecution:
-    """Records the step that follows a save."""
+    """Records the steps that follow a save."""
 
     def __init__(self, agent: Agent, part: Part) -> None:
         self._agent = agent
         self._part = part
         self._record = _Record()
+        self.steps = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return self.steps == STEPS_COMPARED
 
     def note_optimizer_step(self, rates: LearningRates) -> None:
         self._record.rates_in_step = rates
@@ -88,6 +172,10 @@ class FirstExecution:
     def note_end(self, rates: LearningRates, integers: Integers) -> None:
         self._record.rates_after = rates
         self._record.integers_after = integers
+
+    def note_norms(self, norms: Norms) -> None:
+        self._record.norms.append(norms)
+        self.steps += 1
         self._send()
 
     def _send(self) -> None:
@@ -95,7 +183,7 @@ class FirstExecution:
 
 
 class Repetition:
-    """Checks the step that follows a resume. Different learning rates raise RecoveryFailed."""
+    """Checks the steps that follow a resume. Different learning rates raise RecoveryFailed."""
 
     def __init__(self, agent: Agent, part: Part) -> None:
         self._agent = agent
@@ -106,7 +194,13 @@ class Repetition:
         # The script may catch the exception, so the end of the iteration raises it again.
         self._error = ""
         step = part.checkpoint.step + 1
-        self.comparison = Comparison(step=step, compared={_RATES: 0, _INTEGERS: 0, _BATCH: 0})
+        subjects = (_RATES, _INTEGERS, _BATCH, GRADIENTS, WEIGHTS)
+        self.comparison = Comparison(step=step, compared=dict.fromkeys(subjects, 0))
+        self.steps = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return self.steps >= len(self._first.norms)
 
     def note_start(self, first_integers: Integers, integers: Integers) -> None:
         self._first_before = first_integers
@@ -131,6 +225,17 @@ class Repetition:
             if integers.get(name, expected) != expected:
                 difference = f"`{name}` is {integers[name]} instead of {expected}"
                 self.comparison.differences[name] = difference
+
+    def note_norms(self, norms: Norms) -> None:
+        comparison = self.comparison
+        first = {} if self.is_complete else self._first.norms[self.steps]
+        for subject in sorted(first.keys() & norms.keys()):
+            comparison.compared[subject] = 1
+            size = deviation(first[subject], norms[subject])
+            largest, _ = comparison.deviations.get(subject, (0.0, 0))
+            if size > largest:
+                comparison.deviations[subject] = (size, comparison.step + self.steps)
+        self.steps += 1
 
     def _expected_integers(self, after: Integers) -> Integers:
         """Return the values that the variables which the step changes should have after it."""

@@ -38,6 +38,11 @@ class Encoder:
         # The objects with these numbers contain the value that is being encoded.
         self._enclosing: set[int] = set()
 
+    @property
+    def instances(self) -> list[object]:
+        """The objects that were found within the state."""
+        return [instance for _, instance in self._numbers.values()]
+
     def encode(self, value: Any, path: str = "", depth: int = 0) -> Any:
         """Raise ConfigError with the path of a value that cannot be saved."""
         kind = type(value)
