@@ -175,7 +175,7 @@ gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; 
 gpu-emulated: gpu-all-$(firstword $(EMULATED_TORCHES)) $(EMULATED_TORCHES:%=gpu-nccl-%) ## the GPU tests and the checks of `make gpu`, on GPUs that the CPU emulates; 6 GB for each torch
 
 EMULATED = .venv-gpu/$*/bin/python -m tests.fakegpu
-NCCL_TESTS := tests/gpu/test_communicators.py tests/collectives/test_nccl.py
+NCCL_TESTS := tests/gpu/test_communicators.py tests/gpu/test_flight_recorder.py tests/collectives/test_nccl.py
 .PRECIOUS: .venv-gpu/%/.installed gpu-nccl-%
 
 gpu-all-%: gpu-nccl-%

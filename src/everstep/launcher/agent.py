@@ -72,7 +72,11 @@ from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.earlier_runs import EarlierRuns
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
-from everstep.launcher.health.followed_failures import FollowedFailures, name_of_failure
+from everstep.launcher.health.followed_failures import (
+    FollowedFailures,
+    name_of_failure,
+    name_of_hang,
+)
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.health.node_health import quick_checks
 from everstep.launcher.reports.failure_news import FailureNews
@@ -570,7 +574,7 @@ class Agent:
         for action in actions:
             match action:
                 case JoinNext(group, restarts):
-                    self._count_timeout(group)
+                    self._count_hang(group)
                     self._node.memory.note_waiting()
                     self.stores.close(group)
                     self._rendezvous[group].join_next(restarts)
@@ -665,7 +669,7 @@ class Agent:
         report = msgspec.structs.replace(
             report,
             attempt=self._with_own_knowledge(failure.attempt, rendezvous),
-            exonerated=self._count_against_machine(failure, rendezvous),
+            exonerated=self._count_against_machine(failure),
         )
         if not rendezvous.report(report):
             # The link is down, and sends the report after it reconnects. Log the failure here now.
@@ -684,28 +688,40 @@ class Agent:
             attempt, round=str(rendezvous.round.round), has_job_stepped=has_job_stepped
         )
 
-    def _count_against_machine(self, failure: ReportFailure, rendezvous: GroupRendezvous) -> str:
-        """Count the failure, unless it has followed its rank here. Then return whence, at first."""
-        if self._count_timeout(failure.group):
+    def _count_against_machine(self, failure: ReportFailure) -> str:
+        """Count a failure if it began here. Return the machine that it exonerates, or ""."""
+        if self._count_hang(failure.group):
             return ""
         if self._workers[failure.group].have_failed_for_other_node():
             self.health.worker_failed(failure.why, counts=False)
             return ""
-        now = time.monotonic()
         name = name_of_failure(failure.group, failure.error)
-        exonerated = self._followed_failures.note_failure(name, rendezvous.excluded, now)
+        return self._count_unless_followed(failure.group, name, failure.why)
+
+    def _count_hang(self, group: str) -> bool:
+        """Count a hang or a timeout if a rank of this node was late. Return whether one was."""
+        hang = self._workers[group].take_hang_caused_here() if group in self._workers else None
+        if hang is None:
+            return False
+        rank, why = hang
+        # At a timeout only the waiting ranks fail, so this node may send no report of a failure.
+        if machine := self._count_unless_followed(group, name_of_hang(group, rank), why):
+            self._rendezvous[group].exonerate(machine)
+        return True
+
+    def _count_unless_followed(self, group: str, name: str, why: str) -> str:
+        """Count the failure, unless it has followed its rank here from another machine.
+
+        Return that machine if it is still excluded, and otherwise "".
+        """
+        now = time.monotonic()
+        excluded = self._rendezvous[group].excluded
+        exonerated = self._followed_failures.note_failure(name, excluded, now)
         if exonerated:
             log.warning(_NOT_OF_MACHINE, exonerated)
         has_followed = self._followed_failures.has_followed(name, now)
-        self.health.worker_failed(failure.why, name, counts=not has_followed)
+        self.health.worker_failed(why, name, counts=not has_followed)
         return exonerated
-
-    def _count_timeout(self, group: str) -> bool:
-        """Count a timeout against this node if its rank was missing. Return whether it was."""
-        why = self._workers[group].take_timeout_caused_here() if group in self._workers else ""
-        if why:
-            self.health.worker_failed(why)
-        return bool(why)
 
     def _on_group_ended(self, ended: GroupEnded) -> None:
         if ended.code == CODE_OK and (unfinished := agent_notes.unfinished(self._node.scratch)):

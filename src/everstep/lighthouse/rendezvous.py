@@ -261,7 +261,7 @@ class RendezvousServer:
             self._jobs.orders(self._job_of[link]).on_ranks(link, message.ranks)
         if isinstance(message, NodeHeartbeat):
             self._share_imports(self._import_plans[rendezvous], link, message)
-        if isinstance(message, WorkersFailed) and message.exonerated:
+        if isinstance(message, WorkersFailed | NodeHeartbeat) and message.exonerated:
             # Another node of the group may have reported the same already.
             with contextlib.suppress(LookupError):
                 self.admit_node(self._job_of[link], message.exonerated)

@@ -409,6 +409,12 @@ class NodeClient:
             if self._machine.is_registered:
                 self._client.send(NodeHeartbeat(ranks=ranks))
 
+    def exonerate(self, machine: str) -> None:
+        """Have an excluded machine admitted again, since its failure has occurred here too."""
+        with self._changed:
+            if self._machine.is_registered:
+                self._client.send(NodeHeartbeat(exonerated=machine))
+
     def _send_logs(self, request_number: int) -> None:
         self._client.send(LogsShown(request_number, self.show_logs()))
 

@@ -7,6 +7,7 @@ A full dump has up to 2,000 entries, and may take a quarter of a second with the
 normally asks only for the counters, and the entries are read again only when those have changed.
 """
 
+import contextlib
 import json
 import math
 import sys
@@ -19,8 +20,10 @@ from everstep.core.hangs.stacks import own_line
 
 _C10D = "torch.distributed.distributed_c10d"
 _BINDINGS = "torch._C._distributed_c10d"
-# Each backend has a recorder of its own. A build of torch may lack either.
+# Each backend has a recorder of its own. Up to torch 2.14, each recorder has its own function.
 _DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace_json", "nccl": "_dump_nccl_trace_json"}
+# In later releases, Gloo's function takes the name of a backend, and "nccl" stands for "nccl2".
+_NAMED_BACKENDS = ("nccl2", "nccl-lazy")
 TENSORS_MAX = 3
 
 _Json = dict[str, Any]
@@ -88,7 +91,7 @@ class FlightRecorder:
             completed = int(dump["pg_status"][str(entry["pg_id"])]["last_completed_collective"])
             if not entry["retired"] and _number(entry) != completed:
                 oldest.setdefault((group, is_p2p), entry)
-            elif backend == "nccl":
+            elif backend != "gloo":
                 # NCCL completes in order, and may never retire the parts of a coalesced call.
                 oldest.pop((group, is_p2p), None)
         for (group, is_p2p), entry in oldest.items():
@@ -106,9 +109,15 @@ class FlightRecorder:
 
 
 def _dumps(*, with_entries: bool) -> Iterator[tuple[str, _Json]]:
+    bindings = sys.modules.get(_BINDINGS)
     for backend, name in _DUMP_FUNCTIONS.items():
-        if (dump := getattr(sys.modules.get(_BINDINGS), name, None)) is not None:
+        if (dump := getattr(bindings, name, None)) is not None:
             yield backend, json.loads(dump(includeCollectives=with_entries))
+    # An older torch lacks this function, or its argument.
+    with contextlib.suppress(AttributeError, TypeError):
+        dump = getattr(bindings, _DUMP_FUNCTIONS["gloo"])
+        for backend in _NAMED_BACKENDS:
+            yield backend, json.loads(dump(includeCollectives=with_entries, backend=backend))
 
 
 def _number(entry: _Json) -> int:

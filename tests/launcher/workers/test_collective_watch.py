@@ -9,6 +9,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
+from everstep.settings.nccl_variables import recorder_default
 from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.workers.plain_scripts import line_of
 from tests.support.waiting import wait_until
@@ -22,14 +23,14 @@ import torch.distributed as dist
 
 if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
     raise SystemExit
-dist.init_process_group("{backend}")
+dist.init_process_group("gloo")
 rank = dist.get_rank()
 if "{backend}" == "nccl":
-    torch.cuda.set_device(rank)
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     torch.set_default_device("cuda")
 optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
 dist.barrier()
-group = dist.new_group(timeout=datetime.timedelta(seconds={timeout_s}))
+group = dist.new_group(backend="{backend}", timeout=datetime.timedelta(seconds={timeout_s}))
 
 def hang():
     threading.Event().wait()
@@ -94,6 +95,57 @@ def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_wa
     healthy.wait(DEADLINE_S)
     assert "node node1 is excluded from the job" in stderr_of(faulty)
     assert "nodes admit node0" not in stderr_of(healthy)
+
+
+@pytest.mark.soak
+def test_a_timeout_that_follows_its_rank_to_a_spare_admits_the_first_node_again(
+    spawn, tmp_path, lighthouse
+):
+    source = SCRIPT.format(trouble=LATE, timeout_s=7, backend="gloo").replace('!= "0"', '== "2"')
+    words = [f"--lighthouse={lighthouse.url}", "--rdzv-id=plain", "--nnodes=2", "--no-standby"]
+    words += ["--max-restarts=3", "--max-node-failures=1", script(tmp_path, source, "train.py")]
+    agents = [
+        start_agent(spawn, tmp_path, f"--node-name=node{node}", *words, as_typed=True)
+        for node in range(3)
+    ]
+    assert sorted(agent.wait(DEADLINE_S) for agent in agents) == [0, 0, 92]
+    assert job_status(lighthouse)["excluded_nodes"] == {}
+
+
+# This does what NCCL's watchdog does at a timeout: the collective returns, and the process aborts.
+RELEASED = """
+import contextlib, time
+if rank == 1:
+    hang()
+with contextlib.suppress(RuntimeError):
+    reduce()
+time.sleep(5)
+optimizer.step()
+time.sleep(1)
+os.abort()
+"""
+
+
+@pytest.mark.soak
+def test_a_step_after_the_timeout_does_not_erase_the_diagnosis(start):
+    healthy, faulty = start(RELEASED, "--max-restarts=3", "--max-node-failures=1", timeout_s=7)
+    wait_for([healthy], f"died (a collective timed out: {NAMES_LATE})")
+    assert faulty.wait(DEADLINE_S) == 92
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", [(), ("--restart-on-hang", "--hang-timeout=3")])
+def test_without_a_recorder_a_stall_that_ends_the_workers_counts_against_no_node(start, options):
+    limits = ("--max-restarts=2", "--max-node-failures=1")
+    agents = start(RELEASED, *limits, *options, timeout_s=4, TORCH_FR_BUFFER_SIZE="0")
+    assert [agent.wait(DEADLINE_S) for agent in agents] == [0, 0]
+
+
+def test_the_recorder_is_turned_on_only_where_torch_and_the_user_have_left_it_off():
+    assert recorder_default({}, (2, 6)) == {"TORCH_NCCL_TRACE_BUFFER_SIZE": "2000"}
+    assert recorder_default({}, (2, 10)) == {"TORCH_FR_BUFFER_SIZE": "2000"}
+    assert recorder_default({}, (2, 11)) == {}
+    assert recorder_default({"TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}, (2, 10)) == {}
 
 
 @pytest.mark.soak

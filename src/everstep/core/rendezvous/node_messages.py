@@ -261,6 +261,8 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     # What the node's workers import. A spare asks for that instead, and is sent JobImports.
     imports: ImportPlan | None = None
     wants_imports: bool = False
+    # As in WorkersFailed, from a node whose own workers have not failed.
+    exonerated: str = ""
 
 
 class Ending(enum.IntEnum):

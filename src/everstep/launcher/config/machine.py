@@ -1,6 +1,7 @@
 """Finds out what this machine has: its devices, CPUs, names and addresses. It imports no torch."""
 
 import contextlib
+import functools
 import importlib.metadata
 import json
 import logging
@@ -13,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from everstep.settings.hosts import is_loopback
+from everstep.settings.torch_version import release_of
 
 # The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
 IMPORT_TIMEOUT_S = 600.0
@@ -85,6 +87,15 @@ def torch_accelerator() -> str:
         return "cpu"
     # A version without a "+" is that of PyPI's build, which is taken to be for CUDA.
     return "hip" if built_for.startswith("rocm") else "cuda"
+
+
+@functools.cache
+def torch_release() -> tuple[int, int] | None:
+    """Return the installed torch's release without importing it, or None if there is no torch."""
+    try:
+        return release_of(importlib.metadata.version("torch"))
+    except importlib.metadata.PackageNotFoundError:
+        return None
 
 
 def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int], ...]:

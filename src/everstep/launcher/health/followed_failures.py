@@ -1,7 +1,8 @@
-"""Recognises an exception that has followed its rank from an excluded machine to this one.
+"""Recognises a failure that has followed its rank from an excluded machine to this one.
 
-A rank that saves to a full shared disk fails on every machine that runs it. Under
-`--max-node-failures`, each of those would be excluded in turn, until no spare is left.
+A rank that saves to a full shared disk fails on every machine that runs it. So does one that
+validates for longer than a collective's timeout. Under `--max-node-failures`, each of those
+machines would be excluded in turn, until no spare is left.
 """
 
 from collections.abc import Iterable
@@ -23,6 +24,11 @@ def name_of_failure(group: str, error: ScriptError | None) -> str:
     # In the native loop, the role of the main rank passes from group to group.
     who = "main" if error.note.is_main else f"{group}/{error.rank}"
     return f"{who} {error.type_and_line}"
+
+
+def name_of_hang(group: str, rank: int) -> str:
+    """Return such a name for a rank that was late. It has no line, since a slow rank moves."""
+    return f"{group}/{rank} hang"
 
 
 class FollowedFailures:

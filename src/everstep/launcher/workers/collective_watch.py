@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from everstep.core.hangs.collectives import Diagnosis, Presence, RankState
 from everstep.core.hangs.inquiry import VALID_S, HangNotice, NodeRanks
+from everstep.core.hangs.recent_steps import STEPS_AFTER_ABORT_MAX, RecentSteps
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.link.node import NodeClient
 from everstep.monitor.collective_probe import CollectiveProbe
@@ -41,6 +42,8 @@ class _Received(NamedTuple):
 
     diagnosis: Diagnosis | None = None
     at: float = -math.inf
+    # Each rank of this node had made this many steps then.
+    steps: tuple[int, ...] = ()
 
     def has_timed_out(self, now: float) -> bool:
         """Return whether the collective was still stuck when its timeout ran out."""
@@ -59,6 +62,9 @@ class CollectiveWatch:
         self._probes: dict[int, CollectiveProbe] = {}
         self._exited: set[int] = set()
         self._steps: list[int] = []
+        self._recent: dict[int, RecentSteps] = {}
+        # The ranks that were ended for a stall, although nothing shows that they have caused it.
+        self.ended_without_proof: set[int] = set()
         # When each rank was last seen in a long wait.
         self._waited_at: dict[int, float] = {}
         self._received = _Received()
@@ -67,6 +73,7 @@ class CollectiveWatch:
 
     def add(self, rank: int, probe: CollectiveProbe) -> None:
         self._probes[rank] = probe
+        self._recent[rank] = RecentSteps(time.monotonic())
 
     def note_exit(self, rank: int) -> None:
         self._exited.add(rank)
@@ -74,7 +81,7 @@ class CollectiveWatch:
     def on_notice(self, notice: HangNotice) -> None:
         now = time.monotonic()
         if notice.round == str(self._round.round) and not self._received.has_timed_out(now):
-            self._received = _Received(notice.diagnosis, now)
+            self._received = _Received(notice.diagnosis, now, tuple(self._steps))
 
     @property
     def diagnosis(self) -> Diagnosis | None:
@@ -99,10 +106,19 @@ class CollectiveWatch:
         """Return whether the rank is in a long wait for other ranks, or was a moment ago."""
         return time.monotonic() < self._waited_at.get(rank, -math.inf) + VALID_S
 
+    def may_have_timed_out(self, rank: int, at: float) -> bool:
+        """Return False only if the rank is known to have been stepping as usual at this time."""
+        return rank not in self._recent or self._recent[rank].was_stalled(at)
+
+    def has_stepped(self, rank: int) -> bool:
+        return rank in self._recent and self._recent[rank].steps > 0
+
     def run(self, is_over: threading.Event, stall_limit_s: Callable[[], float | None]) -> None:
         """Poll until `is_over`. While `stall_limit_s` returns None, the workers are left alone."""
         try:
             while not is_over.wait(POLL_S):
+                for rank, probe in self._probes.items():
+                    self._recent[rank].note(probe.steps, time.monotonic())
                 if (limit_s := stall_limit_s()) is not None:
                     self._poll(limit_s)
                     self._log(limit_s)
@@ -117,7 +133,10 @@ class CollectiveWatch:
         self._steps = steps
         is_asked = now < self._received.at + VALID_S
         if have_all_stepped and not is_asked:
-            self._received = _Received()
+            # The diagnosis must outlast the steps of a rank that NCCL's abort has released.
+            since_notice = map(int.__sub__, steps, self._received.steps)
+            if all(count > STEPS_AFTER_ABORT_MAX for count in since_notice):
+                self._received = _Received()
             return
         states = self._read_states(min(READ_AFTER_S, stall_limit_s / 4), is_asked=is_asked)
         has_long_wait = False

@@ -11,7 +11,7 @@ import socket
 import time
 from pathlib import Path
 
-from everstep.core.error_kinds import is_caused_by_peer
+from everstep.core.error_kinds import is_caused_by_peer, is_communication_error
 from everstep.launcher.workers.collective_watch import CollectiveWatch
 from everstep.launcher.workers.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.workers.report import Failure, log_tail, read_error
@@ -22,6 +22,8 @@ STDOUT = 1
 STDERR = 2
 # This is the index of the exit status among the fields that follow the name in /proc/PID/stat.
 EXIT_CODE_FIELD = 49
+# A shell exits with this code if its program has aborted.
+CODE_ABORTED = 128 + signal.SIGABRT
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -78,15 +80,27 @@ class StartedWorker:
         return dataclasses.replace(failure, is_caused_by_peer=True, diagnosis=diagnosis)
 
     def _has_failed_for_peer(self, failure: Failure) -> bool:
+        """Return whether the worker may have failed only because another rank was late or gone."""
+        watch = self.collectives
         if self.process.has_hung:
-            return self.collectives.is_waiting(self.rank)
-        if failure.raised is not None:
-            return is_caused_by_peer(failure.raised.stack)
-        # NCCL's watchdog aborts the process, and a command of `--no-python` writes no error file.
-        if failure.status.signal != signal.SIGABRT and not failure.status.code:
+            return watch.is_waiting(self.rank) or self.rank in watch.ended_without_proof
+        status = failure.status
+        has_aborted = status.signal == signal.SIGABRT or status.code == CODE_ABORTED
+        if not (has_aborted or status.code or failure.raised):
             return False
-        tails = (stream.tail() for stream in self.files.streams)
-        return self.collectives.timeout is not None or any(map(is_caused_by_peer, tails))
+        # An aborted collective returns garbage, on which a script may fail in any way.
+        if (timeout := watch.timeout) is not None and self.rank not in timeout.culprits:
+            return True
+        failed_at = time.monotonic() - (time.time() - failure.began_at)
+        may_have_timed_out = watch.may_have_timed_out(self.rank, failed_at)
+        if failure.raised is not None:
+            is_of_peer = is_communication_error if may_have_timed_out else is_caused_by_peer
+            return is_of_peer(failure.raised.stack)
+        # NCCL's watchdog aborts the process, and a command of `--no-python` writes no error file.
+        if may_have_timed_out and (has_aborted or watch.has_stepped(self.rank)):
+            return True
+        # Only the output can show that such a worker has lost its connection to a dead peer.
+        return any(is_caused_by_peer(stream.tail()) for stream in self.files.streams)
 
     def output_tail(self) -> str:
         """Return the end of the worker's output, under a heading with its rank and host."""

@@ -225,6 +225,8 @@ class StepWatch:
         if stall is None or not stall.is_overdue or rank is None or self._is_stopping:
             return
         self.mark_stopping()
+        if rank.number != culprit and self._round.size > 1:
+            self.collectives.ended_without_proof.add(rank.number)
         self._client.note_step_times(self._judge.times_if_ended)
         self._report_steps(self._judge.steps)
         since = time.monotonic() - stall.for_s

@@ -124,7 +124,7 @@ class GroupWorkers:
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
         self.steps = StepWatch(node.settings, node.monitor, client, round_)
         self._scripts = ScriptWatch(start, self.steps.log_with_stacks)
-        self._has_counted_timeout = False
+        self._has_counted_hang = False
         # This is released once for each worker whose exit has been handled.
         self._exits = threading.Semaphore(0)
         self._has_job_ranks = False
@@ -203,16 +203,18 @@ class GroupWorkers:
             victim.why_ended = why
             victim.signal_group(signal.SIGKILL)
 
-    def take_timeout_caused_here(self) -> str:
-        """Describe the timeout that a rank of this node has caused, once. Otherwise return ""."""
+    def take_hang_caused_here(self) -> tuple[int, str] | None:
+        """If a rank of this node has held the others up, return it with a description, once."""
+        if self._has_counted_hang:
+            return None
         timeout = self.steps.collectives.timeout
-        if timeout is None or self._has_counted_timeout:
-            return ""
         culprit = self.steps.collectives.culprit_here(timeout)
-        if culprit is None:
-            return ""
-        self._has_counted_timeout = True
-        return f"a collective timed out without rank {culprit}: {timeout.text}"
+        hung = [it.failure() for it in self._workers.values() if it.process.has_hung]
+        found = next(((it.rank, it.cause) for it in hung if not it.is_caused_by_peer), None)
+        if timeout is not None and culprit is not None:
+            found = culprit, f"a collective timed out without rank {culprit}: {timeout.text}"
+        self._has_counted_hang = found is not None
+        return found
 
     def have_failed_for_other_node(self) -> bool:
         """Return whether these workers may have failed only because of a rank on another node."""
