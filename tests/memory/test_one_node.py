@@ -4,7 +4,6 @@ import os
 import re
 import signal
 import urllib.request
-from pathlib import Path
 
 import pytest
 
@@ -151,28 +150,13 @@ def test_a_second_training_loop_of_one_checkpointer_is_reported_and_not_resumed(
 
 
 @pytest.mark.extra
-def test_a_job_whose_cgroup_is_too_small_says_how_much_it_needs_and_trains(spawn, tmp_path):
-    is_version_1 = Path("/sys/fs/cgroup/memory").is_dir()
-    controller = "memory" if is_version_1 else ""
-    own = re.search(rf"^\d+:{controller}:/(.*)", Path("/proc/self/cgroup").read_text(), re.M)[1]
-    group = Path("/sys/fs/cgroup", controller, own, f"everstep-test-{os.getpid()}")
-    try:
-        try:
-            group.mkdir()
-            limit = group / ("memory.limit_in_bytes" if is_version_1 else "memory.max")
-            limit.write_text(str(2 << 30))
-        except OSError as error:
-            pytest.skip(f"cannot make a cgroup with a memory limit: {error}")
-        enter = f"import os, sys; open('{group}/cgroup.procs', 'wb', 0).write(b'0')"
-        run = "os.execv(sys.executable, [sys.executable, '-m', 'everstep.cli', *sys.argv[1:]])"
-        words = ["run", "--no-standby", jobs.SCRIPT, str(tmp_path), "--ballast-mib=768"]
-        variables = {"PYTHONPATH": str(jobs.ROOT), "TMPDIR": str(tmp_path)}
-        agent = spawn(["-c", f"{enter}; {run}", *words], env=variables)
-        assert agent.wait(DEADLINE_S) == 0, agent.output()
-    finally:
-        if group.exists():
-            wait_until(lambda: not (group / "cgroup.procs").read_text(), DEADLINE_S)
-            group.rmdir()
+def test_a_job_whose_cgroup_is_too_small_says_how_much_it_needs_and_trains(
+    spawn, tmp_path, limited_memory
+):
+    words = ["run", "--no-standby", jobs.SCRIPT, str(tmp_path), "--ballast-mib=768"]
+    variables = {"PYTHONPATH": str(jobs.ROOT), "TMPDIR": str(tmp_path)}
+    agent = spawn([*limited_memory(2048), "-m", "everstep.cli", *words], env=variables)
 
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert stderr_of(agent).count("without in-memory checkpoints: they need 1.5 GiB") == 1
     assert steps_run(agent) == spans((1, STEPS))

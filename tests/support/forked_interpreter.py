@@ -36,7 +36,13 @@ import everstep
 
 PRELOADED = ("torch._dynamo", "numpy.random", "everstep.cli", "everstep.launcher.run")
 # These modules start workers when they are run with -m.
-LAUNCHERS = ("everstep", "everstep.cli", "tests.kit.agents", "torch.distributed.run")
+LAUNCHERS = (
+    "everstep",
+    "everstep.cli",
+    "tests.kit.agents",
+    "tests.memory.tiny_jobs",
+    "torch.distributed.run",
+)
 # Variables with these prefixes may be read when Python starts or torch is imported...
 READ_EARLY = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "OMP_", "MKL_", "TORCH_", "PYTORCH_")
 # ...except for these.

@@ -52,7 +52,7 @@ class Schedule:
     @property
     def is_idle(self) -> bool:
         """Whether the latest save is complete, and the next one is agreed on or will never come."""
-        return self._due < math.inf or self._is_over
+        return min(self._due, self.stop_step) < math.inf or self._is_over
 
     def is_due(self, step: int) -> bool:
         with self._changed:

@@ -1,0 +1,274 @@
+"""With `directory=`, the next job continues where this one has ended, or says why it cannot."""
+
+import os
+import re
+import signal
+
+import pytest
+
+import everstep as es
+from tests.memory.jobs import spans
+from tests.memory.tiny_jobs import folders, joining, order
+from tests.support import proc
+
+SOAK = pytest.mark.soak
+HALT = "if step == 4: t.halt()"
+
+
+def script(body="pass", *, stop=12, setup="pass", **options):
+    return f"""
+        t = Tiny(**{ ({"directory": "kept"} | options)!r})
+        {setup}
+        for step in t.memory.steps({stop}):
+            t.train()
+            {body}
+        t.finish()
+    """
+
+
+def failed_at(job, *steps, **how):
+    """Run a job for each step, which fails for good after saving that step."""
+    for step in steps:
+        run = job(script(f"if step == {step}: die()"), **how).wait(1)
+        assert f"saved step {step}; the same command resumes" in run.log
+
+
+def contents(directory):
+    return {it: it.read_bytes() for it in directory.rglob("*") if it.is_file()}
+
+
+@pytest.mark.parametrize(
+    "how",
+    ["SIGUSR1", "stop", *(pytest.param(it, marks=SOAK) for it in ("SIGTERM", "SIGINT", "all"))],
+)
+def test_a_stop_saves_at_the_next_step_and_no_step_runs_twice(job, lighthouse, how):
+    source = script(HALT, every_steps=1000)
+    first = job(source, options=f"--nproc-per-node 2 {joining(lighthouse)}").until_halted()
+    if how == "stop":
+        order(lighthouse, "stop")
+    elif how == "all":
+        for pid in (*(it.pid for it in proc.descendants(first.agent.pid)), first.agent.pid):
+            os.kill(pid, signal.SIGTERM)
+    else:
+        first.agent.kill(signal.Signals[how])
+    first.wait(0 if how == "stop" else 92)
+    second = job(source, options="--nproc-per-node 2").wait()
+
+    assert (first.steps, first.said("weight")) == (spans((1, 5)), [])
+    assert (second.steps, second.said("weight")) == (spans((6, 12)), ["12.0"])
+    assert re.search(r"resuming from the stored checkpoint of step 5 \(saved \d+ s ago", second.log)
+
+
+def test_a_stop_works_in_the_first_step_of_a_job(job):
+    for step in range(2):
+        run = job(script("t.halt(str(step))")).until_halted(str(step))
+        run.agent.kill(signal.SIGTERM)
+        assert run.wait(92).steps == [step + 1]
+
+
+def test_a_step_that_does_not_end_in_time_leaves_the_previous_checkpoint(job, tmp_path):
+    run = job(script("if step == 4: t.halt(); until(bool)"), options="--shutdown-timeout 1")
+    run.until_halted().agent.kill(signal.SIGTERM)
+
+    assert "saved step 4" in run.wait(92).log
+    assert folders(tmp_path / "kept") == ["step-4"]
+
+
+def test_without_a_directory_a_stop_says_what_it_discards(job):
+    run = job(script(HALT, directory=None)).until_halted()
+    run.agent.kill(signal.SIGTERM)
+
+    assert "discards its in-memory checkpoint of step 4" in run.wait(92).log
+
+
+def test_the_newest_two_are_kept_and_memory_comes_before_them(job, tmp_path):
+    failed_at(job, 2)
+    (next((tmp_path / "kept").glob("step-2-*")) / "notes.txt").touch()
+    failed_at(job, 4, 6)
+    assert [it.name for it in tmp_path.glob("kept/deleted-step-2*/*")] == ["notes.txt"]
+    assert folders(tmp_path / "kept")[1:] == ["step-4", "step-6"]
+
+    source = script('if step == 10 and once("kill"): die()', setup="say('got', t.memory.restore())")
+    run = job(source, "--lr", "0.1", options="--max-restarts 1").wait()
+    assert (run.steps, run.said("got")) == (spans((7, 11), (11, 12)), ["True", "True"])
+    assert "arguments differ from the stored job's: `--lr 0.1` is new" in run.log
+
+
+def test_a_finished_training_can_be_read_and_extended_but_not_run_again(job, tmp_path):
+    job(script(stop=5)).wait()
+    state = es.MemoryCheckpointer.read(tmp_path / "kept")
+    assert (state["progress"], state["model"]["weight"].mean()) == ({"step": 5}, 5)
+
+    for setup in ("pass", "t.memory.restore()"):
+        again = job(script(stop=5, setup=setup), options="--max-restarts 3").wait(90)
+        assert "this training has finished. Pass another directory" in again.log
+        assert not again.steps
+    assert job(script(stop=8)).wait().steps == spans((6, 8))
+
+
+@SOAK
+def test_a_failure_after_the_loop_repeats_its_last_steps_in_the_next_job(job):
+    source = script(stop=5) + '    if once("export"): die()'
+    job(source).wait(1)
+
+    assert job(source).wait().steps == [5]
+
+
+def test_a_damaged_checkpoint_is_named_and_the_previous_one_is_used(job, tmp_path):
+    failed_at(job, 2, 4)
+    older, newer = sorted(tmp_path.glob("kept/step-*/shared-*"))
+    newer.write_bytes(newer.read_bytes()[:-1] + b"?")
+    older.rename(tmp_path / "backup")
+    refused = job(script(), options="--max-restarts 3").wait(90)
+    assert f"{newer} has a wrong checksum; {older} is missing" in refused.log
+
+    (tmp_path / "backup").rename(older)
+    run = job(script()).wait()
+    assert f"{newer} has a wrong checksum" in run.log
+    assert run.steps == spans((3, 12))
+    assert folders(tmp_path / "kept") == ["damaged-step-4", "step-12-final", "step-2"]
+
+
+def test_another_world_size_model_or_loop_is_refused_and_nothing_is_overwritten(job, tmp_path):
+    failed_at(job, 4)
+    before = contents(tmp_path / "kept")
+    for source, ranks, message in [
+        (script(), 2, "the world size has changed from 1 to 2"),
+        (script(width=3), 1, "does not fit this script"),
+        (script(stop=3), 1, "loops differ"),
+    ]:
+        run = job(source, options=f"--max-restarts 3 --nproc-per-node {ranks}").wait(90)
+        assert message in run.log
+        assert not run.steps
+    assert contents(tmp_path / "kept") == before
+
+
+def test_an_unwritable_directory_is_refused_before_the_first_step(job, tmp_path):
+    (tmp_path / "kept").touch()
+    run = job(script(), options="--max-restarts 3").wait(90)
+
+    assert re.search("ConfigError: cannot use the directory.*all nodes can write", run.log)
+    assert not run.steps
+
+
+def test_another_launcher_is_refused_at_the_start(tmp_path):
+    assert not es.MemoryCheckpointer({"progress": {}}).restore()
+    with pytest.raises(es.ConfigError, match=r"nothing would be written.*everstep run"):
+        es.MemoryCheckpointer({"progress": {}}, directory=tmp_path).restore()
+
+
+def test_a_running_job_keeps_others_out_and_a_dead_one_leaves_its_previous_checkpoint(
+    job, tmp_path
+):
+    failed_at(job, 2)
+    (tmp_path / "slow").touch()
+    first = job(script(HALT, write_every_s=0.001)).until_halted()
+    assert "another running job uses it" in job(script()).wait(90).log
+
+    first.until(lambda: list(tmp_path.glob("kept/incomplete-*/*.tmp")))
+    first.agent.kill()
+    first.agent.wait()
+    (tmp_path / "slow").unlink()
+    assert job(script()).wait().steps == spans((3, 12))
+
+
+def test_a_write_that_outlasts_many_saves_is_reported_and_not_torn(job, tmp_path):
+    (tmp_path / "slow").touch()
+    run = job(script("if step == 10: t.halt(); die()", write_every_s=0.001)).until_halted()
+    run.until_logged("has not finished after")
+    (tmp_path / "slow").unlink()
+    run.until_logged("wrote")
+    state = es.MemoryCheckpointer.read(tmp_path / "kept")
+    assert (state["progress"], state["model"]["weight"].mean()) == ({"step": 2}, 2)
+
+    (tmp_path / "halt").unlink()
+    assert "saved step 10" in run.wait(1).log
+
+
+def test_a_full_storage_is_reported_and_tried_again_while_the_training_goes_on(job, tmp_path):
+    (tmp_path / "full").touch()
+    notify = tmp_path / "notify"
+    notify.write_text(f"#!/bin/sh\ncat >> {tmp_path}/alerts")
+    notify.chmod(0o700)
+    (tmp_path / "alerts").touch()
+    source = script("time.sleep(0.05)", stop=10**6, every_steps=10**6, write_every_s=0.1)
+    run = job(source, options=f"--notify {notify}")
+    run.until(lambda: "No space left on device" in (tmp_path / "alerts").read_text())
+    (tmp_path / "full").unlink()
+    run.until_logged("wrote")
+
+    (tmp_path / "full").touch()
+    run.agent.kill(signal.SIGTERM)
+    assert "is NOT complete in" in run.wait(92).log
+
+
+@pytest.mark.parametrize(
+    ("body", "options", "code"),
+    [
+        ("if step == 6: t.memory.discard(); die()", "", 1),
+        pytest.param(
+            'if step == 6 and any(map(once, "abcd")): die()', "--max-restarts 1", 93, marks=SOAK
+        ),
+    ],
+    ids=["discard", "same-place"],
+)
+def test_rejected_checkpoints_are_set_aside_and_the_next_start_names_them(
+    job, tmp_path, body, options, code
+):
+    failed_at(job, 4)
+    run = job(script(body, setup="t.memory.restore()"), options=options).wait(code)
+    assert folders(tmp_path / "kept")[0] == "rejected-step-4"
+
+    assert "It does not use rejected-step-4" in run.log + job(script()).wait().log
+
+
+@pytest.mark.extra
+def test_a_job_without_room_for_checkpoints_fails_at_its_start(job, limited_memory):
+    setup = 't.progress["ballast"] = torch.ones(500 << 20, dtype=torch.uint8)'
+    run = job(script(setup=setup), options="--no-standby", prefix=limited_memory(1400)).wait(90)
+
+    assert "in-memory checkpoints are impossible: they need" in run.log
+
+
+# ---- several nodes
+
+
+def nodes(job, lighthouse, source, names, count=2):
+    options = f"{joining(lighthouse)} --nnodes {count} --node-name"
+    return [job(source, options=f"{options} {name}") for name in names]
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(1, marks=SOAK)])
+def test_a_preempted_node_hands_its_step_to_a_spare_at_no_cost_in_restarts(job, lighthouse, count):
+    source = script(HALT, every_steps=1000)
+    preempted, *others = nodes(job, lighthouse, source, "ab"[:count], count)
+    preempted.until_halted()
+    others += nodes(job, lighthouse, source, "c", count)
+    preempted.agent.kill(signal.SIGTERM)
+
+    runs = [preempted.wait(92), *(it.wait() for it in others)]
+    assert sorted(step for run in runs for step in run.steps) == spans((1, 12))
+
+
+@SOAK
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_job_that_waits_for_a_lost_node_writes_its_parts_from_the_replica(
+    job, lighthouse, tmp_path, lost
+):
+    runs = nodes(job, lighthouse, script(HALT), "ab")
+    runs.pop(lost).until_halted().agent.kill()
+    runs[0].until_logged("wrote").agent.kill(signal.SIGTERM)
+    runs[0].wait(92)
+    files = {it.name for it in tmp_path.glob("kept/step-4-*/*")}
+    assert files == {"checkpoint.jsonl", "rank-0.bin", "rank-1.bin", "shared-0-of-1.bin"}
+
+    # The same ranks now share one node.
+    assert job(script(), options="--nproc-per-node 2").wait().steps == spans((5, 12))
+
+
+@SOAK
+def test_nodes_that_do_not_share_the_directory_are_refused(job, lighthouse):
+    setup = "os.mkdir(str(RANK)); os.chdir(str(RANK))"
+    for run in nodes(job, lighthouse, script(setup=setup, directory="/proc/self/cwd/kept"), "ab"):
+        assert not run.wait(90).steps
+        assert "the nodes of ranks 0 and 1 do not share it" in run.log
