@@ -278,7 +278,7 @@ RULES = [
     (thrice("kill"), stored(), "RESUME", 10),
     (thrice("kill"), stored() | {"bounds": None}, "START", "at the same place"),
     (thrice("kill"), stored() | {"bounds": Bounds(8, 100)}, "START", "at the same place"),
-    ("oom no-loop oom", stored(), "REFUSE", "host memory"),
+    ("oom no-loop oom", stored(), "RESUME", 10),
 ]
 
 

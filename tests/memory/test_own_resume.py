@@ -1,5 +1,6 @@
 """In-memory checkpoints beside the script's own resume. tests/core/test_memory_choice.py has all rules."""
 
+import re
 import signal
 
 import pytest
@@ -201,12 +202,16 @@ def test_a_rank_that_dies_while_a_spare_fetches_from_it_costs_no_checkpoint(job,
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("place", ["save", "setup"])
-def test_a_script_that_needs_the_checkpoints_host_memory_gets_it(job, limited_memory, place):
+@pytest.mark.parametrize(
+    ("place", "directory"), [("save", None), ("setup", None), ("save", "kept")]
+)
+def test_a_script_that_needs_the_checkpoints_host_memory_gets_it(
+    job, limited_memory, place, directory
+):
     source = f"""
         def use(mib): torch.ones(mib << 20, dtype=torch.uint8)
         if {place == "setup"}: use(950)
-        t = Tiny()
+        t = Tiny(directory={directory!r})
         t.progress["ballast"] = torch.ones(300 << 20, dtype=torch.uint8)
         for step in t.memory.steps(12):
             t.train()
@@ -217,4 +222,5 @@ def test_a_script_that_needs_the_checkpoints_host_memory_gets_it(job, limited_me
     run = job(source, options="--max-restarts 2 --no-standby", prefix=limited_memory(1400)).wait()
 
     assert run.said("weight") == ["12.0"]
-    assert "without in-memory checkpoints: workers were killed repeatedly" in run.log
+    assert re.search("without in-memory checkpoints.*: workers were killed repeatedly", run.log)
+    assert run.steps.count(1) == (1 if directory else 2)

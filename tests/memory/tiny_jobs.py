@@ -16,8 +16,9 @@ from everstep.link.operate import ask
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.kit import agents
-from tests.memory.jobs import DEADLINE_S, steps_run
 from tests.support.waiting import wait_until
+
+DEADLINE_S = 240.0
 
 
 class TinyJob:
@@ -37,7 +38,7 @@ class TinyJob:
 
     @property
     def steps(self):
-        return steps_run(self.agent)
+        return list(map(int, self.said("ran")))
 
     def said(self, word):
         return re.findall(rf"{word} (.*)", self.agent.stdout_path.read_text())

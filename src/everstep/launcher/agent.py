@@ -478,9 +478,9 @@ class Agent:
             case OrderKind.END_HUNG if workers is not None:
                 workers.steps.end_hung()
             case OrderKind.RESTART:
+                if order.discards_checkpoints and not self._node.memory.discard_all():
+                    return
                 self._node.memory.note_operator()
-                if order.discards_checkpoints:
-                    self._node.memory.discard_all()
                 restart = RestartRequested(group, order.why, order.within_s)
                 self._perform(self._machine.receive(restart, now))
             case OrderKind.END | OrderKind.LET_END:

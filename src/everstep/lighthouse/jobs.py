@@ -274,10 +274,11 @@ class Jobs:
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may rejoin"
-            case "new-history" if orders.discard_memory_checkpoints():
+            case "new-history" if not status["members"] and orders.discard_memory_checkpoints():
+                job.receive(StartNewHistory())
                 answer = (
-                    "the in-memory checkpoints are discarded, and stored ones are set aside: the "
-                    "workers restart, and the script resumes by itself"
+                    "any in-memory checkpoints are discarded, and stored ones are set aside: workers "
+                    "that use them restart, and the script resumes by itself"
                 )
             case "new-history":
                 job.receive(StartNewHistory())

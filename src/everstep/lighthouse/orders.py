@@ -217,13 +217,14 @@ class Orders:
         return groups
 
     def discard_memory_checkpoints(self) -> bool:
-        """Restart a job without its in-memory checkpoints. Return False if it has none."""
-        if self.book.status(time.monotonic())["memory"] is None or not self.book.groups():
-            return False
-        for name in self.book.groups():
+        """Have agents discard theirs, and restart. Return False for a job with replica groups."""
+        has_reported = self.book.status(time.monotonic())["memory"] is not None
+        # `--rdzv-conf group` may have given such a job a name.
+        names = [name for name in self.book.groups() if has_reported or not name]
+        for name in names:
             order = Order(OrderKind.RESTART, name, DISCARDED, 0.0, discards_checkpoints=True)
             self._send(order, self.book.links_of(name))
-        return True
+        return bool(names)
 
     def job_ended(
         self, get_status: Callable[[], Status | None], grace_s: float, spared: Collection[str] = ()

@@ -82,6 +82,9 @@ class Saver:
         self._agent = agent
         self._peers = peers
         self._generation = choice.generation
+        self._why_disabled = choice.history.why_disabled
+        # A job that has not trained yet should fail if it cannot write to its directory.
+        self._must_save = bool(options.directory) and not choice.reached
         self._directory = options.directory
         self._progress = progress
         self._committer = Committer(agent, peers, choice, health)
@@ -194,6 +197,8 @@ class Saver:
         try:
             try:
                 first_task()
+                if self._why_disabled:
+                    raise SavingEnded(self._why_disabled)
                 self._save_until_last()
                 self._save_last()
             except SavingEnded as ended:
@@ -309,7 +314,7 @@ class Saver:
         self._peers.barrier()
 
     def _end(self, reason: str) -> None:
-        if self._directory and self._committer.committed.generation < self._generation:
+        if self._must_save and self._committer.committed.generation < self._generation:
             self.why_never_saved = reason
         elif reason:
             self.drop(reason)

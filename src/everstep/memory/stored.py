@@ -19,7 +19,14 @@ from msgspec.structs import replace
 
 from everstep.core.memory.choice import Action, Choice, Situation, Stored, choose
 from everstep.core.memory.history import Holdings
-from everstep.core.memory.messages import Abort, Keep, Log, UseDirectory
+from everstep.core.memory.messages import (
+    Abort,
+    GetWriterState,
+    Keep,
+    Log,
+    UseDirectory,
+    WriterState,
+)
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
 from everstep.core.status.explanation import span
 from everstep.errors import ConfigError, RecoveryFailed
@@ -75,10 +82,17 @@ class DirectoryStart:
                 arguments=self._arguments,
             )
             self._agent.tell(use)
+        peers.barrier()
         return self._with_claim(self._choice)
 
     def load(self, holdings: Sequence[Holdings]) -> tuple[Choice, list[Part]]:
         """Choose again with what the directory has. Return the choice, and this node's parts."""
+        # An agent may be writing the checkpoint that it has dropped from memory.
+        while self._peers.all_reduce(
+            bool(self._agent.ask(GetWriterState(), WriterState).writing), max
+        ):
+            self._agent.tell(Log(f"waiting for a write to {self._path}"))
+            time.sleep(POLL_S)
         found = self._on_rank_0(self._scan, Stored)
         parts: list[Part] = []
         while True:

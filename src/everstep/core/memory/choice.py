@@ -148,12 +148,13 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         excuses_communication=attempt.failure.kind is not FailureKind.COMMUNICATION,
     )
 
-    is_used_twice = any(node.is_in_use for node in holdings)
-    if why := NAME_USED_TWICE if is_used_twice else history.why_disabled:
+    if any(node.is_in_use for node in holdings):
         if situation.directory:
-            return replace(choice, action=Action.REFUSE, reason=why)
-        history = replace(history, why_disabled=why)
-        return replace(choice, action=Action.DISABLE, reason=why, history=history)
+            return replace(choice, action=Action.REFUSE, reason=NAME_USED_TWICE)
+        history = replace(history, why_disabled=NAME_USED_TWICE)
+    # A job with a directory still resumes from there, and then saves nothing.
+    if history.why_disabled and not situation.directory:
+        return replace(choice, action=Action.DISABLE, reason=history.why_disabled, history=history)
     if situation.has_discarded:
         return _rejecting(choice, DISCARDED)
     if choice.may_fall_back and (why := _why_resuming_fails(attempt, situation)):

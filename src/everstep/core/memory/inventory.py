@@ -231,4 +231,4 @@ class Inventory:
         self._confirmed_kills = 0
         self._suspected_kills = 0
         for stage in self.stages.values():
-            stage.drop_before(CheckpointId(self._attempt.generation + 1))
+            stage.retain(lambda _: False)

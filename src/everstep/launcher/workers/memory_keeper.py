@@ -110,10 +110,12 @@ class MemoryKeeper:
         with self._lock:
             self._inventory.note_failure(WorkerFailure(FailureKind.EXTERNAL))
 
-    def discard_all(self) -> None:
+    def discard_all(self) -> bool:
+        """Return False if no worker of this node has used in-memory checkpoints."""
         with self._changing():
             for name in list(self._inventory.stages):
                 self._update(name, messages.Discard())
+            return bool(self._inventory.stages)
 
     # ---- stopping, and writing to the directory
 
