@@ -75,6 +75,7 @@ nav:
           - docs/reference/loops.md
           - docs/reference/samplers.md
           - docs/reference/memory-objects.md
+          - docs/reference/memory-loaders.md
           - docs/reference/checkpointer.md
           - docs/reference/process-groups.md
           - docs/reference/trainers.md

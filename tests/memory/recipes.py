@@ -2,15 +2,16 @@
 
 It runs as the only worker of an agent. Each attempt is a forked child, so a restart takes no time.
 KILLS is "all", to try each iteration in turn, or a list of iterations at which one run is killed.
+The variable RECORDED_RECIPES may name this file as of an earlier release, whose loops then run.
 """
 
 import collections
 import functools
 import importlib
 import json
-import multiprocessing
 import os
 import random
+import runpy
 import signal
 import sys
 import traceback
@@ -19,61 +20,23 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader
 
 import everstep as es
+from tests.memory.loader_kinds import (
+    LOADS,
+    SAMPLES,
+    Cursor,
+    Noisy,
+    Stream,
+    as_array,
+    distributed,
+    shuffled,
+    torchdata,
+)
 from tests.memory.scripts import PlainLoops, end_attempt, wait_for_save
 
-SAMPLES = 14
 EPOCHS = 3
-FORK = multiprocessing.get_context("fork")
-# The number of samples that all processes of a run have loaded.
-LOADS = FORK.RawValue("i")
-
-
-class Noisy(Dataset):
-    def __init__(self):
-        self.own = np.random.default_rng(5)
-
-    def __len__(self):
-        return SAMPLES
-
-    def __getitem__(self, index):
-        LOADS.value += 1
-        worker = get_worker_info()
-        noise = random.gauss(0, 1) + np.random.rand() + self.own.random()
-        return torch.randn(4) + index / 10 + noise + (worker.seed % 7 if worker else 0)
-
-
-class Stream(IterableDataset):
-    def __iter__(self):
-        data = Noisy()
-        return (data[index] for index in random.sample(range(SAMPLES), SAMPLES))
-
-
-class Cursor:
-    """A stateful loader. With a buffer, its state is incomplete."""
-
-    def __init__(self, buffered=0):
-        self.buffered = buffered
-        self.position = 0
-
-    def __iter__(self):
-        buffer = []
-        while self.position < 9:
-            self.position += 1
-            LOADS.value += 1
-            buffer.append(torch.full((2, 4), self.position / 10))
-            if len(buffer) > self.buffered:
-                yield buffer.pop(0) + torch.randn(4)
-        self.position = 0
-        yield from buffer
-
-    def state_dict(self):
-        return {"position": self.position}
-
-    def load_state_dict(self, state):
-        self.position = state["position"]
 
 
 class CountingSampler:
@@ -138,15 +101,6 @@ def through(run, loader, leaves_at=None, **more):
                 break
 
 
-def as_array(samples):
-    """A worker that is killed while it sends a tensor may leave a file in /dev/shm."""
-    return torch.stack(samples).numpy()
-
-
-def shuffled(kind=DataLoader, **options):
-    return kind(Noisy(), 2, shuffle=True, collate_fn=as_array, **options)
-
-
 def given_sampler(run):
     sampler = CountingSampler()
     loader = DataLoader(Noisy(), 2, sampler=sampler, num_workers=1, collate_fn=as_array)
@@ -189,12 +143,6 @@ def zero_redundancy(run):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     run.optimizer = ZeroRedundancyOptimizer(run.model.parameters(), torch.optim.Adam, lr=1e-3)
     code_before_the_inner_loop(run)
-
-
-def torchdata(run, **options):
-    from torchdata.stateful_dataloader import StatefulDataLoader
-
-    through(run, shuffled(StatefulDataLoader, **options))
 
 
 def only_enumerate(run):
@@ -288,6 +236,74 @@ def grows(run):
         run.train(torch.randn(4), [it[-1].item() for it in state["bank"]])
 
 
+def two_iterators(run):
+    stream, loader = Cursor(), distributed(SAMPLES)
+    memory = run.loops(stream=stream)
+    first = memory.iter(stream, repeat=True)
+    second = memory.iter(loader, repeat=True, set_epoch=loader.sampler.set_epoch, first_epoch=3)
+    for step in memory.steps(20):
+        run.train(next(first) + next(first) + next(second), step)
+
+
+def prefetches_with_next(run):
+    state = {}
+    memory = run.loops(state=state)
+    generator = memory.iter(torch.randn(4) + number for number in range(30))
+    loader = memory.iter(shuffled(**PERSISTENT), repeat=True)
+    state["batch"] = next(generator) + torch.as_tensor(next(loader))
+    for _ in memory.steps(20):
+        run.train(state["batch"])
+        state["batch"] = next(generator) + torch.as_tensor(next(loader))
+
+
+def renews_its_iterator(run):
+    memory = run.loops()
+    loader = distributed(SAMPLES)
+    batches = memory.iter(loader)
+    for step in memory.steps(20):
+        try:
+            batch = next(batches)
+        except StopIteration:
+            loader.sampler.set_epoch(step)
+            batches = memory.iter(loader)
+            batch = next(batches)
+        run.train(batch, next(memory.iter(shuffled())).tolist())
+
+
+def iterator_in_each_epoch(run):
+    memory = run.loops()
+    unlabeled = memory.iter(shuffled(10), repeat=True)
+    for epoch in memory.epochs(EPOCHS):
+        others = memory.iter(shuffled())
+        for i, batch in memory.enumerate(shuffled()):
+            run.train(batch + next(others) + next(unlabeled), epoch, i)
+
+
+def given_torchdata_loader(run):
+    loader = shuffled(kind=torchdata, num_workers=2)
+    through(run, loader, loader_state=loader)
+
+
+def accelerate_accumulates(run, *, calls_next=False):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    run.optimizer, loader = accelerator.prepare(run.optimizer, shuffled())
+    memory = run.loops()
+    if calls_next:
+        iterator = memory.iter(loader, repeat=True)
+        batches = (next(iterator) for _ in memory.steps(20))
+    else:
+        batches = (it for _ in memory.epochs(EPOCHS) for _, it in memory.enumerate(loader))
+    for batch in batches:
+        with accelerator.accumulate(run.model):
+            run.train(batch, accelerator.sync_gradients)
+
+
+def accelerate_with_next(run):
+    accelerate_accumulates(run, calls_next=True)
+
+
 PERSISTENT = {"num_workers": 2, "persistent_workers": True}
 RECIPES = {
     "no_workers": lambda run: through(run, shuffled()),
@@ -302,14 +318,15 @@ RECIPES = {
     recipe.__name__: recipe
     for recipe in (
         *(given_collator, prefetches_a_view, zero_redundancy, leaves_its_workers_behind),
+        *(two_iterators, prefetches_with_next, renews_its_iterator, iterator_in_each_epoch),
         *(given_sampler, given_loader, only_enumerate, only_steps, only_epochs),
         *(code_before_the_inner_loop, validates_in_our_loops, accumulates_across_epochs),
         *(second_optimizer_accumulates, keeps_references_into_a_dict, has_master_weights, grows),
     )
 }
-WITH_TORCHDATA = {
-    "torchdata": torchdata,
-    "torchdata_workers": functools.partial(torchdata, num_workers=2),
+WITH_LIBRARIES = {
+    recipe.__name__: recipe
+    for recipe in (given_torchdata_loader, accelerate_accumulates, accelerate_with_next)
 }
 
 
@@ -342,8 +359,13 @@ def main():
     torch.optim.Adam([torch.zeros(1)]).step()
     importlib.import_module("torch.distributed.optim")
     checkpointer = es.MemoryCheckpointer
+    recipes = RECIPES | WITH_LIBRARIES
+    if recorded := os.environ.get("RECORDED_RECIPES"):
+        recipes = runpy.run_path(recorded)["RECIPES"]
     for name in sys.argv[2:]:
-        recipe = (RECIPES | WITH_TORCHDATA)[name]
+        if name in WITH_LIBRARIES:
+            importlib.import_module("accelerate")
+        recipe = recipes[name]
         expected = attempt(recipe, PlainLoops)
         is_sweep = sys.argv[1] == "all"
         runs = [[it] for it in expected["bodies"]] if is_sweep else [json.loads(sys.argv[1])]

@@ -1,5 +1,6 @@
 """What the training scripts of these tests share."""
 
+import itertools
 import time
 
 from everstep.core.memory.messages import EndAttempt
@@ -18,6 +19,14 @@ class PlainLoops:
 
     def restore(self):
         return False
+
+    def iter(self, loader, repeat=False, set_epoch=int, first_epoch=0):
+        def cycle():
+            for epoch in itertools.count(first_epoch):
+                set_epoch(epoch)
+                yield from loader
+
+        return cycle() if repeat else iter(loader)
 
 
 def wait_for_save(memory):

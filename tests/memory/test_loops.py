@@ -25,6 +25,7 @@ def results_of(spawn, folder, kills, *names):
         assert result["bodies"] == result["expected"]["bodies"][first:], what
         assert first >= result["kills"][-1] - 5, what
     assert "differs" not in stderr_of(agent)
+    assert "memory.iter(" not in stderr_of(agent)
     return {result["name"]: result for result in results}
 
 
@@ -45,5 +46,7 @@ def test_a_kill_in_any_iteration_changes_nothing(spawn, tmp_path, name):
 
 
 @pytest.mark.extra
-def test_torchdatas_loader_continues_with_the_same_augmentations(spawn, tmp_path):
-    results_of(spawn, tmp_path, "all", *recipes.WITH_TORCHDATA)
+def test_the_loaders_of_torchdata_and_accelerate_continue_with_the_same_augmentations(
+    spawn, tmp_path
+):
+    results_of(spawn, tmp_path, [7, 13], *recipes.WITH_LIBRARIES)

@@ -14,6 +14,7 @@ import everstep as es
 from everstep.settings.config import LighthouseSettings
 from tests.kit.agents import start_agent
 from tests.manual.test_docs import RUN_SNIPPETS
+from tests.memory import recipes
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
@@ -87,7 +88,8 @@ def test_the_loops_of_each_release_resume_from_memory(
 ) -> None:
     program = str(recorded.program(release, "memory-recipes"))
     names = [*runpy.run_path(program)["RECIPES"]] if are_all else ["given_loader", "only_steps"]
-    job = start_agent(spawn, tmp_path, "--no-standby", program, "[13]", *names, OMP_NUM_THREADS="1")
+    arguments = ["--no-standby", recipes.__file__, "[13]", *names]
+    job = start_agent(spawn, tmp_path, *arguments, RECORDED_RECIPES=program, OMP_NUM_THREADS="1")
     assert job.wait(DEADLINE_S) == 0, job.output()
     results = [json.loads(line) for line in job.stdout_path.read_text().splitlines()]
     assert [result["name"] for result in results] == names

@@ -21,8 +21,7 @@ These serve them:
     merge.py            reads the objects of all ranks in one process
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     random_state.py     the states of random number generators
-    readers.py          continues a range or a loader at a position
-    map_reader.py       does that for a map-style DataLoader, without reading the epoch again
+    loaders/            continues a range or a loader at a position
     step_check.py       compares the first repeated steps with their first execution
     norms.py            the norms of a step's gradients and weights, for that comparison
     ddp_check.py        warns if DDP's parameters differ between the ranks

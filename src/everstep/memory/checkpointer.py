@@ -17,6 +17,9 @@ from everstep.inspection.script_variables import calling_module
 from everstep.memory.agent import Agent
 from everstep.memory.connect import find_node, refuse_manager
 from everstep.memory.export import read_stored
+from everstep.memory.loaders.context import Seek
+from everstep.memory.loaders.factory import Readers
+from everstep.memory.loaders.iterators import IteratorOptions, Iterators
 from everstep.memory.objects import Objects
 from everstep.memory.options import WRITE_EVERY_S, Options, local_path
 from everstep.memory.session import Session
@@ -28,6 +31,13 @@ _SECOND_LOOP = (
     "the script trains in a second loop of the same es.MemoryCheckpointer, which a restart could "
     "not distinguish from the first. Write the outer loop with memory.epochs(), or give a second "
     "training stage its own es.MemoryCheckpointer with a name"
+)
+_NOT_ITERABLE = (
+    "memory.iter() cannot iterate over a {}. If that has a method such as next_batch(), keep "
+    "calling it, and pass the object to es.MemoryCheckpointer with the model"
+)
+_NOT_CALLABLE = (
+    "set_epoch must be a function, as in memory.iter(loader, set_epoch=sampler.set_epoch)"
 )
 _RESTORE_IN_LOOP = "call memory.restore() before the loop, which has restored the objects already"
 
@@ -85,6 +95,8 @@ class MemoryCheckpointer:
         # These stay None if the loops only count.
         self._session: Session | None = None
         self._training: Training | None = None
+        agent = Agent(memory_keeper(), self._options.name)
+        self._iterators = Iterators(Readers(self._objects, agent))
 
     def restore(self) -> bool:
         """Load the objects from memory or from the directory. Return False if neither has them.
@@ -158,21 +170,64 @@ class MemoryCheckpointer:
         items = self._loop(lambda it: it.steps(numbers, module), lambda: numbers, module, bounds)
         return _Loop(items, numbers)
 
-    def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
+    def enumerate(
+        self, loader: Iterable[T], start: int = 0, *, seek: str = "auto"
+    ) -> Iterator[tuple[int, T]]:
         """Act like `enumerate(loader, start)`, but continue at the checkpoint after a restart.
 
         A map-style DataLoader skips the earlier batches without loading them. A loader with
         `state_dict()` loads its state, and any other is read forward. For more than one pass, use
-        this within `epochs()`.
+        this within `epochs()`. `seek` says how a resume finds the position:
+
+        - `"auto"`: exactly. The loader's state is used only if it leads to the right batch, and
+          batches that the script has skipped itself are not skipped again.
+        - `"state"`: trust the loader's `state_dict()`, even if that lacks a shuffle buffer.
+        - `"count"`: skip as many batches as had been read, without a check or a warning.
+        - `"none"`: skip nothing, because the script positions the loader after `restore()`.
         """
+        mode = Seek.parse(seek)
         module = calling_module()
         items = self._loop(
-            lambda it: it.batches(loader, start, module),
+            lambda it: it.batches(loader, start, mode, module),
             lambda: builtins.enumerate(loader, start),
             module,
             Bounds(operator.index(start)),
         )
         return _Loop(items, loader)
+
+    def iter(
+        self,
+        loader: Iterable[T],
+        *,
+        repeat: bool = False,
+        set_epoch: Callable[[int], object] | None = None,
+        first_epoch: int = 0,
+        seek: str = "auto",
+    ) -> Iterator[T]:
+        """Act like `iter(loader)`, for a loop that calls `next()`. Each checkpoint has its position.
+
+        Create the iterators before the loop or at the start of an epoch, in the same order at every
+        start. They move to the checkpoint's position when the loop resumes.
+
+        - `repeat`: begin a new pass at the end of each, like `while True: yield from loader`.
+        - `set_epoch`: is called before each pass with its number, as in `set_epoch=sampler.set_epoch`.
+        - `first_epoch`: the number of the first pass, for a script that has resumed by itself.
+        - `seek`: as for `enumerate()`.
+        """
+        if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
+            raise ConfigError(_NOT_ITERABLE.format(type(loader).__name__))
+        if set_epoch is not None and not callable(set_epoch):
+            raise ConfigError(_NOT_CALLABLE)
+        options = IteratorOptions(
+            repeat=bool(repeat),
+            set_epoch=set_epoch,
+            first_epoch=_range("iter", first_epoch, None).stop,
+            mode=Seek.parse(seek),
+        )
+        if not self._has_opened:
+            at_early_end(self._reset)
+        is_in_iteration = self._training is not None and self._training.is_in_iteration
+        return self._iterators.create(loader, options, is_in_iteration=is_in_iteration)
 
     def _loop(
         self,
@@ -187,14 +242,16 @@ class MemoryCheckpointer:
             session = self._open(bounds)
             self._has_begun = True
             if session is not None and session.begin(self._objects, bounds):
-                self._training = Training(session, module)
+                self._training = Training(session, self._iterators, module)
+            else:
+                self._iterators.stop_saving()
         training = self._training
         if training is None:
             yield from plain()
         elif is_outermost:
             has_run_out = False
             try:
-                training.start()
+                training.start(bounds.start)
                 yield from saving(training)
                 has_run_out = True
             finally:
@@ -205,7 +262,7 @@ class MemoryCheckpointer:
             with _after_optimizer_steps(self._drop_outdated_checkpoint):
                 yield from plain()
         else:
-            yield from plain() if training.is_in_iteration else saving(training)
+            yield from training.nested(plain()) if training.is_in_iteration else saving(training)
 
     def _drop_outdated_checkpoint(self, optimizer: Optimizer) -> None:
         session = self._session

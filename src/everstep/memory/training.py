@@ -7,22 +7,23 @@ A resume within `epochs()` loads the state twice. The first load serves the scri
 start of the epoch, which runs again. The second, in the inner loop, undoes what that code has done.
 """
 
-import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
 
-from everstep.collectives.torch_private.loaders import is_plain_map_loader
 from everstep.inspection.script_variables import integer_variables
-from everstep.memory.map_reader import LoaderCopy, MapReader
+from everstep.memory.loaders.bookmark import END, Bookmark
+from everstep.memory.loaders.context import ScriptStart, Seek, start_checksum
+from everstep.memory.loaders.iterators import IteratorPosition, Iterators
+from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
+from everstep.memory.loaders.range_reader import RangeReader
+from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.random_state import States, get_states, set_states
-from everstep.memory.readers import END, Bookmark, LoaderReader, RangeReader, StatefulReader
 from everstep.memory.session import OTHER_LOOPS, Session
 from everstep.memory.step_check import Integers
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 from everstep.recovery.packing import pack, unpack
-from everstep.recovery.seeker import is_stateful
 
 # A loop that has run this often without a step is reported.
 ITERATIONS_WITHOUT_STEP = 1000
@@ -34,6 +35,14 @@ _NO_STEPS = (
 _SECOND_LOOP = (
     "a loop begins after its epoch's first optimizer step, so no in-memory checkpoint is saved "
     "within it, and a failure repeats all of it"
+)
+_INTERLEAVED = (
+    "the script calls next() on memory.enumerate() or memory.steps() from within another such loop, "
+    "and a resume restores the position of only one. Get the batches from memory.iter(loader)"
+)
+_OTHER_ITERATORS = (
+    "the script has created {} iterators with memory.iter(), but the checkpoint has {}. Create the "
+    "same iterators in the same order at every start"
 )
 
 Reader = RangeReader | LoaderReader
@@ -56,16 +65,25 @@ class _Position(msgspec.Struct, frozen=True, kw_only=True):
     epoch: _Epoch | None
     # This is None at the start of an epoch.
     bookmark: Bookmark | None
+    iterators: list[IteratorPosition] = []
+    # This is set only after the last epoch.
+    next_pass: NextPass | None = None
+    # This describes the script's state when the training first began.
+    start_checksum: int = UNKNOWN
 
 
 class Training:
     """One outermost loop of the script, with the loops within it. The session has begun."""
 
-    def __init__(self, session: Session, module: str) -> None:
+    def __init__(self, session: Session, iterators: Iterators, module: str) -> None:
         self._session = session
         self._objects = session.objects
         self._agent = session.agent
-        self._persistent: weakref.WeakKeyDictionary[Any, LoaderCopy] = weakref.WeakKeyDictionary()
+        self._iterators = iterators
+        self._readers = iterators.readers
+        self._training_loader = TrainingLoader()
+        self._next_pass: NextPass | None = None
+        self._start_checksum = UNKNOWN
         # The name of the script's module that has the current loop.
         self._module = module
         self._iterations = 0
@@ -77,18 +95,30 @@ class Training:
         # This is the checkpoint's position, until the script has reached it.
         self._target: _Position | None = None
 
-    def start(self) -> None:
-        self._session.integers = self._integers
-        if (position := self._session.position) is not None:
-            try:
-                self._target = msgspec.msgpack.decode(position, type=_Position)
-            except msgspec.DecodeError:
-                raise self._session.mismatch(OTHER_LOOPS) from None
+    def start(self, first_number: int) -> None:
+        """`first_number` is the start that the script has passed to the loop."""
+        session = self._session
+        session.integers = self._integers
+        self._start_checksum = start_checksum(self._objects, first_number)
+        if session.position is None:
+            return
+        try:
+            self._target = msgspec.msgpack.decode(session.position, type=_Position)
+        except msgspec.DecodeError:
+            raise session.mismatch(OTHER_LOOPS) from None
+        context = self._readers.context
+        context.any_rank = session.any_rank
+        if session.was_restored:
+            context.script_start = ScriptStart.RESTORED
+        elif self._start_checksum != self._target.start_checksum:
+            context.script_start = ScriptStart.OWN_RESUME
+        self._start_checksum = self._target.start_checksum
 
     def finish(self, *, has_run_out: bool) -> None:
         self._session.finish()
         self._session.integers = dict
-        self._persistent.clear()
+        self._iterators.stop_saving()
+        self._training_loader = TrainingLoader()
         if has_run_out and self._iterations and not self._session.step:
             self._agent.warn(_NO_STEPS)
 
@@ -101,6 +131,7 @@ class Training:
                 raise self._session.mismatch(OTHER_LOOPS)
             numbers = range(epoch.number, numbers.stop)
         for number in numbers:
+            self._iterators.begin_epoch()
             if self._target is not None:
                 self._resume_epoch(self._target, numbers.stop)
             else:
@@ -114,26 +145,30 @@ class Training:
             self.is_in_iteration = False
             self._session.end_step()
         self._begin_epoch(numbers.stop, numbers.stop)
-        self._session.save_final(self._position(None))
+        if self._session.options.directory:
+            self._iterators.begin_epoch()
+            self._next_pass = self._training_loader.next_pass()
+            self._session.save_final(self._position(None), self._sources(None))
 
     def steps(self, numbers: range, module: str) -> Iterator[int]:
         return self._iterate(RangeReader(numbers), module)
 
-    def batches(self, loader: Any, start: int, module: str) -> Iterator[tuple[int, Any]]:
-        reader = self._reader_of(loader)
+    def batches(
+        self, loader: Any, start: int, mode: Seek, module: str
+    ) -> Iterator[tuple[int, Any]]:
+        reader = self._readers.reader_of(loader, mode)
         reader.start = start
         for batch in self._iterate(reader, module):
             yield reader.start + reader.index - 1, batch
 
-    def _reader_of(self, loader: Any) -> LoaderReader:
-        if is_stateful(loader):
-            return StatefulReader(loader, self._objects, self._agent)
-        if not is_plain_map_loader(loader):
-            return LoaderReader(loader, self._objects, self._agent)
-        copy = self._persistent.get(loader) or LoaderCopy(loader)
-        if loader.persistent_workers:
-            self._persistent[loader] = copy
-        return MapReader(loader, self._objects, self._agent, copy)
+    def nested(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Run a loop within one iteration of another. No checkpoint has its position."""
+        iteration: int | None = self._iterations
+        for item in items:
+            if iteration not in (None, self._iterations):
+                self._agent.warn(_INTERLEAVED)
+                iteration = None
+            yield item
 
     def _begin_epoch(self, number: int, stop: int) -> None:
         self._epoch = _Epoch(
@@ -158,7 +193,7 @@ class Training:
         elif self._target is not None and self._epoch is None:
             raise session.mismatch(OTHER_LOOPS)
         else:
-            reader.open()
+            self._open(reader, number)
             item = self._read(reader, may_save=may_save and number == self._training_loop)
         if may_save:
             self._training_loop = None
@@ -169,16 +204,29 @@ class Training:
                 yield item
                 if session.end_step() and session.step == first_step + 1:
                     if may_save:
-                        self._training_loop = number
+                        self._note_training_loop(reader, number)
                     else:
                         self._agent.warn(_SECOND_LOOP)
                 item = self._read(reader, may_save=may_save)
         finally:
             self.is_in_iteration = False
-        if self._epoch is None:
+        if self._epoch is None and session.options.directory:
             # Only a range can be extended, so the end of a loader needs no bookmark.
             end = None if reader.stop is None else Bookmark(index=reader.stop, stop=reader.stop)
-            session.save_final(self._position(end), reader.sources)
+            session.save_final(self._position(end), self._sources(reader))
+
+    def _open(self, reader: Reader, number: int) -> None:
+        if self._next_pass is not None and self._next_pass.loop == number:
+            if isinstance(reader, LoaderReader):
+                self._next_pass.apply(reader)
+            self._next_pass = None
+        reader.open()
+
+    def _note_training_loop(self, reader: Reader, number: int) -> None:
+        self._training_loop = number
+        epoch = self._epoch
+        if epoch and isinstance(reader, LoaderReader) and self._session.options.directory:
+            self._training_loader.note_pass(number, reader, is_last=epoch.number + 1 == epoch.stop)
 
     def _read(self, reader: Reader, *, may_save: bool) -> Any:
         """Return the next item, after saving if that is due."""
@@ -194,6 +242,7 @@ class Training:
         self.is_in_iteration = True
         self._session.begin_iteration()
         self._iterations += 1
+        self._iterators.iteration += 1
         if self._iterations == ITERATIONS_WITHOUT_STEP and not self._session.step:
             self._agent.warn(_NO_STEPS)
 
@@ -207,13 +256,27 @@ class Training:
     # ---- saving
 
     def _position(self, bookmark: Bookmark | None) -> bytes:
-        return msgspec.msgpack.encode(_Position(epoch=self._epoch, bookmark=bookmark))
+        position = _Position(
+            epoch=self._epoch,
+            bookmark=bookmark,
+            iterators=self._iterators.positions(),
+            next_pass=self._next_pass,
+            start_checksum=self._start_checksum,
+        )
+        return msgspec.msgpack.encode(position)
+
+    def _sources(self, reader: Reader | None) -> tuple[object, ...]:
+        """Return the objects that the readers restore."""
+        return (*(reader.sources if reader else ()), *self._iterators.sources)
 
     def _save(self, reader: Reader | None, bookmark: Bookmark | None, item: object = None) -> None:
         checksum = _checksum(reader, item)
         if bookmark is not None:
             bookmark.checksum = checksum
-        sources = reader.sources if reader else ()
+        if isinstance(reader, LoaderReader):
+            reader.warn_if_slow()
+        self._iterators.warn_if_slow()
+        sources = self._sources(reader)
         self._session.save(self._position(bookmark), sources, checksum, self._steps_in_epoch())
 
     # ---- resuming
@@ -228,10 +291,13 @@ class Training:
         assert target.epoch is not None
         self._epoch = msgspec.structs.replace(target.epoch, stop=stop, loops=0)
         if target.bookmark is None:
-            self._target = None
-            self._session.resume()
+            self._next_pass = target.next_pass
+            if target.iterators:
+                self._session.load(self._sources(None))
+            self._seek_iterators(target)
+            self._arrive(None)
             return
-        self._session.load()
+        self._session.load(self._sources(None))
         self._objects.set_scalars(unpack(target.epoch.scalars))
         set_states(self._objects.generators(), target.epoch.generators)
 
@@ -239,15 +305,31 @@ class Training:
         bookmark = target.bookmark
         if bookmark is None or not self._may_stop_at(reader.stop, bookmark.stop, bookmark.index):
             raise self._session.mismatch(OTHER_LOOPS)
-        if self._epoch is None and isinstance(reader, LoaderReader):
+        if self._epoch is None and (isinstance(reader, LoaderReader) or target.iterators):
             # The batches may depend on the script's objects.
-            self._session.load(reader.sources)
+            self._session.load(self._sources(reader))
+        self._seek_iterators(target)
         item = reader.resume(bookmark)
-        if item is END:
+        if isinstance(reader, LoaderReader) and reader.mode is Seek.STATE:
+            # The script has accepted other batches, even the loss of the epoch's last ones.
+            self._arrive(reader)
+        elif item is END:
             raise self._session.mismatch("the loader ends before the batch of the checkpoint")
-        self._target = None
-        self._session.resume(reader.sources, _checksum(reader, item))
+        else:
+            self._arrive(reader, _checksum(reader, item))
         return item
+
+    def _seek_iterators(self, target: _Position) -> None:
+        if self._iterators.count != len(target.iterators):
+            why = _OTHER_ITERATORS.format(self._iterators.count, len(target.iterators))
+            raise self._session.mismatch(why)
+        self._iterators.seek(target.iterators)
+
+    def _arrive(self, reader: Reader | None, checksum: int = UNKNOWN) -> None:
+        # While a rank reads forward, the others must not wait in a collective, which times out.
+        self._session.any_rank(False)
+        self._target = None
+        self._session.resume(self._sources(reader), checksum)
 
 
 def _checksum(reader: Reader | None, item: object) -> int:

@@ -17,6 +17,8 @@ from everstep.monitor.beats import attach, here
 
 # The name under which the agent sees the time that a rank spends on its state.
 SECTION = "everstep:checkpoint"
+# This one is opened for each batch that a resume reads again (memory/loaders/progress.py).
+REREAD_SECTION = "everstep:reread"
 # A save that goes on asks for this much more time, again and again.
 MORE_TIME_S = 5.0
 # SIGTERMs that come within this time belong to one shutdown. Another launcher or a shell may pass

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 
 from everstep.core.hangs.stalls import LastStep, RankSample
-from everstep.monitor import debugger, page
+from everstep.monitor import debugger, page, saves
 from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
@@ -33,6 +33,7 @@ class StepProbe:
         self._page_fd = page_fd
         self._pipe = (-1, -1)
         self._dumps_at_last_request = 0
+        self._reread_since = 0.0
 
     def open(self) -> None:
         """Tell the worker to count its steps. Raises OSError if no descriptors are left."""
@@ -69,6 +70,14 @@ class StepProbe:
     @property
     def is_in_debugger(self) -> bool:
         return any(it.name == debugger.AGENTS_SECTION for it in self._reader.read().sections)
+
+    def has_reread_further(self) -> bool:
+        """Return whether a resume that reads its data again has advanced since the last call."""
+        before = self._reread_since
+        for section in self._reader.read().sections:
+            if section.name == saves.REREAD_SECTION:
+                self._reread_since = section.since
+        return self._reread_since != before
 
     def request_stacks(self) -> None:
         """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""

@@ -264,8 +264,9 @@ class StepWatch:
         if not stepped:
             return
         self._is_in_debugger = any(rank.probe.is_in_debugger for rank in running.values())
+        rereading = [rank for rank in running.values() if rank.probe.has_reread_further()]
         with self._judge_lock:
-            if self._is_in_debugger:
+            if self._is_in_debugger or rereading:
                 self._judge.excuse()
             needs_samples = self._judge.note(stepped, time.monotonic())
         # Without a limit the ranks are looked at only now and then, and the last look stands.

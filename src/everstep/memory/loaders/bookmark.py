@@ -1,0 +1,76 @@
+"""What a checkpoint stores of a reader. These are stored formats, so new fields need defaults."""
+
+from typing import Any, TypeVar
+
+import msgspec
+
+from everstep.memory.random_state import States
+from everstep.recovery.batch_checksum import UNKNOWN
+
+# A reader returns this after its last item.
+END: Any = object()
+
+T = TypeVar("T")
+
+
+class Inputs(msgspec.Struct, frozen=True):
+    """The state on which a loader's batches depend, at one moment."""
+
+    generators: States = {}
+    # The packed states of the sampler, dataset and collate_fn that are among the script's objects.
+    sources: list[bytes] = []
+    # The argument of the latest `set_epoch()`, for each part of the loader that has that method.
+    epochs: dict[str, int] = {}
+    # Mosaic's dataset counts its own passes. This is set only when a pass is opened.
+    next_epoch: int | None = None
+
+
+class Leftovers(msgspec.Struct, kw_only=True):
+    """What a loader keeps from one pass to the next. Each kind of loader has only some of this."""
+
+    # These are the loader's own generators, without the global ones.
+    generators: States = {}
+    # Mosaic's and accelerate's counts of passes.
+    next_epoch: int | None = None
+    iteration: int | None = None
+    # The loader keeps the iterator of an earlier pass.
+    has_iterator: bool = False
+    # The packed state of a stream, which may continue where the pass has ended.
+    state: bytes = b""
+    # Persistent workers were started with these inputs, and their generators have these states.
+    first_opening: Inputs | None = None
+    worker_states: list[bytes] = []
+
+
+class Bookmark(msgspec.Struct, kw_only=True):
+    """A reader's position, just before it reads an item."""
+
+    # This is the next number of a range, or the count of reads in this pass.
+    index: int
+    # The end of a range. A loader has None.
+    stop: int | None = None
+    # The argument of `enumerate()`. A script that has also resumed by itself may pass another.
+    start: int = 0
+    # These are the inputs before `iter()`, before the first read, and now.
+    opening: Inputs = Inputs()
+    first: Inputs | None = None
+    current: Inputs = Inputs()
+    # These two show whether the script opens the loader elsewhere after a restart.
+    length: int | None = None
+    first_checksum: int = UNKNOWN
+    # This is an encoded struct of a subclass of LoaderReader.
+    details: bytes = b""
+    # The checksum of the batch that was read next. Whoever reads that batch sets it.
+    checksum: int = UNKNOWN
+
+    @property
+    def expected_first(self) -> int:
+        """The checksum of the pass's first batch."""
+        return self.first_checksum if self.index else self.checksum
+
+    def details_as(self, kind: type[T]) -> T | None:
+        """Return the details, or None if the script had another kind of loader at the save."""
+        try:
+            return msgspec.msgpack.decode(self.details, type=kind) if self.details else None
+        except msgspec.ValidationError:
+            return None

@@ -1,0 +1,71 @@
+"""Picks the reader for a loader."""
+
+import inspect
+import weakref
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from everstep.collectives.torch_private.loaders import is_plain_map_loader
+from everstep.memory.agent import Agent
+from everstep.memory.loaders.context import Context, Seek
+from everstep.memory.loaders.libraries import is_mosaic_loader, is_prepared
+from everstep.memory.loaders.loader_copy import LoaderCopy
+from everstep.memory.loaders.map_reader import MapReader
+from everstep.memory.loaders.prepared_reader import PreparedReader
+from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
+from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
+from everstep.memory.objects import Objects
+from everstep.recovery.seeker import is_stateful
+
+
+class Readers:
+    """Makes the readers of one checkpointer, and keeps their persistent workers between passes."""
+
+    def __init__(self, objects: Objects, agent: Agent) -> None:
+        self.context = Context(objects, agent)
+        self._persistent: weakref.WeakKeyDictionary[Any, LoaderCopy] = weakref.WeakKeyDictionary()
+
+    def reader_of(self, loader: Any, seek: Seek | str = Seek.AUTO) -> LoaderReader:
+        """Return a reader for one pass. Raises ConfigError for an unknown `seek`."""
+        mode = Seek.parse(seek)
+        context = self.context
+        if is_prepared(loader):
+            return PreparedReader(loader, context, self.reader_of(loader.base_dataloader, mode))
+        if is_plain_map_loader(loader) and not is_stateful(loader):
+            return MapReader(loader, context, mode, self._persistent)
+        if mode is Seek.NONE:
+            return LoaderReader(loader, context, mode)
+        if only_counts(loader):
+            return TorchdataReader(loader, context, mode)
+        if is_mosaic_loader(loader):
+            return MosaicReader(loader, context, mode, loader)
+        if _has_state(loader):
+            return StatefulReader(loader, context, mode, loader)
+        if _streams_without_workers(loader) and _has_state(loader.dataset):
+            return StatefulReader(loader, context, mode, loader.dataset)
+        return LoaderReader(loader, context, mode)
+
+    def close(self) -> None:
+        """Let the persistent workers end."""
+        self._persistent.clear()
+
+
+def _streams_without_workers(loader: Any) -> bool:
+    is_plain = type(loader) is DataLoader
+    return is_plain and isinstance(loader.dataset, IterableDataset) and not loader.num_workers
+
+
+def _has_state(it: Any) -> bool:
+    """Return whether it has a `state_dict()` without arguments, unlike Mosaic's dataset."""
+    if not is_stateful(it):
+        return False
+    try:
+        inspect.signature(it.state_dict).bind()
+    except TypeError:
+        return False
+    except ValueError:
+        # A method that is written in C has no signature.
+        pass
+    return True

@@ -1,0 +1,190 @@
+"""The iterators of `memory.iter()`, whose positions are part of each checkpoint.
+
+A restart tells them apart by the order in which the script creates them. That works for those that
+are created before the loop or at the start of an epoch, since that code runs again.
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+
+from everstep.errors import ConfigError
+from everstep.memory.loaders.bookmark import END
+from everstep.memory.loaders.context import HELP, Seek
+from everstep.memory.loaders.factory import Readers
+from everstep.memory.loaders.tracker import Position, Tracker
+
+# One empty pass is normal if the script has loaded a state from the end of an epoch.
+EMPTY_PASSES_MAX = 2
+
+_IS_EMPTY = (
+    "memory.iter(repeat=True) got no batch from its loader. The dataset is empty or smaller than a "
+    "batch, or the loader is a generator, which can be read only once"
+)
+_NOT_SAVED = (
+    "an iterator from memory.iter() outlives the iteration or epoch that has created it, so a resume "
+    f"cannot restore its position. Create it before the loop, with repeat=True ({HELP})"
+)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class IteratorOptions:
+    """The arguments of `memory.iter()`."""
+
+    repeat: bool
+    set_epoch: Callable[[int], object] | None
+    first_epoch: int
+    mode: Seek
+
+
+class IteratorPosition(msgspec.Struct, frozen=True, kw_only=True):
+    """This is a stored format."""
+
+    epoch: int
+    # This many passes were opened, also by the iterators that this one has replaced.
+    passes: int
+    # This is None if no pass is open.
+    within_pass: Position | None
+
+
+class BatchIterator:
+    """Yields the batches of one pass through a loader, or of one pass after another."""
+
+    def __init__(self, loader: Any, options: IteratorOptions, owner: "Iterators") -> None:
+        self.loader = loader
+        self._options = options
+        self._owner = owner
+        # The number of the current pass, as `set_epoch` gets it.
+        self.epoch = options.first_epoch
+        self.passes = 0
+        self.created_in = owner.iteration
+        self.tracker: Tracker | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        self._owner.note_read(self)
+        for _ in range(EMPTY_PASSES_MAX + 1):
+            if self.is_exhausted:
+                raise StopIteration
+            tracker = self.tracker or self.open()
+            batch = tracker.read() if self._owner.is_saving else tracker.reader.read()
+            if batch is not END:
+                return batch
+            self.tracker = None
+            self.epoch += 1
+        raise ConfigError(_IS_EMPTY)
+
+    def __len__(self) -> int:
+        if self._options.repeat:
+            raise TypeError("an endless iterator has no len()")
+        return len(self.loader)
+
+    def __bool__(self) -> bool:
+        return True
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.tracker is None and not self._options.repeat
+
+    def open(self) -> Tracker:
+        self.tracker = self._new_tracker()
+        self.passes += 1
+        self.tracker.reader.open()
+        return self.tracker
+
+    def position(self) -> IteratorPosition:
+        within_pass = None if self.tracker is None else self.tracker.position()
+        return IteratorPosition(epoch=self.epoch, passes=self.passes, within_pass=within_pass)
+
+    def seek(self, position: IteratorPosition) -> None:
+        # The script may have read a batch before its loop. A generator cannot be opened again then.
+        is_same_pass = (self.epoch, self.passes) == (position.epoch, position.passes)
+        if not is_same_pass or position.within_pass is None:
+            self.tracker = None
+        self.epoch = position.epoch
+        self.passes = position.passes
+        if position.within_pass is not None:
+            self.tracker = self.tracker or self._new_tracker()
+            self.tracker.seek(position.within_pass)
+
+    def _new_tracker(self) -> Tracker:
+        if self._options.set_epoch is not None:
+            self._options.set_epoch(self.epoch)
+        return Tracker(self._owner.readers.reader_of(self.loader, self._options.mode))
+
+
+class Iterators:
+    """The iterators of one checkpointer."""
+
+    def __init__(self, readers: Readers) -> None:
+        self.readers = readers
+        # This turns False once it is known that no further checkpoint is saved.
+        self.is_saving = True
+        # This grows with each epoch and each iteration of the script's loops.
+        self.iteration = 0
+        self._saved: list[BatchIterator] = []
+        self._has_warned = False
+
+    def create(
+        self, loader: Any, options: IteratorOptions, *, is_in_iteration: bool
+    ) -> BatchIterator:
+        iterator = BatchIterator(loader, options, self)
+        if is_in_iteration:
+            self._replace_exhausted(iterator)
+        elif self.is_saving:
+            self._saved.append(iterator)
+        # `iter(loader)` draws its seed at once, and `while True: yield from loader` only when read.
+        if not options.repeat:
+            iterator.open()
+        return iterator
+
+    def _replace_exhausted(self, new: BatchIterator) -> None:
+        """Support `except StopIteration: batches = memory.iter(loader)`."""
+        for index, old in enumerate(self._saved):
+            if old.loader is new.loader and old.is_exhausted:
+                new.passes = old.passes
+                new.created_in = old.created_in
+                self._saved[index] = new
+                return
+
+    def begin_epoch(self) -> None:
+        """Forget the iterators that the previous epoch has created."""
+        self._saved = [it for it in self._saved if it.created_in == 0]
+        self.iteration += 1
+
+    def note_read(self, iterator: BatchIterator) -> None:
+        is_lost = iterator not in self._saved and iterator.created_in != self.iteration
+        if is_lost and self.is_saving and not self._has_warned:
+            self._has_warned = True
+            self.readers.context.agent.warn(_NOT_SAVED)
+
+    def stop_saving(self) -> None:
+        self.is_saving = False
+        self._saved.clear()
+        self.readers.close()
+
+    @property
+    def count(self) -> int:
+        return len(self._saved)
+
+    @property
+    def sources(self) -> tuple[object, ...]:
+        """The objects that a seek restores."""
+        readers = [it.tracker.reader for it in self._saved if it.tracker is not None]
+        return tuple(source for reader in readers for source in reader.sources)
+
+    def positions(self) -> list[IteratorPosition]:
+        return [it.position() for it in self._saved]
+
+    def warn_if_slow(self) -> None:
+        for iterator in self._saved:
+            if iterator.tracker is not None:
+                iterator.tracker.reader.warn_if_slow()
+
+    def seek(self, positions: list[IteratorPosition]) -> None:
+        for iterator, position in zip(self._saved, positions, strict=True):
+            iterator.seek(position)

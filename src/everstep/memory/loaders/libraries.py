@@ -1,0 +1,48 @@
+"""Recognizes the loaders and datasets of other libraries, without importing those."""
+
+import sys
+from typing import Any
+
+
+def is_prepared(loader: object) -> bool:
+    """Return whether this loader is from accelerate's `prepare()` or `skip_first_batches()`."""
+    is_shard = _is_a(loader, "accelerate.data_loader", "DataLoaderShard")
+    return (is_shard or is_dispatcher(loader)) and hasattr(loader, "base_dataloader")
+
+
+def is_dispatcher(loader: object) -> bool:
+    """Return whether this is accelerate's loader in which rank 0 reads for all ranks."""
+    return _is_a(loader, "accelerate.data_loader", "DataLoaderDispatcher")
+
+
+def is_mosaic_dataset(dataset: object) -> bool:
+    return _is_a(dataset, "streaming.base.dataset", "StreamingDataset")
+
+
+def is_mosaic_loader(loader: Any) -> bool:
+    is_loader = _is_a(loader, "streaming.base.dataloader", "StreamingDataLoader")
+    return is_loader and is_mosaic_dataset(loader.dataset)
+
+
+def is_hugging_face_stream(dataset: object) -> bool:
+    return _is_a(dataset, "datasets.iterable_dataset", "IterableDataset")
+
+
+def has_shuffle_buffer(stream: object) -> bool:
+    """Return whether a Hugging Face stream is known to be shuffled.
+
+    This reads private names. If those change, a resume still finds that the state is incomplete.
+    """
+    stages = [getattr(stream, "_ex_iterable", None)]
+    # The loop also visits what it appends.
+    for stage in stages:
+        if _is_a(stage, "datasets.iterable_dataset", "BufferShuffledExamplesIterable"):
+            return True
+        if stage is not None:
+            stages += [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
+    return False
+
+
+def _is_a(value: object, module: str, name: str) -> bool:
+    # `isinstance` would ask the object for its class, and accelerate's loaders name another.
+    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))

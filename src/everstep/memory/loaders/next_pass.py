@@ -1,0 +1,63 @@
+"""Carries the training loader's state from the last epoch of one job into the next job's first.
+
+The checkpoint at the end of the training has no open pass. But if a later job adds epochs, their
+batches depend on what the earlier passes have left in the loader, such as its sampler's generator.
+"""
+
+import contextlib
+import weakref
+from collections.abc import Callable
+
+import msgspec
+
+from everstep.memory.loaders.bookmark import Leftovers
+from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.random_state import States
+
+
+class NextPass(msgspec.Struct, frozen=True, kw_only=True):
+    """This is a stored format."""
+
+    # The number of the training loop within its epoch.
+    loop: int
+    leftovers: Leftovers
+    # The loader's own generators had these states when the script first passed it.
+    initial_generators: States
+
+    def apply(self, reader: LoaderReader) -> None:
+        """Call this before the reader is opened."""
+        # A generator with another state was seeded by the script for this epoch.
+        generators = {
+            name: state
+            for name, state in self.leftovers.generators.items()
+            if reader.parts.initial_generators.get(name) == self.initial_generators.get(name)
+        }
+        reader.continue_after(msgspec.structs.replace(self.leftovers, generators=generators))
+
+
+class TrainingLoader:
+    """Follows the loader of the training loop through the epochs."""
+
+    def __init__(self) -> None:
+        self._previous: Callable[[], object] | None = None
+        self._initial_generators: States = {}
+        self._last: tuple[int, LoaderReader] | None = None
+
+    def note_pass(self, loop: int, reader: LoaderReader, *, is_last: bool) -> None:
+        is_replaced = self._previous is not None and self._previous() is not reader.loader
+        if self._previous is None or is_replaced:
+            self._initial_generators = reader.parts.initial_generators
+        # A list takes no weak reference, and has no state either.
+        with contextlib.suppress(TypeError):
+            self._previous = weakref.ref(reader.loader)
+        # A script that creates a loader for each epoch carries nothing over.
+        if is_last and not is_replaced:
+            self._last = (loop, reader)
+
+    def next_pass(self) -> NextPass | None:
+        if self._last is None:
+            return None
+        loop, reader = self._last
+        self._last = None
+        leftovers = reader.leftovers()
+        return NextPass(loop=loop, leftovers=leftovers, initial_generators=self._initial_generators)

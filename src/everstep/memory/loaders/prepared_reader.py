@@ -1,0 +1,205 @@
+"""Continues a loader from `accelerator.prepare()`.
+
+Such a loader wraps a base loader, reads one batch ahead, counts its passes, and tells the
+accelerator when a pass ends. All of that stays with accelerate. Only the iterator over the base
+loader is ours: it gets its batches from the reader for that kind of loader.
+
+A seek lets accelerate deliver one batch, which is discarded. It has then read ahead as at the save.
+"""
+
+import collections
+import contextlib
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
+from everstep.memory.loaders.context import Context
+from everstep.memory.loaders.libraries import is_dispatcher
+from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.tracker import Position, Tracker
+from everstep.recovery.packing import pack, unpack
+
+
+class _Details(msgspec.Struct, frozen=True, kw_only=True):
+    # This is accelerate's count of passes, from which it calls `set_epoch()`.
+    iteration: int
+    # `skip_first_batches()` has made the pass begin after this many batches of a stream.
+    skipped: int
+    # This is the position of the base loader. Before the first read, it is between two passes.
+    base: Position | None
+    leftovers: Leftovers | None
+    # A dispatcher fills up its last batch with these packed samples from its first.
+    padding: bytes
+
+
+class _Base:
+    """Takes the place of the base loader while accelerate opens it."""
+
+    def __init__(self, loader: Any, iterate: Callable[[], Iterator[Any]]) -> None:
+        self._base_loader = loader
+        self._iterate_base = iterate
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate_base()
+
+    def __len__(self) -> int:
+        return len(self._base_loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._base_loader, name)
+
+
+class PreparedReader(LoaderReader):
+    """Reads one pass through accelerate's loader. `base` is a reader for its base loader."""
+
+    def __init__(self, loader: Any, context: Context, base: LoaderReader) -> None:
+        super().__init__(loader, context, base.mode)
+        self.parts = base.parts
+        self.sources = (loader, *base.sources)
+        self._reads_per_batch = _reads_per_batch(loader)
+        self._tracker = Tracker(base, look_back=self._reads_per_batch + 1)
+        self._skipped: int = loader.skip_batches
+        self._padding = b""
+        # This is set if the pass was resumed after its first read.
+        self._resumed_at: Position | None = None
+        self._is_open = False
+
+    def warn_if_slow(self) -> None:
+        if self.index:
+            self._tracker.reader.warn_if_slow()
+
+    def leftovers(self) -> Leftovers:
+        leftovers = self._tracker.reader.leftovers()
+        leftovers.iteration = self.loader.iteration
+        return leftovers
+
+    def continue_after(self, leftovers: Leftovers) -> None:
+        self._tracker.reader.continue_after(leftovers)
+        # The script may have called `set_epoch()` itself.
+        self.loader.iteration = self.loader.iteration or leftovers.iteration or 0
+
+    def _iterate(self) -> Iterator[Any]:
+        # This is a generator, which opens the base loader when it is first read.
+        self._is_open = False
+        return iter(self.loader)
+
+    def _next(self) -> Any:
+        loader = self.loader
+        changes: dict[str, object] = {"skip_batches": 0 if self._resumed_at else self._skipped}
+        if not self._is_open:
+            self._is_open = True
+            changes["base_dataloader"] = _Base(loader.base_dataloader, self._open_base)
+            if is_dispatcher(loader):
+                changes["slice_fn"] = self._slicer(loader.slice_fn)
+        with _changed(loader, changes):
+            return super()._next()
+
+    def _open_base(self) -> Iterator[Any]:
+        if self._resumed_at is not None:
+            return self._seek_base(self._resumed_at)
+        self._tracker.reader.open()
+        return _batches_of(self._tracker, [])
+
+    def _slicer(self, slice_batch: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a dispatcher's `slice_fn`, whose first result in a pass is the padding."""
+        is_first = not self.loader._drop_last and self.loader.state.num_processes > 1
+
+        def slice_or_restore(*args: Any, **kwargs: Any) -> Any:
+            nonlocal is_first
+            samples = slice_batch(*args, **kwargs)
+            if is_first and self._padding:
+                send_to_device = sys.modules["accelerate.utils"].send_to_device
+                samples = send_to_device(unpack(self._padding), self.loader.state.device)
+            elif is_first:
+                self._padding = pack(_plain(samples))
+            is_first = False
+            return samples
+
+        return slice_or_restore
+
+    def _delivered(self, index: int) -> int:
+        """Return how many batches of the base loader come before accelerate's batch `index`."""
+        return (self._skipped + index) * self._reads_per_batch
+
+    def _details(self) -> _Details:
+        base = None
+        if self.index:
+            index = self._delivered(self.index)
+            if self.loader.end_of_dataloader:
+                # A seek needs some batch to discard, and the last read has returned END.
+                index = max(0, min(index, self._tracker.reader.index - 2))
+            base = self._tracker.position(index)
+        return _Details(
+            iteration=self.loader.iteration,
+            skipped=self._skipped,
+            base=base,
+            leftovers=None if self.index else self._tracker.reader.leftovers(),
+            padding=self._padding,
+        )
+
+    def _seek(self, bookmark: Bookmark) -> None:
+        details = bookmark.details_as(_Details)
+        if details is None:
+            super()._seek(bookmark)
+            return
+        if self.index:
+            self.loader.end()
+        self.loader.iteration = details.iteration
+        self._skipped = details.skipped
+        self._padding = details.padding
+        self._resumed_at = details.base
+        self._close()
+        self.parts.set(bookmark.opening)
+        self._batches = self._iterate()
+        self.index = bookmark.index
+        if details.leftovers is not None:
+            self._tracker.reader.continue_after(details.leftovers)
+            self._refuse_shortened(bookmark, self.parts.length())
+        else:
+            self._next()
+
+    def _seek_base(self, position: Position) -> Iterator[Any]:
+        batches = self._tracker.seek(position)
+        if is_dispatcher(self.loader):
+            # If rank 0 reads forward, the others must not wait in a broadcast, which times out.
+            self._context.any_rank(False)
+        discarded = batches[:1] * self._reads_per_batch
+        read_ahead = batches[self._delivered(self.index) - position.index :]
+        return _batches_of(self._tracker, discarded + read_ahead)
+
+
+def _batches_of(tracker: Tracker, first: list[Any]) -> Iterator[Any]:
+    waiting = collections.deque(first)
+    first.clear()
+    while (batch := waiting.popleft() if waiting else tracker.read()) is not END:
+        yield batch
+
+
+def _reads_per_batch(loader: Any) -> int:
+    """Return how many batches of the base loader this rank reads for one of accelerate's."""
+    if not is_dispatcher(loader):
+        return 1
+    if loader.state.process_index:
+        return 0
+    reads_one = loader.split_batches or getattr(loader, "submesh_tp", None)
+    return 1 if reads_one else int(loader.state.num_processes)
+
+
+def _plain(batch: Any) -> Any:
+    """Return the batch with plain containers, such as a dict for a tokenizer's mapping."""
+    if isinstance(batch, Mapping):
+        return {key: _plain(value) for key, value in batch.items()}
+    return [_plain(it) for it in batch] if isinstance(batch, list | tuple) else batch
+
+
+@contextlib.contextmanager
+def _changed(loader: Any, attributes: dict[str, object]) -> Iterator[None]:
+    before = {name: getattr(loader, name) for name in attributes}
+    vars(loader).update(attributes)
+    try:
+        yield
+    finally:
+        vars(loader).update(before)

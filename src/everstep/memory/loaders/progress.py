@@ -1,0 +1,30 @@
+"""Shows the user and the agent that reading a loader forward advances."""
+
+import time
+from collections.abc import Iterator
+
+from everstep.core.memory.messages import Log
+from everstep.memory.agent import Agent
+from everstep.monitor.saves import REREAD_SECTION, not_a_hang
+
+# The first line about the progress comes after this time.
+QUIET_S = 10.0
+# The lines name multiples of this, so that the agent logs those of all its ranks only once.
+PERCENT_STEP = 5
+
+
+def with_progress(count: int, agent: Agent, why: str) -> Iterator[int]:
+    """Count like `range(count)`. The caller reads one batch in each iteration."""
+    if count > 0 and why:
+        agent.tell(Log(f"reading the epoch again up to the checkpoint, since {why}"))
+    quiet_until = time.monotonic() + QUIET_S
+    shown = 0
+    for done in range(count):
+        percent = 100 * done // count
+        if percent > PERCENT_STEP:
+            percent -= percent % PERCENT_STEP
+        if percent > shown and time.monotonic() > quiet_until:
+            shown = percent
+            agent.tell(Log(f"{percent} % of the {count:,} batches have been read again"))
+        with not_a_hang(REREAD_SECTION):
+            yield done

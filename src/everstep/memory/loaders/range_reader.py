@@ -1,0 +1,28 @@
+"""Reads the numbers of `memory.steps()`, with the methods of a loader's reader."""
+
+from typing import Any
+
+from everstep.memory.loaders.bookmark import END, Bookmark
+
+
+class RangeReader:
+    """Reads the numbers of `memory.steps()`."""
+
+    sources: tuple[object, ...] = ()
+
+    def __init__(self, numbers: range) -> None:
+        self.stop = numbers.stop
+        self.index = numbers.start
+
+    def open(self) -> None: ...
+
+    def read(self) -> Any:
+        self.index += 1
+        return self.index - 1 if self.index <= self.stop else END
+
+    def bookmark(self) -> Bookmark:
+        return Bookmark(index=self.index, stop=self.stop)
+
+    def resume(self, bookmark: Bookmark) -> Any:
+        self.index = bookmark.index
+        return self.read()

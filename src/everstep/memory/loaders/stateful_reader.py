@@ -1,0 +1,199 @@
+"""Continues a loader from a `state_dict()`, by the rule in recovery/state_rule.py."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from everstep.collectives.torch_private.stateful_loader import is_torchdata_loader
+from everstep.core.memory.messages import Log
+from everstep.errors import ConfigError
+from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
+from everstep.memory.loaders.context import Context, Seek
+from everstep.memory.loaders.libraries import has_shuffle_buffer, is_hugging_face_stream
+from everstep.memory.loaders.reader import LoaderReader
+from everstep.recovery.batch_checksum import UNKNOWN
+from everstep.recovery.packing import pack, unpack
+from everstep.recovery.seeker import is_stateful
+from everstep.recovery.state_rule import Outcome, try_state, workers_of
+
+_LACKS_BUFFER = (
+    "the state of a shuffled Hugging Face stream lacks its shuffle buffer",
+    'Pass seek="state" to resume at once and lose the samples in that buffer',
+)
+_CANNOT_HASH = (
+    "the loader's state cannot be verified with batches that cannot be hashed",
+    'Pass seek="state" to trust its state_dict()',
+)
+_NOT_VERIFIED = 'the loader\'s state_dict() is not known to lead to the same batch (seek="state" would trust it)'
+_IS_RANDOM = "the loader does not repeat its batches, so its state_dict() is used without a check"
+
+
+class _States(msgspec.Struct, frozen=True):
+    """Packed states. They are empty if they would need pickle."""
+
+    current: bytes
+    at_start: bytes
+
+
+class StatefulReader(LoaderReader):
+    """Reads one pass through a loader. `owner` has the state: it is the loader or its dataset."""
+
+    def __init__(self, loader: Any, context: Context, mode: Seek, owner: Any) -> None:
+        super().__init__(loader, context, mode, owner)
+        self._owner = owner
+        self._stream: Any = next(
+            filter(is_hugging_face_stream, (loader, getattr(loader, "dataset", None))), None
+        )
+        self._at_start = b""
+        # A loader may report a loaded state only after the next read. Until then, it is here.
+        self._loaded = b""
+
+    @property
+    def needs_checksum(self) -> bool:
+        return self.mode is Seek.AUTO and self._why_slow() is None
+
+    def open(self) -> None:
+        if self._owner is self.loader:
+            # Before `iter()`, torchdata's `state_dict()` would describe the previous pass.
+            super().open()
+            self._at_start = self._state()
+        else:
+            self._at_start = self._state()
+            super().open()
+
+    def read(self) -> Any:
+        batch = super().read()
+        self._loaded = b""
+        return batch
+
+    def leftovers(self) -> Leftovers:
+        leftovers = super().leftovers()
+        if (stream := self._lasting_stream()) is not None:
+            leftovers.state = _packed_state(stream)
+        return leftovers
+
+    def continue_after(self, leftovers: Leftovers) -> None:
+        super().continue_after(leftovers)
+        if (stream := self._lasting_stream()) is not None and leftovers.state:
+            stream.load_state_dict(unpack(leftovers.state))
+            if stream is self._owner:
+                self._loaded = leftovers.state
+        if self._stream is not None:
+            self._stream.load_state_dict({})
+
+    def _lasting_stream(self) -> Any:
+        """Return the object whose state may outlast a pass, or None."""
+        if self._stream is not None or self.is_collective:
+            return None
+        if not is_torchdata_loader(self._owner):
+            return self._owner
+        dataset = self.loader.dataset
+        return dataset if is_stateful(dataset) and not self.loader.num_workers else None
+
+    def _next(self) -> Any:
+        batch = super()._next()
+        if self._loaded and self._stream is not None:
+            # The stream would apply the state to every later pass with the same epoch.
+            self._stream.load_state_dict({})
+        if self._loaded and batch is END and not self.index:
+            # The state was taken before the loader had begun its pass, and ends the previous one.
+            self._batches = self._iterate_again()
+            batch = super()._next()
+        return batch
+
+    def _iterate_again(self) -> Iterator[Any]:
+        first = self._pass.first
+        self.parts.set(self._pass.opening)
+        batches = self._iterate()
+        if first is not None:
+            self.parts.set(first)
+        return batches
+
+    def _details(self) -> _States:
+        return _States(self._loaded or self._state(), self._at_start)
+
+    def _why_slow(self) -> tuple[str, str] | None:
+        if not self._at_start:
+            return super()._why_slow()
+        if self.mode is Seek.STATE:
+            return None
+        if has_shuffle_buffer(self._stream):
+            return _LACKS_BUFFER
+        return _CANNOT_HASH if self.index and self._pass.first_checksum == UNKNOWN else None
+
+    def _state(self) -> bytes:
+        return self._loaded or _packed_state(self._owner)
+
+    def _seek(self, bookmark: Bookmark) -> None:
+        states = bookmark.details_as(_States)
+        if states is None or not states.current or not states.at_start:
+            super()._seek(bookmark)
+            return
+        self._at_start = states.at_start
+        self._pass.opening = bookmark.opening
+        if self.mode is Seek.STATE and bookmark.index:
+            self._load(states.current, bookmark)
+            return
+        if self.mode is Seek.COUNT:
+            self._rewind(bookmark)
+            self._read_forward(bookmark.index, 'seek="count" asks for that')
+            return
+        outcome = try_state(
+            checksum=UNKNOWN if has_shuffle_buffer(self._stream) else bookmark.checksum,
+            batches_read=bookmark.index,
+            workers=workers_of(self.loader),
+            load=lambda: self._agree(self._load(states.current, bookmark)),
+            repeats_pass=lambda: self._agree(self._rewind(bookmark)),
+        )
+        if outcome is Outcome.READ_FORWARD:
+            self._read_forward(bookmark.index, _NOT_VERIFIED)
+        elif outcome is Outcome.UNVERIFIED:
+            self._context.agent.tell(Log(_IS_RANDOM))
+
+    def _agree(self, is_right: bool) -> bool:
+        return not self._context.any_rank(not is_right) if self.is_collective else is_right
+
+    def _load(self, state: bytes, bookmark: Bookmark) -> bool:
+        """Open the loader with this state, and return whether it is at the bookmark's batch."""
+        self._close()
+        self.parts.set(bookmark.opening)
+        self._owner.load_state_dict(unpack(state))
+        self._loaded = state
+        self._batches = self._iterate()
+        self.index = bookmark.index
+        self.parts.set(bookmark.current)
+        return self._is_at(bookmark)
+
+    def _rewind(self, bookmark: Bookmark) -> bool:
+        """Go to the start of the pass, and return whether the loader begins as it did before."""
+        self._close()
+        self._owner.load_state_dict(unpack(self._at_start))
+        self._loaded = self._at_start
+        self._reopen(bookmark)
+        if self._agree(self._begins_as_before(bookmark)):
+            return True
+        # If the script has left the previous pass early, the state may lead to the rest of that.
+        self._reopen(bookmark)
+        return self._begins_as_before(bookmark)
+
+
+class MosaicReader(StatefulReader):
+    """Reads Mosaic's StreamingDataLoader. A node's ranks share its state, and open it together."""
+
+    is_collective = True
+
+    def _state(self) -> bytes:
+        state = self._owner.state_dict()
+        epoch = self._pass.opening.next_epoch
+        if not self.index and state["epoch"] < epoch:
+            # The dataset begins its epoch with the first read.
+            state |= {"epoch": epoch, "sample_in_epoch": 0}
+        return pack(state)
+
+
+def _packed_state(owner: Any) -> bytes:
+    try:
+        return pack(owner.state_dict())
+    except ConfigError:
+        return b""
