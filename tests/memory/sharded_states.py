@@ -13,7 +13,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, fully_shard
+from torch.distributed.fsdp import (
+    FullyShardedDataParallel,
+    MixedPrecision,
+    ShardingStrategy,
+    fully_shard,
+)
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
@@ -21,6 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_map_only
 
 from everstep.errors import ConfigError
+from everstep.memory.contents.dtensors import describe
 from everstep.memory.merge import merge_ranks
 from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
@@ -80,6 +86,8 @@ def dtensors(shape, names):
     merged = merge()
     assert_equal(merged, {name: whole(it.state_dict()) for name, it in objects.items()})
     own = merge(rank=dist.get_rank())["model"]["0.weight"]
+    # A large mesh takes long to describe, so that is done once for all of its tensors.
+    assert describe(objects["model"][2].weight).mesh is describe(objects["model"][2].bias).mesh
     assert_equal(own, objects["model"][0].weight.to_local())
 
 
@@ -198,10 +206,21 @@ def deepspeed_engine(stage, precision, **zero):
         for _ in range(3):
             step(engine)
     assert set(noticed) == {engine.basic_optimizer}
+    assert steps.end_step()
+    engine.backward(engine(inputs().to(engine.module[0].weight.dtype)).sum())
+    engine.step()
+    assert not steps.end_step()
     if stage:
         assert (engine.skipped_steps > 0) == (precision == "fp16")
         with pytest.raises(ConfigError, match="Pass the engine itself"):
             Objects({"model": engine.module, "optimizer": engine.optimizer})
+
+
+def deepspeed_refusals():
+    with pytest.raises(ConfigError, match="do not support DeepSpeed's elastic_checkpoint"):
+        Objects({"engine": engine_of(2, "bf16", elastic_checkpoint=True)})
+    with pytest.raises(ConfigError, match="at stage 2 in the checkpoint, and at stage 3"):
+        load(saved({"engine": engine_of(2, "bf16")}), {"engine": engine_of(3, "bf16")})
 
 
 TORCH = {
@@ -210,6 +229,10 @@ TORCH = {
     "fsdp2_and_tp": lambda: dtensors((2, 2), ("dp", "tp")),
     "zero_redundancy": zero_redundancy,
     "fsdp1": fsdp1,
+    "fsdp1_zero2": lambda: fsdp1(sharding_strategy=ShardingStrategy.SHARD_GRAD_OP),
+    "fsdp1_unsharded": lambda: fsdp1(
+        sharding_strategy=ShardingStrategy.NO_SHARD, mixed_precision=MixedPrecision(torch.bfloat16)
+    ),
     "fsdp1_mixed": lambda: fsdp1(
         use_orig_params=True, mixed_precision=MixedPrecision(torch.bfloat16, torch.float32)
     ),
@@ -220,6 +243,7 @@ DEEPSPEED = {
     for precision in ("fp32", "bf16", "fp16")
 } | {
     "deepspeed_1_bf16+fp32": lambda: deepspeed_engine(1, "bf16+fp32"),
+    "deepspeed_refusals": deepspeed_refusals,
     "deepspeed_2_offload": lambda: deepspeed_engine(2, "bf16", offload_optimizer={"device": "cpu"}),
     "deepspeed_3_offload": lambda: deepspeed_engine(3, "bf16", offload_optimizer={"device": "cpu"}),
 }

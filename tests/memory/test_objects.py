@@ -18,6 +18,7 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from everstep.errors import ConfigError, StateMismatch
 from everstep.memory.objects import Objects
+from everstep.memory.optimizer_steps import OptimizerSteps
 from tests.memory.states import load, saved
 
 Point = collections.namedtuple("Point", "x y")
@@ -88,7 +89,7 @@ def assert_continues_exactly(make, width=4):
         *(Best(0.5, pathlib.Path("best.pt")), datetime.datetime(2020, 1, 2, 3)),
         *(datetime.timedelta(1, 2), argparse.Namespace(a=1), types.SimpleNamespace(a=Point(1, 2))),
         *(collections.UserList([1]), collections.UserDict(a=1), types.MappingProxyType({"a": 1})),
-        *(collections.defaultdict(list, a=[1]), collections.Counter(a=2)),
+        *(collections.defaultdict(list, a=[1]), collections.Counter(a=2), torch.ones(1).max(0)),
     ],
     ids=lambda value: type(value).__name__,
 )
@@ -204,6 +205,25 @@ def test_a_value_that_cannot_be_saved_is_named():
     objects["optimizer"].param_groups[0]["log"] = types.SimpleNamespace(lock=threading.Lock())
     with pytest.raises(ConfigError, match=r"optimizer.*param_groups.0.log.lock is a lock, which"):
         saved(objects)
+
+
+def test_a_stateful_sampler_within_another_object_is_refused():
+    class Counting(Lenient, torch.utils.data.Sampler):
+        pass
+
+    with pytest.raises(ConfigError, match=r"data.sampler is a Counting.*name of its own"):
+        Objects({"data": {"sampler": Counting(layers(1))}})
+
+
+def test_a_wrapper_of_several_optimizers_steps_with_each_of_them():
+    *inner, other = (torch.optim.SGD(it.parameters()) for it in layers(3))
+
+    class Combined(torch.optim.Optimizer):
+        def __init__(self):
+            self.param_groups = [group for it in inner for group in it.param_groups]
+
+    steps = OptimizerSteps({"optimizer": (combined := Combined())})
+    assert [steps.followed(it) for it in (*inner, other)] == [combined, combined, None]
 
 
 def reversed_adam(parameters):

@@ -217,6 +217,9 @@ class _Exporter(Decoder):
             return self.decode(_optimizer_state(saved.tag, saved.content), path=path)
         if isinstance(saved.tag, tags.OfObject | ShardTag):
             return self.decode(saved.content, path=path)
+        if isinstance(saved.tag, tags.Instance) and saved.content:
+            # Another rank may have given the same number to another object.
+            self._instances.pop(saved.tag.number, None)
         return super().decode_tagged(saved, current, path)
 
     def unavailable(self, _path: str, _name: str, substitute: object, /) -> object:

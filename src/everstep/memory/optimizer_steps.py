@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from everstep.collectives.torch_private.tensors import writes_to
 from everstep.memory.contents import deepspeed
-from everstep.memory.contents.optimizers import parameters_of
+from everstep.memory.contents.optimizers import groups_of, parameters_of
 from everstep.recovery.sharded import local_of
 
 # These are the gradients by optimizer and parameter. None stands for zeros.
@@ -50,8 +50,10 @@ class OptimizerSteps:
 
     def followed(self, optimizer: Optimizer) -> Optimizer | None:
         """Return the optimizer, or the given one that wraps it, or None if it is not followed."""
+        first_group = next(iter(groups_of(optimizer)), None)
         for given in self._given.values():
-            if given.param_groups is optimizer.param_groups:
+            # A wrapper may list the groups of several optimizers, as torchao's CPU offload does.
+            if given is optimizer or any(group is first_group for group in groups_of(given)):
                 return given
         return None if self._given else optimizer
 
@@ -106,5 +108,5 @@ class OptimizerSteps:
 
 
 def _first_gradient(optimizer: Optimizer) -> torch.Tensor | None:
-    gradients = (it.grad for group in optimizer.param_groups for it in group["params"])
+    gradients = (it.grad for group in groups_of(optimizer) for it in group["params"])
     return next((gradient for gradient in gradients if gradient is not None), None)

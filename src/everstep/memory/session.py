@@ -24,6 +24,7 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 import msgspec
 from torch.optim import Optimizer
@@ -289,8 +290,9 @@ class Session:
             with self.agent.open(part) as file:
                 files.append(file.map())
         try:
-            state = read_state(files, self._state(without), self.objects.dicts())
+            state: dict[str, Any] = self._state(without)
             with self._reading_state():
+                state = read_state(files, state, self.objects.dicts())
                 self.objects.load(state, is_final=is_final)
             if is_final:
                 self.optimizers.restore_gradients(state[_GRADIENTS])

@@ -37,6 +37,11 @@ class Conversion(NamedTuple):
     make: Callable[[Any, Any], object]
 
 
+def make_tuple(kind: Any, items: Any) -> Any:
+    # The named tuples that are written in C, such as the result of `torch.max`, have this.
+    return kind(items) if hasattr(kind, "n_fields") else tuple.__new__(kind, items)
+
+
 def _construct(kind: Any, description: object) -> object:
     return kind(description)
 
@@ -52,7 +57,7 @@ def _make_member(kind: Any, description: object) -> object:
 
 _CONVERSIONS = {
     enum.Enum: Conversion(_describe_member, _make_member),
-    tuple: Conversion(tuple, tuple.__new__),
+    tuple: Conversion(tuple, make_tuple),
     float: Conversion(float, float.__new__),
     int: Conversion(int, int.__new__),
     str: Conversion(str.__str__, str.__new__),

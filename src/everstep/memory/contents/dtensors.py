@@ -3,7 +3,9 @@
 from collections.abc import Iterable, MutableMapping
 from typing import Any
 
+import numpy
 import torch
+import torch.distributed as dist
 import xxhash
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -19,7 +21,7 @@ _KINDS = {
 }
 
 # Listing a mesh's ranks takes milliseconds in a large job, and thousands of tensors share a mesh.
-_described: MutableMapping[Any, tags.Mesh] = WeakIdKeyDictionary()
+_described: MutableMapping[Any, dict[int | None, tags.Mesh]] = WeakIdKeyDictionary()
 
 
 def describe(tensor: Any) -> tags.DTensor:
@@ -67,17 +69,22 @@ class Builder:
 
 
 def _describe_mesh(mesh: Any) -> tags.Mesh:
-    described = _described.get(mesh)
-    if described is None:
+    # After a restart within the process, torch's caches may give a tensor the mesh of an earlier
+    # attempt. Its coordinate is that of the rank which this process had then.
+    rank = dist.get_rank() if dist.is_initialized() else None
+    by_rank = _described.setdefault(mesh, {})
+    if rank not in by_rank:
         ranks = mesh.mesh.cpu().numpy().astype("<i8")
         coordinate = mesh.get_coordinate()
-        described = _described[mesh] = tags.Mesh(
+        if rank is not None:
+            coordinate = next(iter(numpy.argwhere(ranks == rank).tolist()), None)
+        by_rank[rank] = tags.Mesh(
             shape=ranks.shape,
             names=tuple(mesh.mesh_dim_names) if mesh.mesh_dim_names else None,
             ranks=xxhash.xxh3_64_intdigest(ranks.tobytes()),
             coordinate=None if coordinate is None else tuple(coordinate),
         )
-    return described
+    return by_rank[rank]
 
 
 def _describe_placement(placement: object) -> tags.Placement:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy
 import torch
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from everstep.collectives.torch_private.subclasses import has_own_memory, sparse_parts
 from everstep.errors import ConfigError
@@ -24,6 +25,10 @@ _PLAIN = SCALARS | {set, frozenset, bytearray, complex, range, torch.Size, numpy
 _CANNOT_SAVE = (
     "{} is a {}, which cannot be saved. Keep it out of the saved objects, or give the object that "
     "holds it a state_dict() and a load_state_dict() that leave it out"
+)
+_NESTED_LOADER = (
+    "{} is a {}, which cannot be saved within another object. Pass it under a name of its own, or "
+    "only pass its loader to memory.enumerate()"
 )
 
 
@@ -111,6 +116,9 @@ class Encoder:
             description = self.encode(conversion.describe(value), path, depth)
             return Tagged(tags.Constant(classes.name_of(kind)), description)
 
+        # The loop restores these itself, and loading them again would change the next epoch.
+        if issubclass(kind, DataLoader | Dataset | Sampler) and has_state_dict(value):
+            raise ConfigError(_NESTED_LOADER.format(path, kind.__name__))
         number, _ = self._numbers.setdefault(id(value), (len(self._numbers), value))
         tag = tags.Instance(classes.name_of(kind), number)
         if number in self._enclosing or (has_state_dict(value) and not self._calls_state_dict):

@@ -8,6 +8,7 @@ import numpy
 import torch
 
 from everstep.inspection.parameter_bytes import plain_tensors
+from everstep.memory.contents.classes import make_tuple
 from everstep.recovery.manifest import SCALARS
 
 
@@ -77,7 +78,7 @@ def _refill(current: Any, saved: Any, used: set[int]) -> Any:
         items = [_refill(old, new, used) for old, new in zip(current, saved, strict=False)]
         items += list(saved)[len(items) :]
         if isinstance(current, tuple):
-            return tuple.__new__(type(current), items)
+            return make_tuple(type(current), items)
         current.clear()
         current.extend(items)
     elif isinstance(current, set):
