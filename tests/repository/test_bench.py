@@ -326,3 +326,14 @@ def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
 def test_strangers_times_steps_with_and_without_a_siege(run: Run) -> None:
     found = run("bench/security/strangers.py", "--blocks=1", "--steps=20")
     assert found["ratio"] == pytest.approx(found["besieged_ms"] / found["alone_ms"], rel=0.1)
+
+
+@pytest.mark.soak
+def test_simulated_nodes_save_replace_a_node_and_resume_from_their_directory(run: Run) -> None:
+    (row,) = run("bench/memory_scale.py", "--nodes", "12")["rows"]
+    assert 0 < row["median_s"] <= row["highest_s"]
+
+
+@pytest.mark.soak
+def test_a_write_to_the_directory_needs_no_copy_in_host_memory(run: Run) -> None:
+    assert run("bench/memory_directory.py", "--mib=128", "--rounds=1")["extra_mib"] < 16
