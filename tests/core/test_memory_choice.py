@@ -321,6 +321,26 @@ def test_a_job_that_has_only_its_directory_pays_for_each_failure():
         run(cluster.restart())
 
 
+@pytest.mark.parametrize(
+    ("events", "start", "is_kept"),
+    [("restart raise", 8, True), (thrice("kill"), 0, True), (thrice("kill"), 8, False)],
+)
+def test_a_stage_with_a_directory_decides_for_itself_when_the_first_gives_up(
+    events, start, is_kept
+):
+    cluster = Cluster((2, 2))
+    for agent in cluster.agents:
+        agent.apply("main", UseDirectory(path="/shared", job="a", every_s=1.0, holds_claim=False))
+    for event in [*events.split(), "restart"]:
+        EVENTS[event](cluster)
+    situation = Situation(world_size=4, bounds=Bounds(start, 100), directory="/shared")
+
+    assert cluster.choice.action is Action.START
+    assert (
+        choose(cluster.holdings("main"), situation, stored()["stored"]).checkpoint == NEW
+    ) == is_kept
+
+
 def test_a_second_stage_does_not_make_a_failed_collective_free_again():
     cluster = Cluster((2, 2))
     free = []

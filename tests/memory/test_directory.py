@@ -39,16 +39,13 @@ def contents(directory):
 
 @pytest.mark.parametrize(
     "how",
-    ["SIGUSR1", "stop", *(pytest.param(it, marks=SOAK) for it in ("SIGTERM", "SIGINT", "all"))],
+    ["SIGUSR1", "stop", *(pytest.param(it, marks=SOAK) for it in ("SIGTERM", "SIGINT"))],
 )
 def test_a_stop_saves_at_the_next_step_and_no_step_runs_twice(job, lighthouse, how):
     source = script(HALT, every_steps=1000)
     first = job(source, options=f"--nproc-per-node 2 {joining(lighthouse)}").until_halted()
     if how == "stop":
         order(lighthouse, "stop")
-    elif how == "all":
-        for pid in (*(it.pid for it in proc.descendants(first.agent.pid)), first.agent.pid):
-            os.kill(pid, signal.SIGTERM)
     else:
         first.agent.kill(signal.Signals[how])
     first.wait(0 if how == "stop" else 92)
@@ -103,6 +100,7 @@ def test_a_finished_training_can_be_read_and_extended_but_not_run_again(job, tmp
         again = job(script(stop=5, setup=setup), options="--max-restarts 3").wait(90)
         assert "this training has finished. Pass another directory" in again.log
         assert not again.steps
+    assert "no loop has extended" in job('Tiny(directory="kept").memory.restore()').wait(1).log
     assert job(script(stop=8)).wait().steps == spans((6, 8))
 
 
@@ -197,29 +195,60 @@ def test_a_full_storage_is_reported_and_tried_again_while_the_training_goes_on(j
     (tmp_path / "full").unlink()
     run.until_logged("wrote")
 
-    (tmp_path / "full").touch()
     run.agent.kill(signal.SIGTERM)
-    assert "is NOT complete in" in run.wait(92).log
+    assert "the same command resumes" in run.wait(92).log
 
 
-@pytest.mark.parametrize(
-    ("body", "options", "code"),
-    [
-        ("if step == 6: t.memory.discard(); die()", "", 1),
-        pytest.param(
-            'if step == 6 and any(map(once, "abcd")): die()', "--max-restarts 1", 93, marks=SOAK
-        ),
-    ],
-    ids=["discard", "same-place"],
-)
-def test_rejected_checkpoints_are_set_aside_and_the_next_start_names_them(
-    job, tmp_path, body, options, code
+@pytest.mark.parametrize("recovers", [True, pytest.param(False, marks=SOAK)])
+def test_the_last_write_outlasts_an_outage_or_else_the_job_has_not_finished(
+    job, tmp_path, recovers
+):
+    (tmp_path / "full").touch()
+    run = job(script()).until_logged("No space left on device")
+    if recovers:
+        (tmp_path / "full").unlink()
+
+    assert ("is NOT complete in" in run.wait(0 if recovers else 1).log) != recovers
+    assert (tmp_path / "kept/completion.jsonl").exists() == recovers
+
+
+def test_discarded_checkpoints_are_set_aside_and_the_next_job_names_them(job, tmp_path):
+    failed_at(job, 4)
+    job(script("if step == 6: t.memory.discard(); die()")).wait(1)
+
+    assert folders(tmp_path / "kept") == ["rejected-step-4"]
+    assert "It does not use rejected-step-4" in job(script()).wait().log
+
+
+@pytest.mark.parametrize("has_own_resume", [pytest.param(True, marks=SOAK), False])
+def test_a_repeated_crash_sets_checkpoints_aside_only_if_the_script_resumes_by_itself(
+    job, tmp_path, has_own_resume
 ):
     failed_at(job, 4)
-    run = job(script(body, setup="t.memory.restore()"), options=options).wait(code)
-    assert folders(tmp_path / "kept")[0] == "rejected-step-4"
+    body = 'if step == 6 and any(map(once, "abc")): t.save(); die()'
+    setup = f"t.memory.restore() or {has_own_resume} and t.load()"
+    run = job(script(body, setup=setup, stop='t.progress["step"], 12'), options="--max-restarts 2")
 
-    assert "It does not use rejected-step-4" in run.log + job(script()).wait().log
+    assert run.wait().steps == [5, 6, 7, 7, 7, *range(8 if has_own_resume else 7, 13)]
+    assert ("rejected-step-4" in folders(tmp_path / "kept")) == has_own_resume
+
+
+def test_a_loop_that_ends_with_break_says_that_its_final_weights_are_not_stored(job):
+    assert "has step 4, and not the final weights" in job(script("if step == 4: break")).wait().log
+
+
+def test_sigterm_to_every_process_lets_a_loaders_workers_finish_the_step(job):
+    source = """
+        t = Tiny(directory="kept", every_steps=1000)
+        for step, _ in t.memory.enumerate(torch.utils.data.DataLoader(range(12), num_workers=1)):
+            t.train()
+            if step == 4: t.halt()
+    """
+    first = job(source).until_halted()
+    for pid in (*(it.pid for it in proc.descendants(first.agent.pid)), first.agent.pid):
+        os.kill(pid, signal.SIGTERM)
+
+    assert first.wait(92).steps + job(source).wait().steps == spans((1, 12))
 
 
 @pytest.mark.extra

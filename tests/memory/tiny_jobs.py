@@ -74,7 +74,7 @@ def folders(directory):
 
 
 def _fail_like_storage(event, arguments):
-    if event == "open" and re.search(r"\.bin\..*tmp$", str(arguments[0])) and arguments[1]:
+    if event == "open" and re.search(r"\.bin\..*tmp$", str(arguments[0])) and arguments[1] == "w":
         folder = Path(os.environ["TMPDIR"])
         while (folder / "slow").exists():
             time.sleep(0.005)

@@ -286,6 +286,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "engine/mid_epoch.py": "recognizes an exception that an earlier attempt has raised too",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
         "launcher/unconverted.py": "torch has no hook for init_process_group",
+        "memory/stop_signal.py": "tells a DataLoader's worker from another forked process",
         "memory/script_saves.py": "torch has no list of pending asynchronous saves",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
         # These only shape what people read.

@@ -268,6 +268,7 @@ class MemoryCheckpointer:
         session = self._session
         if session and session.optimizers.followed(optimizer) is not None and not self._has_dropped:
             self._has_dropped = True
+            session.discard()
             session.saver.drop(_SECOND_LOOP)
 
     def _open(self, bounds: Bounds | None) -> Session | None:

@@ -55,6 +55,7 @@ class _Poll(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     discarded_before: CheckpointId
     wants_stop: bool
     is_save_due: bool
+    is_overdue: bool
     is_write_due: bool
     is_writing: bool
 
@@ -84,7 +85,7 @@ class Saver:
         self._generation = choice.generation
         self._why_disabled = choice.history.why_disabled
         # A job that has not trained yet should fail if it cannot write to its directory.
-        self._must_save = bool(options.directory) and not choice.reached
+        self._must_save = bool(options.directory) and not (choice.reached or self._why_disabled)
         self._directory = options.directory
         self._progress = progress
         self._committer = Committer(agent, peers, choice, health)
@@ -238,7 +239,7 @@ class Saver:
                 is_scheduled = self._committer.prepare(may_wait=True)
                 if is_scheduled:
                     self.schedule.agree_on_save(self._peers)
-            if is_write_due and is_scheduled and not is_brought_forward:
+            if (is_write_due or poll.is_overdue) and is_scheduled and not is_brought_forward:
                 self.schedule.bring_forward(self._peers)
                 is_brought_forward = True
             interval_s = STOP_POLL_S if self._directory else POLL_S
@@ -261,6 +262,7 @@ class Saver:
             discarded_before=self._discarded_before,
             wants_stop=self.wants_stop or writer.wants_stop,
             is_save_due=self.schedule.remaining_s() <= 0,
+            is_overdue=self.schedule.is_overdue(),
             is_write_due=writer.is_write_due,
             is_writing=bool(writer.writing),
         )

@@ -98,6 +98,11 @@ class Schedule:
         """Return how much is left of the interval."""
         return self._earliest_time - time.monotonic()
 
+    def is_overdue(self) -> bool:
+        """Return whether the repeated steps have put off the first checkpoint for too long."""
+        is_first = self._every_steps is None and not self._costs
+        return is_first and time.monotonic() > self._saved_at + interval.INTERVAL_MAX_S
+
     def agree_on_save(self, peers: Peers) -> None:
         self._agreed = self._propose(peers, self._earliest_step)
         with self._changed:

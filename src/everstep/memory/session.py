@@ -31,6 +31,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from everstep.collectives.torch_private.tracing import untraced
+from everstep.core.error_kinds import ErrorKind, judge_error
 from everstep.core.memory import messages
 from everstep.core.memory.choice import (
     STAGE_IS_COMPLETE,
@@ -58,7 +59,7 @@ from everstep.memory.saver import Saver
 from everstep.memory.script_changes import ScriptChanges
 from everstep.memory.state_files import read_position, read_state
 from everstep.memory.step_check import Integers, StepChecks
-from everstep.memory.stop_signal import StopSignal, TrainingStopped
+from everstep.memory.stop_signal import StopSignal, TrainingStopped, shield_loader_workers
 from everstep.monitor.progress_file import ProgressFile
 from everstep.monitor.saves import not_a_hang
 from everstep.recovery.batch_checksum import UNKNOWN
@@ -79,6 +80,10 @@ _NO_RESTARTS = (
 _CANNOT_LOAD = (
     "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "
     "script, or pass another directory. es.MemoryCheckpointer.read() returns the stored objects"
+)
+_NO_OWN_RESUME = (
+    "the job keeps failing at the same place, and the script has not resumed by itself: its loop "
+    "would begin at the start again. So a restart uses the checkpoint in {} as before"
 )
 _LOADS_AGAIN = (
     "another training stage has come between restore() and the loop, so the loop loads the "
@@ -146,7 +151,7 @@ class Session:
     ) -> "Session | None":
         """Meet the other ranks, and choose a checkpoint. Return None if nothing is to be saved.
 
-        Pass no `bounds` only if the script has a resume of its own, to which the job can fall back.
+        Pass no `bounds` if they depend on whether the script resumes by itself.
         """
         agent = Agent(memory_keeper(), options.name)
         with _failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
@@ -185,6 +190,8 @@ class Session:
         self.agent.tell(messages.Track(self.rank), self._progress.descriptor)
         at_early_end(self._on_early_end)
         self._replicas.start()
+        if self.options.directory:
+            shield_loader_workers()
         if self._parts:
             self.step = self._parts[0].checkpoint.step
             with self.agent.open(self._parts[0]) as file:
@@ -227,6 +234,10 @@ class Session:
             self._saved = None
             self._changes = None
             self.step = 0
+        elif self._choice.needs_own_resume:
+            if not self.any_rank(bounds.start > self._choice.history.first_start):
+                raise RecoveryFailed(_NO_OWN_RESUME.format(self.options.directory))
+            self.discard()
         if why := why_finished(self._choice, bounds):
             raise _refusal(self.agent, self.options, why)
         are_objects_restored = Session._latest is not None and Session._latest() is self
@@ -298,7 +309,8 @@ class Session:
                 self.optimizers.restore_gradients(state[_GRADIENTS])
         except Exception as error:
             # The script's objects may raise anything.
-            if self.options.directory and _kind_of(error) is FailureKind.RAISED:
+            is_permanent = judge_error(error) in (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING)
+            if self.options.directory and (is_permanent or isinstance(error, ConfigError)):
                 raise self.mismatch(str(error)) from error
             raise
         if self._changes is not None:

@@ -3,9 +3,13 @@
 The agent needs no signal for that. But a scheduler or a shutdown may signal every process.
 """
 
+import functools
 import os
 import signal
 import threading
+import traceback
+
+from torch.utils.data import DataLoader
 
 from everstep.exit_codes import ExitCode
 from everstep.memory.saver import Saver
@@ -45,6 +49,30 @@ class StopSignal:
             _reset()
             if self._saver.wants_stop:
                 signal.raise_signal(signal.SIGTERM)
+
+
+@functools.cache
+def shield_loader_workers() -> None:
+    """Let the DataLoader workers that are forked from now on take SIGTERM only from their rank.
+
+    Otherwise a signal to every process would end them, and the rank could not finish its step.
+    """
+    os.register_at_fork(after_in_child=_shield_if_loader_worker)
+
+
+def _shield_if_loader_worker() -> None:
+    # The script's other loaders need this too, and torch has no hook for all workers.
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)]
+    if DataLoader.__module__ in modules:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        threading.Thread(target=_exit_at_sigterm_from, args=(os.getppid(),), daemon=True).start()
+
+
+def _exit_at_sigterm_from(parent: int) -> None:
+    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent and os.getppid() == parent:
+        pass
+    # torch's own handler exits in the same way.
+    os._exit(0)
 
 
 def _is_main_thread() -> bool:

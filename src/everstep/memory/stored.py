@@ -43,6 +43,8 @@ from everstep.storage.files import DamagedFile, read_part, read_record
 # A node may see a new file this much later than the node that has made it.
 VISIBLE_WITHIN_S = 10.0
 POLL_S = 0.2
+# This many nodes read the shared state from the storage, and the others get it from them.
+SHARED_READERS = 8
 
 T = TypeVar("T")
 
@@ -58,8 +60,7 @@ class DirectoryStart:
         self._options = options
         self._situation = situation
         self._choice = choice
-        # A job keeps its first directory, even if the script derives the path from the time.
-        self._path = choice.history.directory or situation.directory
+        self._path = situation.directory
         self._directory = Directory(self._path)
         self._job = choice.history.job or peers.nonce
         words = redacted_words(sys.argv[1:])
@@ -71,8 +72,6 @@ class DirectoryStart:
         self._arguments = peers.broadcast(self._arguments, tuple[str, ...])
         if not self._choice.history.job:
             self._check_sharing()
-        elif self._situation.directory != self._path:
-            self._agent.warn(f"`directory=` has changed at a restart; the job keeps {self._path}")
         if peers.local_rank == 0:
             use = UseDirectory(
                 path=self._path,
@@ -169,11 +168,13 @@ class DirectoryStart:
         parts = [Part(copy, rank) for rank in peers.local_ranks]
         parts += [Part(copy, index, record.slices) for index in range(record.slices)]
         share = parts[peers.local_rank :: peers.local_size]
+        from_storage = [it for it in share if not it.slices or peers.node < SHARED_READERS]
         try:
-            self._on_all_ranks(lambda: self._read_parts(share, checkpoint))
+            self._on_all_ranks(lambda: self._read_parts(from_storage, checkpoint))
         except DamagedFile:
             self._agent.tell(Abort(copy))
             raise
+        self._spread([part for part in share if part.slices])
 
         age = span(peers.broadcast(time.time() - record.saved_at))
         text = f"resuming from the stored checkpoint of step {checkpoint.step:,} (saved {age} ago)"
@@ -197,13 +198,25 @@ class DirectoryStart:
                 contents = read_part(self._directory.path / name, name, allocate)
                 self._agent.tell(Keep(part, contents), buffer.descriptor)
 
+    def _spread(self, slices: list[Part]) -> None:
+        """Pass the shared state on, doubling the number of nodes that have it each time."""
+        peers = self._peers
+        holders = SHARED_READERS
+        while holders < len(peers.ranks_by_node):
+            for part in slices if holders <= peers.node < 2 * holders else ():
+                ranks = peers.ranks_by_node[peers.node - holders]
+                with contextlib.closing(Buffer()) as buffer:
+                    peers.fetch(part, ranks[peers.local_rank % len(ranks)], buffer)
+            peers.barrier()
+            holders *= 2
+
     def _set_aside(self, choice: Choice, found: Stored) -> list[Log]:
         """Rename what is damaged or rejected. Return what to log if nothing is left to resume."""
         for checkpoint, _ in found.damaged:
             self._directory.set_aside(checkpoint, names.DAMAGED)
         if choice.history.rejected_before.generation:
             self._directory.reject(choice.history.rejected_before, self._job)
-        if choice.action is not Action.START:
+        if choice.action is not Action.START or choice.needs_own_resume:
             return []
         text = f"{self._path} has no checkpoint to resume from, so the script starts by itself"
         if unused := sorted(filter(names.parse_folder_name, os.listdir(self._path))):

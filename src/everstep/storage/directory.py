@@ -18,6 +18,7 @@ from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
 from everstep.storage.files import read_record, sync_folder, write_record
 
 CHECKPOINTS_KEPT = 2
+FILES_WATCHED = 64
 RECORD = "checkpoint.jsonl"
 COMPLETION = "completion.jsonl"
 
@@ -120,6 +121,15 @@ class Directory:
                 part = Part(checkpoint, int(found["index"]), int(found["slices"] or 0))
                 (begun if found["temporary"] else durable).add(part)
         return durable, begun
+
+    def bytes_being_written(self, checkpoint: CheckpointId) -> int:
+        """Return the size of some unfinished files, which shows whether other nodes are at work."""
+        total = 0
+        for path in sorted(self.folder(checkpoint, INCOMPLETE).glob("*.tmp"))[:FILES_WATCHED]:
+            # NFS refreshes a file's size when it is opened.
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+                total += os.fstat(file.fileno()).st_size
+        return total
 
     def publish(self, checkpoint: CheckpointId, record: CheckpointRecord) -> None:
         incomplete = self.folder(checkpoint, INCOMPLETE)

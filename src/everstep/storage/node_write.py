@@ -30,6 +30,7 @@ PARTNER_START_S = 5.0
 # times the duration of its own write. A partner's unfinished parts are written after half of that.
 PATIENCE_S = 60.0
 PATIENCE_FACTOR = 4
+FLUSH_S = 300.0
 # Each waiting node lists the folder, so the interval grows with the job: to 8 s at 8,000 ranks.
 POLL_S = 0.05
 POLL_PER_RANK_S = 0.001
@@ -84,6 +85,7 @@ class NodeWrite:
         self._write(own)
         self._advance()
         patience_s = max(PATIENCE_S, PATIENCE_FACTOR * (self.advanced_at - began_at))
+        growing_bytes = 0
 
         while not self._is_published():
             if (listed := self.directory.written_parts(checkpoint)) != (durable, begun):
@@ -95,12 +97,21 @@ class NodeWrite:
                 self.directory.publish(checkpoint, record)
                 return True
             now = time.monotonic()
+            if now > self.advanced_at + patience_s / 4:
+                size = self.directory.bytes_being_written(checkpoint)
+                if size != growing_bytes:
+                    growing_bytes = size
+                    self._advance()
             quiet_s = now - self.advanced_at
             missing = self._missing(durable)
             has_not_begun = not missing & begun and now > began_at + PARTNER_START_S
+            # A file does not grow while it is flushed, which may take most of the time.
+            has_waited_long = quiet_s > (
+                max(patience_s, FLUSH_S) if begun - durable else patience_s
+            )
             if missing and (has_not_begun or quiet_s > patience_s / 2):
                 self._write(missing)
-            elif self.is_canceled or (not missing and (quiet_s > patience_s or not may_wait())):
+            elif self.is_canceled or (not missing and (has_waited_long or not may_wait())):
                 return False
             else:
                 time.sleep(POLL_S + POLL_PER_RANK_S * checkpoint.world_size)

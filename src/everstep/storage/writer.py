@@ -4,6 +4,8 @@ The storage may block a call for hours, so no other thread of the agent touches 
 """
 
 import collections
+import errno
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -16,9 +18,11 @@ from everstep.storage.directory import COMPLETION, INCOMPLETE, Directory
 from everstep.storage.files import write_record
 from everstep.storage.node_write import NodeWrite, WriteCanceled
 
-# A task is tried this often, a second apart. After that, a newer checkpoint is due in RETRY_S.
-TRIES = 3
+# A task that fails is tried again after a pause. The user is warned after the second time below.
 TRY_PAUSE_S = 1.0
+WARN_AFTER_S = 2.0
+# A periodic write then ends, and a newer checkpoint is due after this time. Any other task is tried
+# for this long, since nothing would replace it.
 RETRY_S = 60.0
 # The user is warned of a write that takes longer than this, or than the interval of the writes.
 SLOW_S = 600.0
@@ -42,6 +46,10 @@ class Writer:
         self.published: set[CheckpointId] = set()
         self._due_at = time.monotonic() + settings.every_s
         self._began_at = 0.0
+        self._is_leaving = False
+        self._is_full = False
+        # The latest task has failed.
+        self.has_failed = False
         # The lock guards the tasks. The first one is running, and without any there is no thread.
         self._lock = threading.Lock()
         self._tasks: collections.deque[Task] = collections.deque()
@@ -50,6 +58,11 @@ class Writer:
         if self.claim is None:
             self.claim = Claim(self.directory.path, self.settings.job, self._node)
             self.claim.start()
+
+    def note_leaving(self) -> None:
+        self._is_leaving = True
+        if self.claim is not None:
+            self.claim.is_leaving = True
 
     def add(self, task: Task) -> None:
         with self._lock:
@@ -74,7 +87,7 @@ class Writer:
         return bool(self._tasks) and time.monotonic() < advanced_at + STALLED_S
 
     def warn_if_slow(self) -> None:
-        limit_s = min(SLOW_S, max(self.settings.every_s, TRIES * TRY_PAUSE_S))
+        limit_s = min(SLOW_S, max(self.settings.every_s, WARN_AFTER_S + TRY_PAUSE_S))
         if self._tasks and time.monotonic() > self._began_at + limit_s:
             self._warn(f"a write to {self.directory.path} has not finished after {limit_s:g} s")
 
@@ -91,9 +104,9 @@ class Writer:
         while True:
             task = self._tasks[0]
             self._began_at = time.monotonic()
-            for tries_left in reversed(range(TRIES)):
-                if self._try(task, is_last_try=not tries_left):
-                    break
+            # A job whose last checkpoint is missing has not finished, and may run again.
+            if not (isinstance(task, Completion) and self.has_failed):
+                self.has_failed = not self._keep_trying(task)
             if isinstance(task, NodeWrite):
                 task.close()
                 is_published = task.checkpoint in self.published
@@ -105,34 +118,47 @@ class Writer:
                 if not self._tasks:
                     return
 
-    def _try(self, task: Task, *, is_last_try: bool) -> bool:
-        """Return False if the task has failed."""
-        try:
-            if self.claim is not None:
-                self.claim.check()
-            match task:
-                case NodeWrite():
-                    self._write(task)
-                case Completion():
-                    write_record(self.directory.path / COMPLETION, task)
-                case CheckpointId():
-                    for folder in self.directory.reject(task, self.settings.job):
-                        self._report(Log(f"a rejected checkpoint is set aside as {folder}"))
-        except WriteCanceled:
-            pass
-        except OSError as error:
-            if is_last_try:
-                self._warn(f"cannot write to {self.directory.path}: {error.strerror or error}")
-            else:
-                time.sleep(TRY_PAUSE_S)
-            return False
+    def _keep_trying(self, task: Task) -> bool:
+        """Return whether the task has succeeded."""
+        failed_at = math.inf
+        while True:
+            try:
+                return self._perform(task)
+            except WriteCanceled:
+                return True
+            except OSError as error:
+                failed_at = min(failed_at, time.monotonic())
+                self._is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                problem = error.strerror or str(error)
+            failing_s = time.monotonic() - failed_at
+            if failing_s >= WARN_AFTER_S:
+                self._warn(f"cannot write to {self.directory.path}: {problem}")
+                is_periodic = isinstance(task, NodeWrite) and not self._is_leaving
+                if is_periodic or failing_s >= RETRY_S:
+                    return False
+            time.sleep(TRY_PAUSE_S)
+
+    def _perform(self, task: Task) -> bool:
+        if self.claim is not None:
+            self.claim.check()
+        match task:
+            case NodeWrite(is_canceled=False):
+                return self._write(task)
+            case Completion():
+                write_record(self.directory.path / COMPLETION, task)
+            case CheckpointId():
+                for folder in self.directory.reject(task, self.settings.job):
+                    self._report(Log(f"a rejected checkpoint is set aside as {folder}"))
         return True
 
-    def _write(self, write: NodeWrite) -> None:
+    def _write(self, write: NodeWrite) -> bool:
         checkpoint = write.checkpoint
         # Two nodes hold rank 0's part. They clean up, so that a thousand do not.
         cleans_up = Part(checkpoint, 0) in write.files
-        if cleans_up:
+        if self._is_full:
+            self._is_full = False
+            self.directory.delete_incomplete(checkpoint)
+        elif cleans_up:
             # Failed writes must not fill the disk. Slower nodes may still complete the latest one.
             incomplete = self.directory.checkpoints(INCOMPLETE)
             for previous in [it for it in incomplete if it < checkpoint][:1]:
@@ -140,7 +166,7 @@ class Writer:
         if not write.run(may_wait=lambda: len(self._writes()) == 1):
             if len(self._writes()) == 1 and not write.is_canceled:
                 self._warn(f"other nodes have not written their files to {self.directory.path}")
-            return
+            return False
         self.directory.apply_rejections(self.settings.job)
         self.published.update(self.directory.checkpoints())
         if checkpoint in self.published:
@@ -148,3 +174,4 @@ class Writer:
             self._report(Log(f"wrote {folder} in {time.monotonic() - self._began_at:.1f} s"))
         if cleans_up:
             self.directory.delete_old()
+        return True

@@ -29,6 +29,12 @@ NAME_USED_TWICE = (
     "a second training has the same name, so a restart could not tell the two apart. Give each "
     'its own, as in es.MemoryCheckpointer(objects, name=f"fold{i}")'
 )
+_SAME_PLACE = "the job has failed at the same place after each of two resumes ({})"
+_RAISED = "the script failed after its last resume from memory ({})"
+_OTHER_DIRECTORY = (
+    "the training of this name has used {} so far. Pass the same directory at each restart, and "
+    "give each training its own name"
+)
 _OTHER_WORLD_SIZE = "the world size has changed from {} to {}"
 _KEEP_WORLD_SIZE = (
     "{}. Run the job with its earlier number of ranks, or load the objects with "
@@ -108,8 +114,13 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     history: StageHistory = StageHistory()
     repeats: Repeats = Repeats()
-    # The checkpoints of the script's other training stages are rejected too.
+    # The checkpoints of the script's other training stages are rejected too, except for those with
+    # a directory. Each of those decides for itself, given `why_giving_up`.
     rejects_all: bool = False
+    why_giving_up: str = ""
+    # The checkpoints in the directory are rejected only once the loop's start shows that the script
+    # has resumed by itself. Otherwise the attempt fails, and the next one uses the directory again.
+    needs_own_resume: bool = False
     # If this resume keeps failing, the script will be left to resume by itself.
     may_fall_back: bool = True
     # A failed collective after this resume uses up no restart, since an exception on another node
@@ -135,7 +146,7 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
     survivors = [node for node in holdings if node.attempt.generation == attempt.generation]
     bounds = situation.bounds
     # With a directory, the script may have no resume code, and would begin at step 0 again.
-    has_own_resume = bounds is None or bounds.start > history.first_start
+    may_have_resumed = bounds is None or bounds.start > history.first_start
     choice = Choice(
         # The generation in between names the copy of a stored checkpoint.
         generation=max(attempt.generation, stored.generation) + 2,
@@ -143,7 +154,7 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         reached=max(node.reached for node in survivors),
         history=history,
         repeats=attempt.repeats,
-        may_fall_back=has_own_resume or not situation.directory,
+        may_fall_back=may_have_resumed or not situation.directory,
         # Without this limit, a collective that fails at each attempt would restart the job forever.
         excuses_communication=attempt.failure.kind is not FailureKind.COMMUNICATION,
     )
@@ -152,13 +163,27 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         if situation.directory:
             return replace(choice, action=Action.REFUSE, reason=NAME_USED_TWICE)
         history = replace(history, why_disabled=NAME_USED_TWICE)
+    if history.directory not in ("", situation.directory) and situation.directory:
+        return replace(
+            choice, action=Action.REFUSE, reason=_OTHER_DIRECTORY.format(history.directory)
+        )
     # A job with a directory still resumes from there, and then saves nothing.
     if history.why_disabled and not situation.directory:
         return replace(choice, action=Action.DISABLE, reason=history.why_disabled, history=history)
     if situation.has_discarded:
         return _rejecting(choice, DISCARDED)
-    if choice.may_fall_back and (why := _why_resuming_fails(attempt, situation)):
-        return replace(_rejecting(choice, why), rejects_all=True)
+    if attempt.is_failure_counted and attempt.repeats.count >= SAME_FAILURES_MAX:
+        choice = replace(
+            choice, why_giving_up=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
+        )
+    if why := max(choice.why_giving_up, *(node.why_giving_up for node in holdings)):
+        if not situation.directory:
+            return _rejecting(choice, why, in_all_stages=True)
+        if may_have_resumed:
+            return replace(choice, reason=why, needs_own_resume=True)
+    # One exception is too little to reject what may be the only copy of the training.
+    if attempt.has_raised_after_resume and not situation.directory:
+        return _rejecting(choice, _RAISED.format(attempt.failure.cause), in_all_stages=True)
 
     choice = _from_memory(choice, holdings, situation)
     if choice.action is Action.START and situation.directory:
@@ -191,19 +216,9 @@ def _previous_attempt(holdings: Sequence[Holdings]) -> AttemptRecord:
     return worst
 
 
-def _why_resuming_fails(attempt: AttemptRecord, situation: Situation) -> str:
-    cause = attempt.failure.cause
-    if attempt.is_failure_counted and attempt.repeats.count >= SAME_FAILURES_MAX:
-        return f"the job has failed at the same place after each of two resumes ({cause})"
-    # One exception is too little to reject what may be the only copy of the training.
-    if attempt.has_raised_after_resume and not situation.directory:
-        return f"the script failed after its last resume from memory ({cause})"
-    return ""
-
-
-def _rejecting(choice: Choice, reason: str) -> Choice:
+def _rejecting(choice: Choice, reason: str, *, in_all_stages: bool = False) -> Choice:
     history = replace(choice.history, rejected_before=CheckpointId(choice.generation))
-    return replace(choice, reason=reason, history=history, repeats=Repeats())
+    return replace(choice, reason=reason, history=history, rejects_all=in_all_stages)
 
 
 def _from_memory(choice: Choice, holdings: Sequence[Holdings], situation: Situation) -> Choice:

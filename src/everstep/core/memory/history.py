@@ -139,3 +139,5 @@ class Holdings(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     # The current attempt has begun a training of this name already.
     is_in_use: bool = False
+    # This is from the choice of the attempt's first stage.
+    why_giving_up: str = ""

@@ -107,6 +107,7 @@ class Inventory:
 
     def holdings(self, name: str, reached: int) -> Holdings:
         stage = self.stages[name]
+        first_choice = self._first_choice if self.has_begun else None
         return Holdings(
             parts=frozenset(stage.parts),
             total_bytes=stage.total_bytes,
@@ -115,6 +116,7 @@ class Inventory:
             attempt=self._attempt,
             reached=reached,
             is_in_use=stage.is_in_use,
+            why_giving_up=first_choice.why_giving_up if first_choice else "",
         )
 
     def apply(self, name: str, update: Update) -> None:
@@ -172,8 +174,8 @@ class Inventory:
         stage.retain(lambda part: part.checkpoint == choice.checkpoint)
         stage.drop_before(choice.checkpoint or CheckpointId(choice.generation))
         for each in self.stages.values() if choice.rejects_all else ():
-            each.history = replace(each.history, rejected_before=CheckpointId(choice.generation))
-            each.drop_before(CheckpointId(choice.generation))
+            if not each.history.directory:
+                each.drop_before(CheckpointId(choice.generation))
 
     # ---- failures
 
@@ -196,11 +198,15 @@ class Inventory:
         if failure.kind > self._attempt.failure.kind:
             self._attempt = replace(self._attempt, failure=failure)
         attempt = self._attempt
-        if not attempt.has_resumed or not choice.may_fall_back:
+        stage = self.stages[self.current]
+        # The next attempt decides with the first stage, or with the one that has failed.
+        if not attempt.has_resumed or not (
+            choice.may_fall_back and stage.begin.choice.may_fall_back
+        ):
             return False
         if attempt.is_failure_counted and 1 < attempt.repeats.count <= SAME_FAILURES_MAX:
             return True
-        if choice.history.directory or attempt.has_committed:
+        if choice.history.directory or stage.history.directory or attempt.has_committed:
             return False
         if attempt.failure.kind is FailureKind.COMMUNICATION:
             return choice.excuses_communication and choice.nodes > 1

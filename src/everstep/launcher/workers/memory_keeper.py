@@ -174,8 +174,7 @@ class MemoryKeeper:
 
     def _announce_leaving(self) -> None:
         for writer in self._writes.writers.values():
-            if writer.claim is not None:
-                writer.claim.is_leaving = True
+            writer.note_leaving()
 
     # ---- the workers' requests
 
@@ -231,7 +230,9 @@ class MemoryKeeper:
                 if (name, part) in self._files:
                     os.close(self._files[name, part])
                 self._files[name, part] = received
-            case messages.Begin():
+            case messages.Begin(choice):
+                if choice.needs_own_resume:
+                    self._writes.write_committed(name)
                 self._close_progress_files(name)
             case messages.Track(rank) if received is not None:
                 self._progress_files.setdefault(name, {})[rank] = received

@@ -7,12 +7,21 @@ from collections.abc import Mapping
 
 from everstep.core.memory.choice import Completion
 from everstep.core.memory.inventory import Inventory
-from everstep.core.memory.messages import Abort, Begin, Commit, Discard, Log, Update, UseDirectory
+from everstep.core.memory.messages import Abort, Commit, Discard, Log, Stopped, Update, UseDirectory
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
 from everstep.launcher.workers.memory_log import MemoryLog
 from everstep.storage.directory import CheckpointRecord
 from everstep.storage.node_write import NodeWrite
 from everstep.storage.writer import Writer
+
+_HAD_FINISHED = (
+    "restore() has loaded a training that an earlier job has finished, and no loop has extended it. "
+    "Pass another directory for a new training, or use es.MemoryCheckpointer.read() to export it"
+)
+_NOT_FINAL = (
+    "the directory has step {:,}, and not the final weights, which are stored only if the loop runs "
+    "to its end. After a `break`, the script must save them itself"
+)
 
 
 class MemoryWrites:
@@ -35,9 +44,9 @@ class MemoryWrites:
         match update:
             case UseDirectory(holds_claim=True):
                 self.writers[name].hold_claim()
-            case Begin(choice) if choice.rejects_all:
-                for each in self.writers:
-                    self._reject(each)
+            case Stopped():
+                # The grace time is for the fresh checkpoint.
+                self.writers[name].cancel(lambda it: it < self._stages[name].oldest_valid)
             case Commit(checkpoint, is_written=True):
                 self._write(name, checkpoint)
             case Abort(checkpoint) if name in self.writers:
@@ -77,6 +86,10 @@ class MemoryWrites:
     def report_result(self, name: str, *, has_job_finished: bool) -> bool:
         """Say what has become of the stage's checkpoint. Return False if it should be stored."""
         stage = self._stages[name]
+        has_used_finished = stage.begin.choice.finished is not None and stage.bounds is None
+        if has_job_finished and stage.is_in_use and has_used_finished:
+            self._log.note(name, Log(_HAD_FINISHED, is_warning=True))
+            return False
         held = stage.checkpoints(CheckpointKind.REGULAR)
         if has_job_finished:
             held = stage.checkpoints(CheckpointKind.FINAL) or held
@@ -98,7 +111,9 @@ class MemoryWrites:
         elif not has_job_finished:
             text = f"saved step {max(stored).step:,}; the same command resumes from there"
             self._log.note(name, Log(text))
-        return bool(stored)
+        elif held[-1].kind is CheckpointKind.REGULAR:
+            self._log.note(name, Log(_NOT_FINAL.format(max(stored).step), is_warning=True))
+        return bool(stored) and not (has_job_finished and writer.has_failed)
 
     def _reject(self, name: str) -> None:
         before = self._stages[name].history.rejected_before
