@@ -142,7 +142,7 @@ soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
 	@scripts/compat.sh '$(COMPAT_PYTHONS)' '$(COMPAT_TORCH)' $(COMPAT_TESTS)
 
-BENCHES := converted timeline steady_state node_cost checkpoints memory_checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
+BENCHES := converted timeline steady_state node_cost checkpoints memory_checkpoints memory_directory memory_scale comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000

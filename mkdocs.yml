@@ -74,6 +74,7 @@ nav:
           - docs/reference/converted-scripts.md
           - docs/reference/loops.md
           - docs/reference/samplers.md
+          - docs/reference/memory-resume.md
           - docs/reference/memory-objects.md
           - docs/reference/memory-loaders.md
           - docs/reference/checkpointer.md

@@ -40,15 +40,15 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.98)
 parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 progress = {"steps": 0}
 
+memory = es.MemoryCheckpointer({**parts, "progress": progress})
 start_epoch = 0
-if args.checkpoint.exists():
+if not memory.restore() and args.checkpoint.exists():
     saved = torch.load(args.checkpoint, map_location=device)
     for name, part in parts.items():
         part.load_state_dict(saved[name])
     progress.update(saved["progress"])
     start_epoch = saved["epoch"] + 1
 
-memory = es.MemoryCheckpointer({**parts, "progress": progress})
 for epoch in memory.epochs(start_epoch, args.epochs):
     sampler.set_epoch(epoch)
     losses = progress["losses"] = []
