@@ -2,9 +2,12 @@
 
 import os
 import re
+import shutil
 import signal
+from pathlib import Path
 
 import pytest
+import torch
 
 import everstep as es
 from tests.memory.jobs import spans
@@ -257,6 +260,30 @@ def test_a_job_without_room_for_checkpoints_fails_at_its_start(job, limited_memo
     run = job(script(setup=setup), options="--no-standby", prefix=limited_memory(1400)).wait(90)
 
     assert "in-memory checkpoints are impossible: they need" in run.log
+
+
+@pytest.mark.extra
+def test_without_room_for_a_third_copy_saves_wait_for_a_slow_write(job, limited_memory, tmp_path):
+    (tmp_path / "slow").touch()
+    setup = 't.progress["ballast"] = torch.ones(280 << 20, dtype=torch.uint8)'
+    source = script(stop=6, setup=setup, write_every_s=0.001)
+    run = job(source, options="--no-standby", prefix=limited_memory(1400))
+    run.until_logged("no room for a third copy")
+    (tmp_path / "slow").unlink()
+
+    assert run.wait().said("weight") == ["6.0"]
+
+
+def test_the_recorded_sample_of_the_format_resumes_and_can_be_read(job, tmp_path):
+    sample = Path(__file__).with_name("stored")
+    source = (sample / "train.py.txt").read_text()
+    shutil.copytree(sample / "format-1", tmp_path / "kept")
+    assert es.MemoryCheckpointer.read(tmp_path / "kept")["model"]["0.weight"].shape == (5, 4)
+
+    assert job(source, "kept", options="--nproc-per-node 2").wait().steps == spans((7, 12))
+    job(source, "undisturbed", options="--nproc-per-node 2").wait()
+    states = [es.MemoryCheckpointer.read(tmp_path / it) for it in ("kept", "undisturbed")]
+    torch.testing.assert_close(*states)
 
 
 # ---- several nodes

@@ -136,7 +136,7 @@ def test_a_crash_that_the_scripts_resume_passes_takes_one_restart_as_under_torch
     run = job(script(f"if step == 6: t.save(); {crash}"), options=RESTART).wait()
 
     assert (run.said("begins"), run.said("weight")) == (["0", "6", "6", "7"], ["12.0"])
-    assert "at the same place after each of two resumes" in run.log
+    assert "at the same place after each resume" in run.log
 
 
 def test_weights_that_stop_being_finite_do_not_replace_the_checkpoint(job):

@@ -12,7 +12,6 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.core.memory.history import (
-    SAME_FAILURES_MAX,
     AttemptRecord,
     FailureKind,
     Holdings,
@@ -29,7 +28,7 @@ NAME_USED_TWICE = (
     "a second training has the same name, so a restart could not tell the two apart. Give each "
     'its own, as in es.MemoryCheckpointer(objects, name=f"fold{i}")'
 )
-_SAME_PLACE = "the job has failed at the same place after each of two resumes ({})"
+_SAME_PLACE = "the job has failed at the same place after each resume ({})"
 _RAISED = "the script failed after its last resume from memory ({})"
 _OTHER_DIRECTORY = (
     "the training of this name has used {} so far. Pass the same directory at each restart, and "
@@ -172,7 +171,7 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         return replace(choice, action=Action.DISABLE, reason=history.why_disabled, history=history)
     if situation.has_discarded:
         return _rejecting(choice, DISCARDED)
-    if attempt.is_failure_counted and attempt.repeats.count >= SAME_FAILURES_MAX:
+    if attempt.is_failure_counted and attempt.repeats.count >= attempt.repeats.limit:
         choice = replace(
             choice, why_giving_up=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
         )

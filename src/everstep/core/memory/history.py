@@ -6,12 +6,16 @@ Each attempt begins by merging what its nodes know. So a spare learns all of it.
 import enum
 
 import msgspec
+from msgspec.structs import replace
 
 from everstep.core.error_kinds import has_child_died, is_communication_error, is_hardware_fault
 from everstep.core.memory.parts import CheckpointId, Part
 
 # The first failure at one place, and two more after resuming.
 SAME_FAILURES_MAX = 3
+# Kills of different ranks, in a step that the job has completed before, are probably random. The
+# first step after a resume is slow, so several may fall into it.
+SCATTERED_KILLS_MAX = 6
 
 
 class Phase(enum.IntEnum):
@@ -62,6 +66,7 @@ class WorkerFailure(msgspec.Struct, frozen=True, order=True):
     # The exception shows a bug or a wrong value, rather than an outage.
     is_permanent: bool = False
     cause: str = ""
+    rank: int = 0
 
 
 class Repeats(msgspec.Struct, frozen=True):
@@ -69,6 +74,10 @@ class Repeats(msgspec.Struct, frozen=True):
 
     place: Place = Place()
     count: int = 0
+    limit: int = SAME_FAILURES_MAX
+    # This is the rank of the latest failure, and the highest step of any in this stage.
+    rank: int = 0
+    furthest_step: int = 0
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,8 +111,18 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
         earlier = self.earlier_repeats
         if not self.is_failure_counted:
             return earlier
-        is_repeated = self.has_resumed and self.failure.place == earlier.place
-        return Repeats(self.failure.place, earlier.count + 1 if is_repeated else 1)
+        failure = self.failure
+        place = failure.place
+        repeats = Repeats(place, count=1, rank=failure.rank, furthest_step=place.step)
+        if not self.has_resumed or place.name != earlier.place.name:
+            return repeats
+        repeats = replace(repeats, furthest_step=max(place.step, earlier.furthest_step))
+        if place != earlier.place:
+            return repeats
+        is_scattered = failure.kind is FailureKind.KILLED and failure.rank != earlier.rank
+        seems_random = is_scattered and place.step < earlier.furthest_step
+        limit = SCATTERED_KILLS_MAX if seems_random else earlier.limit
+        return replace(repeats, count=earlier.count + 1, limit=limit)
 
 
 class StageHistory(msgspec.Struct, frozen=True, kw_only=True):

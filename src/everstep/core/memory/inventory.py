@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from everstep.core.memory.choice import Action, Bounds, Choice
 from everstep.core.memory.history import (
-    SAME_FAILURES_MAX,
     AttemptRecord,
     FailureKind,
     Holdings,
@@ -204,7 +203,7 @@ class Inventory:
             choice.may_fall_back and stage.begin.choice.may_fall_back
         ):
             return False
-        if attempt.is_failure_counted and 1 < attempt.repeats.count <= SAME_FAILURES_MAX:
+        if attempt.is_failure_counted and 1 < attempt.repeats.count <= attempt.repeats.limit:
             return True
         if choice.history.directory or stage.history.directory or attempt.has_committed:
             return False

@@ -12,6 +12,7 @@ def classify(failure: Failure, place: Place, *, writes_errors: bool) -> WorkerFa
     return WorkerFailure(
         kind=_kind_of(failure, writes_errors=writes_errors),
         place=place,
+        rank=failure.rank,
         is_permanent=failure.raised is not None and failure.raised.kind >= ErrorKind.WRONG_VALUE,
         cause=f"rank {failure.rank}: {failure.cause}",
     )
