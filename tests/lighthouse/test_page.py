@@ -21,6 +21,7 @@ from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.commands.test_loop_status import RESUMED, job_that_reports
 from tests.kit.agents import script, start_agent
+from tests.kit.restarting_job import RestartingJob
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.test_app import expect, lighthouse
 from tests.link.parties import TOKEN, Member
@@ -260,3 +261,28 @@ def test_the_page_names_a_lost_node_and_counts_the_spares(spawn: Spawner, tmp_pa
         in_browser(tmp_path, look)
         spare.kill(signal.SIGTERM)
         spare.wait()
+
+
+def test_the_page_follows_a_job_without_groups_through_the_loss_of_a_node(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    async def look(page: Page) -> None:
+        await page.go(f"{running.url}/jobs/run7")
+        await page.read_until("RUNNING", "1 spare left", "checkpoint of step 5,", "goodput 100.0%")
+        with job.held_in_setup(lambda: job.agents[1].kill(signal.SIGKILL)):
+            text = await page.read_until("RESTARTING", "no spare left", "gpu01 was lost", "so far")
+            assert "back after" not in text
+            assert "groups training" not in text
+            (tmp_path / "restarting.png").write_bytes(await page.look())
+        await page.read_until("RUNNING", "back after", "to the script's setup", "usually")
+        (tmp_path / "back.png").write_bytes(await page.look())
+
+    with (
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as running,
+        RestartingJob(spawn, tmp_path, running, "memory") as job,
+    ):
+        job.add_node("--nnodes=2")
+        job.add_node("--nnodes=2")
+        job.summary_when(lambda it: it["usual_steps_per_s"])
+        job.add_node("--nnodes=2")
+        in_browser(tmp_path, look)

@@ -288,6 +288,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "launcher/unconverted.py": "torch has no hook for init_process_group",
         "memory/stop_signal.py": "tells a DataLoader's worker from another forked process",
         "memory/script_saves.py": "torch has no list of pending asynchronous saves",
+        "monitor/step_hook.py": "torch steps an optimizer to create its state",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
         # These only shape what people read.
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",

@@ -48,13 +48,13 @@ def admit(_: Namespace) -> None:
 
 @command(*JOB_OPTIONS)
 def stop(args: Namespace) -> None:
-    """Stop a job after its current step. A Checkpointer saves first."""
+    """Stop a job after its current step. A checkpointer with a directory saves first."""
     _send_request(args, "stop")
 
 
 @command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
 def restart(args: Namespace) -> None:
-    """Restart a group that hangs, or whose automatic restarts have stopped."""
+    """Restart a job's workers, or a replica group that hangs or was given up."""
     _send_request(args, "restart", group=args.group or "", force=str(int(args.force)))
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from everstep.commands.keyboard import single_keys
 from everstep.core.commands import option_words
+from everstep.core.job_mode import WORLD
 from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
 from everstep.core.status.chronicle import GroupState
@@ -84,8 +85,7 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
 
 def _cells_of(group: Mapping[str, Any], summary: Summary) -> tuple[str, ...]:
     """Return the group's cells, in the order of COLUMNS."""
-    # In a job without replica groups, all workers form one group with an empty name.
-    name = group["name"] or "all workers"
+    name = "all workers" if group["name"] == WORLD else group["name"]
     in_state_for = span(summary["at"] - group["since"])
     step = f"{as_script_counts(summary, group['step']):,}" if group["step"] is not None else ""
     # Without a maximum, as with `--max-restarts auto`, the count stands alone and 0 is left blank.
@@ -116,6 +116,8 @@ def _group_named(summary: Summary, name: str) -> Summary:
     group: Summary | None = next(
         (group for group in summary["groups"] if group["name"] == name), None
     )
+    if group is None and [it["name"] for it in summary["groups"]] == [WORLD]:
+        raise ConfigError(f"job {summary['job']} has no replica groups: leave out {name!r}")
     if group is None:
         known = (
             ", ".join(group["name"] for group in summary["groups"][:LISTED_GROUPS_MAX])
@@ -165,6 +167,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
     for summary in sorted(summaries, key=lambda job: job.get("started_at") or 0, reverse=True):
         started_at = summary.get("started_at")
         has_goodput = summary["goodput"] is not None
+        at_most = "≤" if summary.get("is_goodput_upper_bound") else ""
         has_steps = summary["step_s_ago"] is not None
         has_measured_time = bool(summary.get("wall_s"))
         rows.append(
@@ -173,7 +176,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 day_and_time(started_at) if started_at else "",
                 summary.get("headline") or summary["state"].upper(),
                 f"{as_script_counts(summary, summary['step']):,}" if has_steps else "",
-                f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
+                f"{at_most}{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if has_measured_time else "",
                 summary.get("script", ""),
             )

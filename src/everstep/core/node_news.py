@@ -83,6 +83,30 @@ class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
     resumed_at: int | None = None
     repeated: int = 0
     warnings: tuple[str, ...] = ()
+    # The age of the newest checkpoint that this node has written to the directory.
+    stored_age_s: Seconds | None = None
+
+
+class AttemptNews(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One start of the workers of a job without replica groups, as one node has seen it."""
+
+    round: str
+    # The workers were launched this long ago. The other times count from that launch.
+    age_s: Seconds = 0.0
+    # They have made this many steps, and have come to this step of the script.
+    steps: Annotated[int, msgspec.Meta(ge=0)] = 0
+    step: int = 0
+    first_step_s: Seconds = 0.0
+    last_step_s: Seconds = 0.0
+    # When the agent began to stop them, and when the last one was gone.
+    ended_s: Seconds | None = None
+    gone_s: Seconds | None = None
+    # The remaining fields are about in-memory checkpoints. `restore_s` is a duration.
+    has_checkpointer: bool = False
+    is_restoring: bool = False
+    restore_s: Seconds = 0.0
+    # The workers repeat this many steps of earlier attempts. None means that nobody knows.
+    repeated: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +117,7 @@ class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 0
     stall: Stall | None = None
     step_times: StepTimes | None = None
+    attempts: tuple[AttemptNews, ...] = ()
     # A report with this field has no other news.
     memory: MemoryNews | None = None
     # The group has ended on this node, with this exit code and for this reason.

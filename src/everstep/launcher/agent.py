@@ -30,6 +30,7 @@ from pathlib import Path
 
 import msgspec
 
+from everstep.core.job_mode import WORLD
 from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.rendezvous.node_messages import EndVerdict, ExcludeNode, FailedAttempt, Incident
 from everstep.core.restarts.budget import BudgetPolicy
@@ -81,6 +82,7 @@ from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.health.node_health import quick_checks
 from everstep.launcher.reports.failure_news import FailureNews
 from everstep.launcher.reports.final_report import FinalReport
+from everstep.launcher.reports.job_summary import log_summary
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.memory_keeper import MemoryKeeper
@@ -103,8 +105,6 @@ from everstep.monitor.reader import Monitor
 EVENT_TIMEOUT_S = 1.0
 # A node that waits this long for the other nodes' scripts to end says so.
 EXPLAIN_WAIT_AFTER_S = 10.0
-# This is the name of the only group of a plain world.
-WORLD = ""
 
 _TOO_LATE = "the other nodes have finished the job while this one was starting"
 _SEPARATE_MODELS = (
@@ -387,6 +387,8 @@ class Agent:
                 self._start_again_with_job_ranks(name)
         if memory_news := self._node.memory.log.take_news():
             self._rendezvous[WORLD].tell(memory_news)
+        if attempt_news := self._node.attempts.take_idle_news():
+            self._rendezvous[WORLD].tell(attempt_news)
         if WORLD in self._rendezvous:
             self._rendezvous[WORLD].share_imports(self._node.starter.standbys)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
@@ -750,6 +752,9 @@ class Agent:
         if not self._is_stopping_to_regroup:
             lighthouse_knows = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
             self._notifier.group_ended(code, why, is_known=lighthouse_knows)
+            has_trained = group == WORLD and self._earlier_runs.has_noted_step
+            if has_trained and lighthouse_knows and self._rendezvous[group].round.rank == 0:
+                log_summary(self._target)
         self._rendezvous[group].leave(why)
         self.stores.close(group)
 

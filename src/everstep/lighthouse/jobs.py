@@ -18,6 +18,7 @@ from typing import Any
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.failover.messages import Course, Twin
 from everstep.core.hangs.inquiry import HangNotice
+from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     KeepState,
@@ -227,6 +228,11 @@ class Jobs:
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name)
                 return answer
+            case "drain" if not members_and_absent and orders.book.groups() == [WORLD]:
+                raise LookupError(
+                    f"job {job_id!r} has no replica groups. To take a node out of it, send SIGTERM "
+                    "to that node's `everstep run`"
+                )
             # A group that does not train reaches no step boundary, so its agent must end it.
             case "drain" if name not in members_and_absent:
                 if outsider_answer := orders.drain_outsider(name, status, grace_s):
@@ -267,6 +273,11 @@ class Jobs:
                 groups_with_agents = orders.book.groups()
                 if not members_and_absent and groups_with_agents:
                     answer = "the workers get SIGTERM, and the job ends"
+                    if status["agents"]["memory"] is not None:
+                        answer = (
+                            "the job ends. With `directory=` it saves after its current step, and "
+                            "otherwise its in-memory checkpoint is discarded"
+                        )
                 elif not members_and_absent and was_assigning:
                     answer = "no group is running, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:

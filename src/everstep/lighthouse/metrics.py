@@ -10,12 +10,17 @@ state, such as `group_up`, since alerts would report them as down.
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from everstep.core.job_mode import JobMode
 from everstep.core.status.chronicle import GroupState
+from everstep.core.status.overall_state import STEPPING_STATES
 
 UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
 ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
 
 METRICS = {
+    "job_info": ("gauge", "1 for a job that has not ended. The label `mode` has its mode."),
+    "training_share": ("gauge", "Fraction of the job's workers that are training."),
+    "lost_seconds": ("gauge", "Without replica groups, the seconds lost to restarts, by phase."),
     "groups_training": ("gauge", "Replica groups that are training."),
     "groups_wanted": (
         "gauge",
@@ -84,12 +89,15 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     if memory.get("resumes"):
         yield "last_repeated_steps", job_labels, memory["resumes"][-1]["repeated"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
-    for account in ("training", "missing", "disturbed"):
-        yield (
-            "seconds_total",
-            job_labels | {"account": account},
-            job["pace"]["time"][f"{account}_s"],
-        )
+    seconds = {it: job["pace"]["time"][f"{it}_s"] for it in ("training", "missing", "disturbed")}
+    has_groups = JobMode(summary["mode"]).has_groups
+    if not has_groups:
+        seconds["training"] = round(summary["wall_s"] - summary["lost_s"], 1)
+        seconds["disturbed"] = summary["lost_s"]
+    for account, value in seconds.items():
+        yield "seconds_total", job_labels | {"account": account}, value
+    for phase, value in summary.get("cost_s", {}).items():
+        yield "lost_seconds", job_labels | {"phase": phase}, value
 
     # The remaining metrics describe the current state. Jobs and groups that have ended get none.
     # A row's state may be one that is no GroupState, such as "stalled".
@@ -97,6 +105,11 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     have_all_ended = bool(summary["groups"]) and not present
     if job["ended"] or have_all_ended:
         return
+    yield "job_info", job_labels | {"mode": summary["mode"]}, 1
+    share = float(summary["state"] in STEPPING_STATES and summary["has_stepped"])
+    if summary["wanted"]:
+        share = summary["training"] / summary["wanted"]
+    yield "training_share", job_labels, share
     yield "spares", job_labels, summary["spares"]
     yield "steps_per_second", job_labels, summary["steps_per_s"]
     yield "seconds_since_step", job_labels, summary["step_s_ago"]

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
+from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
 from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.node_book import NodeBook
@@ -170,6 +171,8 @@ class Orders:
                 f"the `everstep run` of {_display_name(name)} has exited. On its node or another, "
                 f"run: {command}"
             )
+        if self.book.groups() == [WORLD]:
+            raise LookupError(f"this job has no replica groups: leave out {name!r}")
         known = ", ".join(filter(None, self.book.groups())) or "none"
         if not name:
             raise LookupError(f"specify a group; `everstep run` manages these groups: {known}")

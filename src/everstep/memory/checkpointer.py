@@ -166,7 +166,8 @@ class MemoryCheckpointer:
         """Count like `range(start, stop)`, or from the checkpoint's iteration after a restart."""
         numbers = _range("steps", start, stop)
         module = calling_module()
-        bounds = Bounds(numbers.start, numbers.stop)
+        # A script that has made no step may count from 0 or from 1.
+        bounds = Bounds(numbers.start, numbers.stop, numbers.start if numbers.start > 1 else 0)
         items = self._loop(lambda it: it.steps(numbers, module), lambda: numbers, module, bounds)
         return _Loop(items, numbers)
 

@@ -130,6 +130,8 @@ class Session:
         self._saved: _Saved | None = None
         # The number of optimizer steps, including those before the checkpoint.
         self.step = 0
+        # If nothing is restored, `step` begins at this number, where the script itself has resumed.
+        self.first_step = 0
         self.was_restored = False
         # The caller may replace this, to have the loop's integer variables compared after a resume.
         self.integers: Callable[[], Integers] = dict
@@ -158,6 +160,7 @@ class Session:
             if (connected := connect(agent, options)) is None:
                 return None
             node, peers = connected
+            met_at = time.monotonic()
             on_error.callback(peers.close)
             at_early_end(lambda error: _end_attempt(agent, peers.rank, error))
             situation = Situation(
@@ -180,12 +183,12 @@ class Session:
             if not (node.allows_restarts or options.directory or RUNNING):
                 agent.warn(_NO_RESTARTS)
             session = cls(options, agent, peers, choice, parts)
-            session._start()
+            session._start(met_at)
             on_error.pop_all()
         return session
 
-    def _start(self) -> None:
-        self._progress.open(self._choice.reached if self._parts else 0)
+    def _start(self, met_at: float) -> None:
+        self._progress.open(self._choice.reached if self._parts else 0, met_at)
         self._at_finish.callback(self._progress.close)
         self.agent.tell(messages.Track(self.rank), self._progress.descriptor)
         at_early_end(self._on_early_end)
@@ -201,6 +204,10 @@ class Session:
     def position(self) -> bytes | None:
         """The position at which the training is to resume, or None if it has or need not."""
         return None if self._saved is None else self._saved.position
+
+    @property
+    def has_stepped(self) -> bool:
+        return self.step > self.first_step
 
     def any_rank(self, flag: bool) -> bool:
         """Wait for all ranks, without a timeout. This works only until `resume` is called."""
@@ -260,6 +267,8 @@ class Session:
         hook = untraced(lambda optimizer, *_: self._after_optimizer_step(optimizer))
         self._at_finish.enter_context(register_optimizer_step_post_hook(hook))
         if self._saved is None:
+            with _failing_with_peers():
+                self.step = self.first_step = self._peers.all_reduce(bounds.steps_before or 0, min)
             self._start_saving()
         return True
 
@@ -431,7 +440,7 @@ class Session:
 
     def save_final(self, position: bytes, without: Collection[object] = ()) -> None:
         """With a directory, save at the end of the loop. A larger `stop` resumes at `position`."""
-        if self.options.directory and self.step and self._saved is None:
+        if self.options.directory and self.has_stepped and self._saved is None:
             self.save(position, without, kind=CheckpointKind.FINAL)
 
     def _save_last(self, request: SaveRequest) -> None:

@@ -119,7 +119,7 @@ class Training:
         self._session.integers = dict
         self._iterators.stop_saving()
         self._training_loader = TrainingLoader()
-        if has_run_out and self._iterations and not self._session.step:
+        if has_run_out and self._iterations and not self._session.has_stepped:
             self._agent.warn(_NO_STEPS)
 
     # ---- the loops
@@ -243,11 +243,11 @@ class Training:
         self._session.begin_iteration()
         self._iterations += 1
         self._iterators.iteration += 1
-        if self._iterations == ITERATIONS_WITHOUT_STEP and not self._session.step:
+        if self._iterations == ITERATIONS_WITHOUT_STEP and not self._session.has_stepped:
             self._agent.warn(_NO_STEPS)
 
     def _steps_in_epoch(self) -> int:
-        return self._session.step - (self._epoch.first_step if self._epoch is not None else 0)
+        return self._session.step - (self._epoch or self._session).first_step
 
     def _integers(self) -> Integers:
         variables = integer_variables(self._module).items()

@@ -67,6 +67,9 @@ W_PATIENCE_MS = 19
 # These words hold a pthread_mutex_t, which has 40 or 48 bytes (life_mutex.py).
 W_LIFE_MUTEX = 24
 LIFE_MUTEX_WORDS = 8
+# The times of the script's first and last optimizer step. A worker of release 0.7 sets neither.
+W_FIRST_STEP_AT = 54
+W_FINAL_STEP_AT = 55
 # The descriptor, in the agent's process, of the file for the answers of flight_recorder.py, and the
 # number of those answers. An agent of release 0.6 has no such file.
 W_RECORDER_FILE = 56

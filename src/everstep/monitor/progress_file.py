@@ -6,12 +6,13 @@ The agent holds it open, and so can read it after the rank's death.
 import os
 import struct
 import threading
+import time
 from typing import Any, NamedTuple
 
 from everstep.core.memory.history import Phase
 from everstep.net.memory_file import memory_file
 
-_LAYOUT = struct.Struct("<QB???")
+_LAYOUT = struct.Struct("<QB???Q5d")
 
 
 class RankProgress(NamedTuple):
@@ -23,6 +24,19 @@ class RankProgress(NamedTuple):
     can_stop: bool = False
     # The script has no handler for SIGTERM, and Everstep has installed one.
     catches_sigterm: bool = False
+    # The ProgressFile sets the remaining fields, for the status. This process has made `steps`.
+    steps: int = 0
+    # These times are on the monotonic clock.
+    began_at: float = 0.0
+    first_step_at: float = 0.0
+    last_step_at: float = 0.0
+    updated_at: float = 0.0
+    # The time spent on fetching and loading the checkpoint, up to `updated_at`.
+    restore_s: float = 0.0
+
+    def restore_s_until(self, now: float) -> float:
+        is_restoring = self.phase is Phase.RESUMING
+        return self.restore_s + (max(0.0, now - self.updated_at) if is_restoring else 0.0)
 
 
 class ProgressFile:
@@ -33,13 +47,21 @@ class ProgressFile:
         self._progress = RankProgress()
         self._lock = threading.Lock()
 
-    def open(self, step: int) -> None:
+    def open(self, step: int, began_at: float) -> None:
+        """The rank has looked for its checkpoint, and fetched it, since `began_at`."""
         self.descriptor = memory_file("everstep-progress")
-        self.update(step=step)
+        self.update(step=step, began_at=began_at, restore_s=time.monotonic() - began_at)
 
     def update(self, **fields: Any) -> None:
         with self._lock:
-            self._progress = self._progress._replace(**fields)
+            now = time.monotonic()
+            before = self._progress
+            times: dict[str, Any] = {"updated_at": now, "restore_s": before.restore_s_until(now)}
+            if before.phase is Phase.TRAINING and fields.get("step", 0) > before.step:
+                times["steps"] = before.steps + 1
+                times["first_step_at"] = before.first_step_at or now
+                times["last_step_at"] = now
+            self._progress = before._replace(**times | fields)
             if self.descriptor >= 0:
                 os.pwrite(self.descriptor, _LAYOUT.pack(*self._progress), 0)
 

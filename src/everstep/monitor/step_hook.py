@@ -15,6 +15,7 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from time import monotonic_ns as clock
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from everstep.monitor.flight_recorder import FlightRecorder
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
+_STATE_DICT_MODULE = "torch.distributed.checkpoint.state_dict"
 _DISABLE_DYNAMO = "_disable_dynamo"
 _REGISTER_HOOK = "register_optimizer_step_post_hook"
 # The hook remembers the optimizers that have stepped in the current step, up to this many. Without
@@ -65,6 +67,17 @@ def count_steps() -> None:
     after_import(_OPTIMIZER_MODULE, counter.register)
 
 
+def _is_initializing_state() -> bool:
+    """Return whether torch steps an optimizer only to create its state, before that is loaded.
+
+    Nothing but the caller tells this from a step of a warm-up, whose learning rate may be 0 too.
+    """
+    modules = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    return _STATE_DICT_MODULE in sys.modules and _STATE_DICT_MODULE in modules
+
+
 class _Counter:
     """The hook that torch calls after each step of any optimizer."""
 
@@ -97,7 +110,11 @@ class _Counter:
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
         stepped = self._stepped
+        if not stepped and _is_initializing_state():
+            return
         is_first_call = not stepped
+        if is_first_call:
+            self._words[page.W_FIRST_STEP_AT] = clock()
         if is_first_call or id(optimizer) in stepped or len(stepped) >= OPTIMIZERS_MAX:
             stepped.clear()
             self._steps += 1
@@ -107,6 +124,7 @@ class _Counter:
 
     def end(self) -> None:
         """Tell the agent to expect no more steps, so that a slow exit is not taken for a stall."""
+        self._words[page.W_FINAL_STEP_AT] = self._words[W_STEP_AT]
         self._words[W_STEP_AT] = 0
 
     def leave_page(self) -> None:

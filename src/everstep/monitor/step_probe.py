@@ -8,6 +8,7 @@ import contextlib
 import os
 import time
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from everstep.core.hangs.stalls import LastStep, RankSample
 from everstep.monitor import debugger, page, saves
@@ -22,6 +23,14 @@ SIGNAL_DUMP_TIMEOUT_S = 0.2
 POLL_INTERVAL_S = 0.005
 # In /proc, these are the states of a process that a signal or a debugger has stopped.
 _STOPPED_STATES = ("T", "t")
+
+
+class CountedSteps(NamedTuple):
+    """A worker's optimizer steps since its launch. Times are on the monotonic clock."""
+
+    steps: int = 0
+    first_at: float = 0.0
+    last_at: float = 0.0
 
 
 class StepProbe:
@@ -66,6 +75,12 @@ class StepProbe:
 
     def stepped(self) -> LastStep:
         return LastStep(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
+
+    def counted(self) -> CountedSteps:
+        """Return the steps. Unlike `stepped`, this has their times after the script's exit too."""
+        steps, last_at = self.stepped()
+        last_at = last_at or self._words[page.W_FINAL_STEP_AT] / 1e9
+        return CountedSteps(steps, self._words[page.W_FIRST_STEP_AT] / 1e9 or last_at, last_at)
 
     @property
     def is_in_debugger(self) -> bool:

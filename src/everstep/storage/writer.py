@@ -44,6 +44,8 @@ class Writer:
         self.claim: Claim | None = None
         # These are the checkpoints that this node has seen published.
         self.published: set[CheckpointId] = set()
+        # This is called with the Unix time at which a newly published checkpoint was saved.
+        self.on_published: Callable[[float], None] = lambda _: None
         self._due_at = time.monotonic() + settings.every_s
         self._began_at = 0.0
         self._is_leaving = False
@@ -170,6 +172,7 @@ class Writer:
         self.directory.apply_rejections(self.settings.job)
         self.published.update(self.directory.checkpoints())
         if checkpoint in self.published:
+            self.on_published(write.record.saved_at)
             folder = self.directory.folder(checkpoint)
             self._report(Log(f"wrote {folder} in {time.monotonic() - self._began_at:.1f} s"))
         if cleans_up:

@@ -144,7 +144,7 @@ def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_
     def ending(code):
         book = book_of("")
         if code is None:
-            book.gone(0)
+            book.gone(0, 0.0)
         else:
             book.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
         return seen(job(agents=book.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
@@ -213,8 +213,8 @@ def test_a_stop_keeps_the_line_at_which_a_member_hung():
         orders.close()
 
     asyncio.run(stop())
-    orders.book.gone(0)
-    orders.book.gone(1)
+    orders.book.gone(0, 0.0)
+    orders.book.gone(1, 0.0)
     why = seen(job(agents=orders.book.status(0.0)))["ending"]["why"]
     assert why.endswith("no step for 40 s: the others wait for group 1 at train.py:23")
 
@@ -231,10 +231,10 @@ def test_no_error_text_passes_for_a_line_of_ours():
 def test_the_next_run_under_the_same_name_is_not_stopped_though_the_last_agent_was_lost():
     book = book_of("0")
     book.is_stopped = True
-    book.gone(0)
+    book.gone(0, 0.0)
     book.came(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
     assert book.is_stopped
-    book.gone(1)
+    book.gone(1, 0.0)
     later = Launched(script="other.py", command=("everstep run other.py",), started_at=90.0)
     book.came(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
     assert (book.is_stopped, book.status(0.0)["script"]) == (False, "other.py")
@@ -282,7 +282,7 @@ def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
         orders.close()
 
     asyncio.run(stop())
-    orders.book.gone(0)
+    orders.book.gone(0, 0.0)
     asyncio.run(stop())
     assert orders.book.is_stopped
 

@@ -61,6 +61,8 @@ class Bounds(msgspec.Struct, frozen=True):
 
     start: int = 0
     stop: int | None = None
+    # The script has made this many steps before the loop. A loop over epochs does not show that.
+    steps_before: int | None = None
 
     @property
     def is_empty(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import exact_span
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
@@ -251,6 +252,8 @@ class Alarms:
             raised.append((alarm, stranded))
         if ask.knows_failing_groups and (failing := _failing_groups(summary)):
             title = "a group keeps failing" if len(failing) == 1 else "groups keep failing"
+            if failing[0].group == WORLD:
+                title = "the workers keep failing"
             raised.append((Alarm(AlarmCause.KEEPS_FAILING, title), failing))
         if ask.knows_failing_groups:
             raised += self._alarms_about_nodes(summary, at)
@@ -354,8 +357,9 @@ def _groups_that_cannot_rejoin(summary: Summary) -> list[_Occurrence]:
 
 
 def _failing_groups(summary: Summary) -> list[_Occurrence]:
-    """Return the series of failures of the groups that are restarted, while the others train."""
-    if summary["state"] not in STEPPING_STATES:
+    """Return the series of failures of the groups that are restarted, while the job goes on."""
+    has_groups = JobMode(summary.get("mode", JobMode.REPLICA_GROUPS)).has_groups
+    if has_groups and summary["state"] not in STEPPING_STATES:
         return []
     return [
         _Occurrence(AlarmCause.KEEPS_FAILING, row["failing_since"], row["name"])

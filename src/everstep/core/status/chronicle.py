@@ -4,7 +4,7 @@ The web page and the commands `status`, `top` and `why` show this. The events do
 everything: after a restart of the lighthouse, no event lists the existing members. So call
 `Chronicle.reconcile` with the lighthouse's current state before showing a chronicle.
 
-In a job without replica groups, all workers count as one group whose name is "".
+In a job without replica groups, all workers count as one group, named WORLD.
 """
 
 import collections
@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent
+from everstep.core.job_mode import WORLD
 from everstep.core.messages import LEFT_WITHOUT_ERROR
 from everstep.core.pause import how_others_went_on
 from everstep.core.recovery import RecoveryOutcome
@@ -101,6 +102,8 @@ class GroupRecord(msgspec.Struct):
     is_newcomer: bool = False
     # When the last round of the group's rendezvous ended, as it does when a node is lost.
     dissolved_at: float = 0.0
+    # The latest round that this lighthouse has completed.
+    round: str = ""
     restarts: int = 0
     restarts_max: int = 0
     # The agent has reported this many failures in a row, the first of them at `failing_since`.
@@ -142,6 +145,8 @@ class Incident(msgspec.Struct):
     is_node_lost: bool = False
     # This many of the lost nodes are known by name. `cause` then tells of the first.
     named_nodes: int = 0
+    # Without replica groups, the workers were launched again in this round (restarts.py).
+    next_round: str = ""
 
     @property
     def whole_cause(self) -> str:
@@ -160,6 +165,8 @@ class Incident(msgspec.Struct):
         afterwards = self.agent_action
         if self.back_after_s is not None:
             afterwards = f"back after {self.back_after_s:.1f} s"
+        elif self.next_round:
+            afterwards = "the workers were restarted"
         return "; ".join(filter(None, (failed, self.went_on, afterwards)))
 
 
@@ -346,7 +353,7 @@ class Chronicle:
         self._record_of(name).is_left_behind = False
         self._record_of(name).step = None
         incident = self._open_incidents.pop(name, None)
-        if incident is not None:
+        if incident is not None and name != WORLD:
             incident.back_after_s = at - incident.at
             self._returning[name] = incident
 
@@ -432,7 +439,7 @@ class Chronicle:
         record.failed_at = incident.at
         record.log = ""
         record.last_words = ""
-        if event.is_restarted and (not name or record.state is GroupState.RUNNING):
+        if event.is_restarted and (name == WORLD or record.state is GroupState.RUNNING):
             record.agent_action = event.action
             record.enter(GroupState.RESTARTING, event.at, event.evidence)
 
@@ -443,10 +450,13 @@ class Chronicle:
 
     def _rendezvous_completed(self, event: JobEvent) -> None:
         """Note that the group's nodes have met, and now start their workers."""
-        is_replica_group = bool(event.group)
+        is_replica_group = event.group != WORLD
         record = self._record_of(event.group)
+        record.round = event.round
         if record.state is not GroupState.TRAINING:
             record.enter(GroupState.STARTING if is_replica_group else GroupState.RUNNING, event.at)
+        if self.incidents and self.incidents[-1].group == event.group == WORLD:
+            self.incidents[-1].next_round = self.incidents[-1].next_round or event.round
         # In a job without replica groups, a new round after a failure restarts the whole job.
         if not is_replica_group and event.group in self._open_incidents:
             self.resumed = Resumed(event.at, step=None)

@@ -9,6 +9,7 @@ groups".
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.chronicle import GroupState
 from everstep.core.status.loop_position import as_script_counts
@@ -45,6 +46,8 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
     elif summary["state"] == OverallState.FINISHED:
         # The steps are over. But the agents have yet to say how the scripts have ended.
         headline = "STOPPING" if agents.get("is_stopped") or _have_all_left(states) else "FINISHING"
+    elif not JobMode(summary["mode"]).has_groups and summary["state"] == OverallState.STARTING:
+        headline = "RESTARTING"
     elif shortfalls:
         headline = f"DEGRADED: {', '.join(shortfalls)}"
     has_last_step = 0 < last_step < LAST_STEP_MAX and summary["step"] <= last_step
@@ -108,10 +111,10 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     if last["exit_code"] == CODE_OK:
         # A script also exits with 0 when its group is drained.
         if _have_all_left(states):
-            return {"outcome": "stopped", "why": "its last group has left"}
+            why = "its workers have left" if last_group == WORLD else "its last group has left"
+            return {"outcome": "stopped", "why": why}
         return {"outcome": "finished", "why": ""}
-    # In a job without replica groups, the group's name is "".
-    why = f"group {last_group}: {last['why']}" if last_group else last["why"]
+    why = last["why"] if last_group == WORLD else f"group {last_group}: {last['why']}"
     has_quorum_left_on_purpose = job["ended"]
     if has_quorum_left_on_purpose:
         why = f"the other groups had left intentionally; {why}"

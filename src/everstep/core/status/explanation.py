@@ -110,14 +110,24 @@ def _goodput(summary: Summary) -> str:
     lost = [
         f"{exact_span(part * wall_s) if wall_s else f'{part:.1%}'} to {why}"
         for why, part in summary["lost"].items()
-        if part >= LOST_SHOWN_MIN
+        if part >= LOST_SHOWN_MIN and (not wall_s or round(part * wall_s, 1))
     ]
-    text = f"goodput {summary['goodput']:.1%}"
+    at_most = "at most " if summary.get("is_goodput_upper_bound") else ""
+    text = f"goodput {at_most}{summary['goodput']:.1%}"
     if not lost:
         return text
     if wall_s:
         text += f" of {exact_span(wall_s)}"
     return f"{text} (lost {', '.join(lost)})"
+
+
+def at_the_end(summary: Summary) -> str:
+    """Return one line about a job that ends, or "" if its time was not measured."""
+    if summary["goodput"] is None:
+        return ""
+    count = summary["failures"]
+    failures = {0: "no failure", 1: "1 failure"}.get(count, f"{count:,} failures")
+    return f"summary: {step_of_script(summary)}, {failures}, {_goodput(summary)}"
 
 
 def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:

@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.commands import option_words
+from everstep.core.job_mode import WORLD
 from everstep.core.status import standstill
 from everstep.core.status.advice import (
     Advice,
@@ -31,6 +32,7 @@ from everstep.core.status.advice import (
 )
 from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
 from everstep.core.status.event_sentences import name_groups
+from everstep.core.status.restarts import attempts_of
 
 TIMELINE_MAX = 30
 # These are the counters of a recovery, each with the words that people see.
@@ -120,6 +122,8 @@ def _step(record: GroupRecord, job: Job) -> int | None:
     # would differ.
     if record.state in (GroupState.TRAINING, GroupState.LEAVING):
         return int(job["pace"]["step"])
+    if (attempts := attempts_of(job)) is not None:
+        return int(attempts["step"])
     # An agent counts the steps of a script without a Manager.
     counted: int | None = _agent_report(job, record.name).get("step")
     last_heard: int | None = job.get("group_steps", {}).get(record.name)
@@ -202,6 +206,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
+    if record.name == WORLD and not _has_agent(record, job):
+        return (how_to_start_again(report.get("node_command", "")),)
     # `agent_action` is the agent's text about what it does after the failure: it either restarts
     # the group or gives it up. The text is "" until the agent has decided.
     if record.agent_action:
@@ -244,6 +250,8 @@ def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Row) -> Adv
 def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
     match record.state:
+        case GroupState.RESTARTING if record.name == WORLD:
+            return "the job is back when the restarted script makes a step"
         case GroupState.FAILED if _has_agent(record, job):
             return (
                 "`everstep run` is cleaning up, and will then report whether it restarts the group"

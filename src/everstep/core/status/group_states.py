@@ -12,6 +12,7 @@ import msgspec
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.chronicle import Chronicle, GroupRecord, GroupState
+from everstep.core.status.restarts import attempts_of
 
 DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
 
@@ -44,7 +45,7 @@ def known_states(
     for name, report in job.get("agents", {}).get("groups", {}).items():
         if name in chronicle.groups and name not in missed:
             states[name] = _state_by_agents(report, chronicle.groups[name].state)
-        elif report["step"] is not None and name not in missed:
+        elif (report["step"] is not None or attempts_of(job)) and name not in missed:
             # The workers have started under an earlier lighthouse, so no event has told of them.
             states[name] = GroupState.RUNNING
     for row in job["strangers"]:

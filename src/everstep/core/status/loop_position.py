@@ -62,6 +62,8 @@ def as_script_counts(summary: Summary, step: int) -> int:
 def step_of_script(summary: Summary) -> str:
     """Return words such as "step 40 of 500". They say so if the script's step is not known."""
     step = summary["step"]
+    if summary.get("counts_from_restart"):
+        return f"step {step:,} since the restart"
     is_estimated = bool(summary.get("uncounted_steps"))
     if summary.get("resumed_epoch") and not is_estimated:
         return f"step {max(0, step - summary['resumed_epoch']):,} since the resume"

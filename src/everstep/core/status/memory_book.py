@@ -18,6 +18,7 @@ class MemoryBook:
     def __init__(self) -> None:
         self._latest: MemoryNews | None = None
         self._saved_at: float | None = None
+        self._stored_at: float | None = None
         self._round = ""
         self._rounds: BoundedSet[str] = BoundedSet(RESUMES_MAX)
         # For each rendezvous round that has resumed, the checkpoint's step and the repeated steps.
@@ -28,6 +29,9 @@ class MemoryBook:
     def heard(self, round_: str, news: MemoryNews, now: float) -> None:
         for warning in news.warnings[-WARNINGS_MAX:]:
             self._warnings.add(warning[:TEXT_CHARS_MAX])
+        if news.stored_age_s is not None:
+            stored_at = now - news.stored_age_s
+            self._stored_at = max(stored_at, self._stored_at or stored_at)
         latest = self._latest
         if round_ != self._round and round_ in self._rounds:
             # This node has not learned of the restart yet.
@@ -49,7 +53,7 @@ class MemoryBook:
             self._saved_at = now - news.age_s
 
     def first_step(self, round_: str) -> int:
-        """Return the step at which the workers of this round have begun."""
+        """Return the step at which the workers of this round have begun, for an agent of 0.7."""
         step, _ = self._resumes.get(round_, (0, 0))
         return step
 
@@ -60,6 +64,7 @@ class MemoryBook:
         return {
             "step": self._latest.step,
             "saved_s_ago": None if self._saved_at is None else round(now - self._saved_at, 1),
+            "stored_s_ago": None if self._stored_at is None else round(now - self._stored_at, 1),
             "resumes": [
                 {"step": step, "repeated": count} for step, count in self._resumes.values()
             ],

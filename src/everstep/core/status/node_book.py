@@ -21,6 +21,7 @@ from everstep.core.messages import Heartbeat
 from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
+from everstep.core.status.attempts import Attempts
 from everstep.core.status.memory_book import MemoryBook
 from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
@@ -88,6 +89,10 @@ class NodeBook:
         self._earlier_steps = 0
         self._do_limits_differ = False
         self._memory = MemoryBook()
+        self._attempts = Attempts()
+        # These links have reported attempts.
+        self._attempt_links: set[int] = set()
+        self._last_gone_at = 0.0
 
     def take_differing_limits(self, spec: NodeSpec) -> list[str]:
         """Return the options in which this node's limits differ from the first node's, once."""
@@ -131,6 +136,7 @@ class NodeBook:
         self._first_launch = launched
         self._groups.clear()
         self._memory = MemoryBook()
+        self._attempts = Attempts()
         self._ended_last = None
         self.is_stopped = False
         self.last_stall = ""
@@ -152,8 +158,10 @@ class NodeBook:
             node.news = news
             node.heard_at = now
             self._note_stall(node, news)
-            if news.steps:
-                self._note_steps(node.group, news, now)
+            if news.attempts:
+                self._note_attempts(link, node.group, news, now)
+            elif news.steps:
+                self._note_steps(node.group, news.round, news.steps, now)
             return
         if group.ended is None:
             self.last_stall = self._stall_at_end(group, now) or self.last_stall
@@ -163,7 +171,7 @@ class NodeBook:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
         group.ended_on.add(node.spec.node_id)
         # `gone` clears `_ended_last`, so it must be called first.
-        self.gone(link)
+        self.gone(link, now)
         self._ended_last = node.group
 
     def heard_ranks(
@@ -196,24 +204,40 @@ class NodeBook:
         stall = self._group_stall(group, stalls, now)
         return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
-    def _note_steps(self, group: str, news: NodeNews, now: float) -> None:
+    def _note_attempts(self, link: int, group: str, news: NodeNews, now: float) -> None:
+        for attempt in news.attempts:
+            self._attempts.heard(attempt, now)
+        latest = self._attempts.latest
+        assert latest is not None
+        self._attempt_links.add(link)
+        has_job_stepped = any(attempt.steps for attempt in news.attempts)
+        if has_job_stepped or self._measured_group is not None:
+            self._note_steps(group, latest.round, latest.steps, now)
+
+    def _note_steps(self, group: str, round_: str, steps: int, now: float) -> None:
         if self._measured_group is None or not self.links_of(self._measured_group):
             self._measured_group = group
         if group != self._measured_group:
             return
-        if news.round != self._round:
-            self._round = news.round
+        if round_ != self._round:
+            self._round = round_
             self._earlier_steps += self._steps
             self._steps = 0
-        self._steps = max(self._steps, news.steps)
+        if not self._steps:
+            self._pace.note_restart()
+        self._steps = max(self._steps, steps)
         # Pace takes heartbeats, which a script without a Manager does not send. So one is made up.
         self._pace.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
 
-    def gone(self, link: int) -> None:
+    def gone(self, link: int, now: float) -> None:
         node = self._nodes.pop(link, None)
         if node is None:
             return
         self._ended_last = None
+        self._last_gone_at = now
+        self._attempt_links.discard(link)
+        if not self._attempt_links:
+            self._attempts.note_all_gone(now)
         if node.group in self._groups:
             self._groups[node.group].links.discard(link)
 
@@ -285,6 +309,9 @@ class NodeBook:
             # Pace has the sum over all rounds, because it ignores a count that falls. The step
             # that is shown counts from this round's start, as in the groups' rows.
             pace = self._pace.status(now) | {"step": self._shown_step(self._round, self._steps)}
+        attempts = self._attempts.status(now, until=now if self._nodes else self._last_gone_at)
+        if pace is not None and attempts is not None:
+            pace |= {"step": attempts["step"], "step_s_ago": attempts["step_s_ago"]}
         return {
             "script": self._first_launch.script if self._first_launch is not None else "",
             "started_at": self._first_launch.started_at if self._first_launch is not None else None,
@@ -293,11 +320,15 @@ class NodeBook:
             "last_stall": self.last_stall,
             "ended_last": self._ended_last if self._is_over else None,
             "pace": pace,
+            "attempts": attempts,
             "memory": self._memory.status(now),
             "groups": {name: self._row(group, alive, now) for name, group in self._groups.items()},
         }
 
     def _shown_step(self, round_: str, steps: int) -> int:
+        latest = self._attempts.latest
+        if latest is not None and latest.round == round_:
+            return latest.step
         return self._memory.first_step(round_) + steps
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:

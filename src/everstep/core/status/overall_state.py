@@ -13,7 +13,8 @@ class OverallState(str, enum.Enum):
     Use `.value` in a text, since Python's versions differ in how they format a member.
     """
 
-    # Groups are on their way, and none has begun its first step.
+    # Groups are on their way, and none has begun its first step. Or, without replica groups, the
+    # workers have been restarted, and have not made a step since.
     STARTING = "starting"
     TRAINING = "training"
     # The workers run a script without a Manager.

@@ -111,6 +111,11 @@ class Pace:
         if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
             self._sample(groups, now)
 
+    def note_restart(self) -> None:
+        """Keep the time until the next step out of the current pace, since all workers restart."""
+        self._recent.clear()
+        self._first_step = self._step
+
     def heard_from_leaver(self, beat: Heartbeat, now: float) -> None:
         """Note the heartbeat of a group that has left the quorum. It may have made the last step."""
         self._note_step(beat, now)

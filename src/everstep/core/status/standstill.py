@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.hangs.learning import WARM_UP
+from everstep.core.job_mode import WORLD
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
 from everstep.core.status.explanation import exact_span
@@ -98,24 +99,25 @@ def who_holds_up(job: Job) -> str:
     return f": group {name} is{where}" if culprit.get("place") else ""
 
 
-def of_plain_job(job: Job) -> tuple[OverallState, str]:
+def of_plain_job(job: Job, why_not_back: str) -> tuple[OverallState, str]:
     """Return the state of a job whose script has no Manager, and the reason for it."""
     agents = job.get("agents", {})
     stalls = _stalls(job)
     if hangs := [stall for stall in stalls if _is_hang(stall)]:
         return OverallState.STALLED, _sentence(hangs[0])
-    if stalls:
+    if stalls and not why_not_back:
         return OverallState.RUNNING, _sentence(stalls[0])
     if agents.get("groups") and not agents["connected"]:
         return OverallState.NOT_TRAINING, "no `everstep run` of this job is connected any more"
-    # Agents and rendezvous are listed by group. A job without groups is listed as the group "".
-    rendezvous = job["rendezvous"].get("")
+    rendezvous = job["rendezvous"].get(WORLD)
     is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
     if agents.get("groups") and is_forming:
         why = f"the workers restart when enough nodes have joined ({rendezvous['here']} so far)"
         if (fails_in_s := rendezvous.get("fails_in_s")) is not None:
             why += f"; without them, the job fails in {exact_span(fails_in_s)}"
         return OverallState.WAITING, why
+    if why_not_back:
+        return OverallState.STARTING, why_not_back
     return OverallState.RUNNING, ""
 
 

@@ -22,8 +22,9 @@ from typing import Any
 
 import msgspec
 
+from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.ledger import JobTime
-from everstep.core.status import standstill
+from everstep.core.status import restarts, standstill
 from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
@@ -58,9 +59,12 @@ def summary(
     chronicle.reconcile(known_states(job, present, chronicle), at)
     with_nodes = [name for name, rendezvous in job["rendezvous"].items() if rendezvous["nodes"]]
     chronicle.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
+    mode = _mode_of(job, chronicle)
+    attempts = restarts.attempts_of(job)
+    known = [restarts.shown_record(record, job, at) for record in _groups_of(chronicle)]
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(
-        (failed_if_without_nodes(record, job) for record in _groups_of(chronicle)),
+        (failed_if_without_nodes(record, job) for record in known),
         key=lambda r: (r.state in WELL_STATES, natural_key(r.name)),
     )
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
@@ -73,12 +77,17 @@ def summary(
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
-    state, why = _job_state(job, records, training, chronicle.groups.get(""))
+    state, why = _job_state(job, mode, records, training, chronicle.groups.get(WORLD))
     is_finished = state is OverallState.FINISHED
     pace = dict(_pace_of(job))
     # The summary leaves out the points of the graph. Readers get them from `history()` below.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
+    memory = job.get("agents", {}).get("memory")
+    if memory is not None:
+        pace["saved_s_ago"] = memory["stored_s_ago"]
+    if attempts is not None and state is not OverallState.RUNNING:
+        pace["steps_per_s"] = 0.0
     if not training:
         # The last groups may have died some steps after their last heartbeats.
         died_at = [r.step for r in records if r.step and r.failed_at > chronicle.founded_at]
@@ -87,11 +96,14 @@ def summary(
     entries = {
         "job": job_id,
         "at": round(at, 3),
+        "mode": mode.value,
         "state": state.value,
         "why": why,
         "slow": [{"group": name, "why": why_slow} for name, why_slow in job["slow"].items()],
         "training": training,
-        "wanted": 0 if is_finished else max(len(wanted), job["expected_groups"]),
+        "wanted": 0
+        if is_finished or not mode.has_groups
+        else max(len(wanted), job["expected_groups"]),
         "failures": chronicle.failures,
         "node_failures": chronicle.node_failures,
         **_spares(job),
@@ -101,21 +113,29 @@ def summary(
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
         "about_steps": [*about_counts(pace), *about_steps(pace)],
-        "memory": job.get("agents", {}).get("memory"),
+        "memory": memory,
+        "counts_from_restart": attempts is not None and attempts["counts_from_restart"],
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
-        "incidents": _newest_incidents(chronicle),
+        "incidents": _newest_incidents(chronicle, job, at),
         "incidents_since": chronicle.began_at,
     }
     entries |= condition(entries, job, {record.state for record in records})
     has_ended = is_finished or entries["ending"] is not None
     entries["about_steps"] += about_memory(entries["memory"], has_ended=has_ended)
+    if entries["ending"] is not None:
+        entries["groups"] = [after_the_end(row, job) for row in rows]
+    if attempts is not None:
+        # Ranks that are busy without a step may be validating, which is no loss.
+        is_working = state is OverallState.STALLED and entries["is_busy"]
+        is_down = not (has_ended or is_working or state is OverallState.RUNNING)
+        has_failed = any(record.state is GroupState.FAILED for record in records)
+        return entries | restarts.goodput_entries(attempts, is_down=is_down, has_failed=has_failed)
     # The members have reported their time up to their last step. If the job should be training and
     # is not, the time since then counts as lost.
     until = job_time.until
     if entries["ending"] is not None:
-        entries["groups"] = [after_the_end(row, job) for row in rows]
         # If the quorum has ended on purpose, a script that fails afterwards costs no step.
         if entries["ending"]["outcome"] == "failed" and not job["ended"]:
             failed_at = max((record.failed_at for record in records), default=0.0)
@@ -123,6 +143,18 @@ def summary(
     elif state not in (OverallState.TRAINING, OverallState.FINISHED) and not job_time.is_stopped:
         until += pace["step_s_ago"] or 0.0
     return entries | _goodput_entries(job_time, until)
+
+
+def _mode_of(job: Job, chronicle: Chronicle) -> JobMode:
+    names = {*chronicle.groups, *job["rendezvous"]}
+    attempts = restarts.attempts_of(job)
+    # `--rdzv-conf group=NAME` gives a name to workers that are no replica group.
+    if job["members"] or (names != {WORLD} and attempts is None):
+        return JobMode.REPLICA_GROUPS
+    has_checkpointer = attempts is not None and attempts["has_checkpointer"]
+    if has_checkpointer or job.get("agents", {}).get("memory") is not None:
+        return JobMode.MEMORY_CHECKPOINTS
+    return JobMode.RESTARTS
 
 
 def _spares(job: Job) -> dict[str, object]:
@@ -142,12 +174,12 @@ def _has_stepped(job: Job, training: int) -> bool:
     return any(report["step"] for report in job.get("agents", {}).get("groups", {}).values())
 
 
-def _newest_incidents(chronicle: Chronicle) -> list[dict[str, object]]:
+def _newest_incidents(chronicle: Chronicle, job: Job, at: float) -> list[dict[str, object]]:
     return [
         {
             "at": incident.at,
             "group": incident.group,
-            "text": incident.sentence,
+            **restarts.incident_entries(incident, job, at),
             "log": incident.log,
             "pause_s": incident.pause_s,
             "is_ordered": incident.is_ordered,
@@ -201,8 +233,8 @@ def history(job: Job) -> object:
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     """Return the groups' records.
 
-    A job without replica groups has a single record, named "". If the job's nodes later become
-    replica groups, the record "" stays in the chronicle as FINISHED. It is then left out here.
+    A job without replica groups has a single record, named WORLD. If the job's nodes later become
+    replica groups, that record stays in the chronicle as FINISHED. It is then left out here.
     """
     records = list(chronicle.groups.values())
     if len(records) == 1:
@@ -211,7 +243,7 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
 
 
 def _job_state(
-    job: Job, records: list[GroupRecord], training: int, world: GroupRecord | None
+    job: Job, mode: JobMode, records: list[GroupRecord], training: int, world: GroupRecord | None
 ) -> tuple[OverallState, str]:
     """Return the job's state in a word, and the reason for it.
 
@@ -238,10 +270,18 @@ def _job_state(
             why = f"groups that have not connected: {missing} of {job['expected_groups']}"
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
-    does_world_restart = world is not None and world.state is GroupState.RESTARTING
-    if does_world_restart or any(record.state is GroupState.RUNNING for record in records):
-        # The script has no Manager. That is called a *plain* job.
-        return standstill.of_plain_job(job)
+    if world is not None and world.state in (GroupState.RUNNING, GroupState.RESTARTING):
+        return standstill.of_plain_job(job, restarts.why_not_back(job, world))
+    if any(record.state is GroupState.RUNNING for record in records):
+        # The groups' script has no Manager.
+        return standstill.of_plain_job(job, why_not_back="")
+    if not mode.has_groups:
+        why = (
+            "the workers have ended"
+            if records
+            else "the workers start when enough nodes have joined"
+        )
+        return OverallState.NOT_TRAINING, why
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
         return OverallState.STARTING, "no group has begun its first step yet"

@@ -7,7 +7,16 @@ import time
 import msgspec
 
 from everstep.core.memory.choice import Action, Choice
-from everstep.core.memory.messages import Begin, Commit, Discard, Drop, EndAttempt, Log, Update
+from everstep.core.memory.messages import (
+    Begin,
+    Commit,
+    Discard,
+    Drop,
+    EndAttempt,
+    EnterLoop,
+    Log,
+    Update,
+)
 from everstep.core.node_news import MemoryNews, NodeNews
 from everstep.core.status.explanation import span
 
@@ -28,17 +37,28 @@ class MemoryLog:
         self._news: MemoryNews | None = None
         self._saved_at: dict[str, float] = {}
         self._news_due_at = 0.0
+        self._stored_at: float | None = None
+        # For each stage that the script resumes by itself, the step that it had reached.
+        self._reached: dict[str, int] = {}
+        # The latest workers repeat this many steps, in all stages. None means that it is not known.
+        self.repeated_steps: int | None = None
 
     def begin_round(self, round_: str) -> None:
         with self._lock:
             self._round = round_
             self._logged.clear()
             self._news = None
+            self.repeated_steps = None
 
     def age_s(self, name: str) -> float | None:
         """Return the age of the stage's checkpoint, or None if this node has not saved it."""
         saved_at = self._saved_at.get(name)
         return None if saved_at is None else time.monotonic() - saved_at
+
+    def note_stored(self, age_s: float) -> None:
+        """Note that the directory has a complete checkpoint of this age."""
+        self._stored_at = time.monotonic() - max(0.0, age_s)
+        self._news_due_at = 0.0
 
     def take_news(self) -> NodeNews | None:
         """Return what the lighthouse should be told now, if anything."""
@@ -47,7 +67,10 @@ class MemoryLog:
             if self._news is None or now < self._news_due_at:
                 return None
             self._news_due_at = now + REPORT_INTERVAL_S
-            news = msgspec.structs.replace(self._news, age_s=self.age_s(self._news.name))
+            stored_age_s = None if self._stored_at is None else max(0.0, now - self._stored_at)
+            news = msgspec.structs.replace(
+                self._news, age_s=self.age_s(self._news.name), stored_age_s=stored_age_s
+            )
             return NodeNews(round=self._round, memory=news)
 
     def note(self, name: str, update: Update) -> None:
@@ -59,6 +82,11 @@ class MemoryLog:
                     self._log(name, Log(f"nothing is restored, since {choice.reason}"))
                 case Begin(choice):
                     self._announce(name, choice)
+                case EnterLoop(bounds) if bounds.steps_before is not None and self._reached.get(
+                    name
+                ):
+                    repeated = max(0, self._reached.pop(name) - bounds.steps_before)
+                    self.repeated_steps = (self.repeated_steps or 0) + repeated
                 case Commit(checkpoint, age_s):
                     self._saved_at[name] = time.monotonic() - age_s
                     self._change_news(name, step=checkpoint.step)
@@ -73,6 +101,9 @@ class MemoryLog:
     def _announce(self, name: str, choice: Choice) -> None:
         step = None if choice.checkpoint is None else choice.checkpoint.step
         repeated = 0 if step is None else max(0, choice.reached - step)
+        self._reached[name] = choice.reached if step is None else 0
+        if step is not None:
+            self.repeated_steps = (self.repeated_steps or 0) + repeated
         warnings = self._news.warnings if self._news is not None else ()
         self._news = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
         self._change_news(name, step=step, resumed_at=step, repeated=repeated)

@@ -41,6 +41,7 @@ class MemoryWrites:
         """Follow an update that the inventory has applied."""
         if isinstance(update, UseDirectory) and name not in self.writers:
             self.writers[name] = Writer(update, self._node, functools.partial(self._log.note, name))
+            self.writers[name].on_published = lambda at: self._log.note_stored(time.time() - at)
         match update:
             case UseDirectory(holds_claim=True):
                 self.writers[name].hold_claim()

@@ -28,7 +28,9 @@ from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
 from everstep.core.status.standstill import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.workers.attempt_log import AttemptLog, AttemptTimer
 from everstep.launcher.workers.collective_watch import CollectiveWatch
+from everstep.launcher.workers.memory_keeper import MemoryKeeper
 from everstep.link.node import NodeClient
 from everstep.monitor.activity import ActivityMeter
 from everstep.monitor.collective_probe import CollectiveProbe
@@ -78,7 +80,13 @@ class StepWatch:
     """
 
     def __init__(
-        self, settings: JobSettings, monitor: Monitor, client: NodeClient, round_: RoundInfo
+        self,
+        settings: JobSettings,
+        monitor: Monitor,
+        client: NodeClient,
+        round_: RoundInfo,
+        attempts: AttemptLog,
+        memory: MemoryKeeper,
     ) -> None:
         options = settings.options
         self._is_enabled = not options.no_step_watch
@@ -88,6 +96,10 @@ class StepWatch:
         self._has_lighthouse = bool(
             settings.replica_groups or settings.environment.get("EVERSTEP_LIGHTHOUSE")
         )
+        self._attempts = attempts
+        self._timer: AttemptTimer | None = None
+        if self._is_enabled and not settings.replica_groups:
+            self._timer = attempts.begin(str(round_.round), memory)
         self._monitor = monitor
         self._client = client
         # The rendezvous round in which these workers were started. Its `size` counts the nodes.
@@ -157,6 +169,8 @@ class StepWatch:
             self._judge.note(launched, self._launched_at)
         if self._have_all_ended:
             self._is_over.set()
+        if self._timer is not None:
+            self._report_steps(0)
         if self._ranks:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
             threading.Thread(
@@ -190,7 +204,7 @@ class StepWatch:
         self.collectives.note_exit(rank.number)
         # Report the final step count, since a short script may run entirely between two polls.
         last = rank.probe.stepped()
-        if last.steps and not self._has_connected_manager(rank):
+        if (last.steps or self._timer is not None) and not self._has_connected_manager(rank):
             self._learn_from_end(name, last)
             self._report_steps(last.steps)
         if self._has_started and self._have_all_ended:
@@ -213,6 +227,8 @@ class StepWatch:
     def mark_stopping(self) -> None:
         """Report no more stalls, because the workers are being stopped."""
         self._is_stopping = True
+        if self._timer is not None:
+            self._report_steps(self.counted_steps)
 
     def end_hung(self) -> None:
         """End the rank that is most to blame for the stall, if there is one that is overdue."""
@@ -308,10 +324,12 @@ class StepWatch:
         """Send the step count, any stall, and what has been learned to the lighthouse."""
         self.counted_steps = max(self.counted_steps, steps)
         self._client.note_step_times(self._judge.times)
+        attempts = self._attempts.take_news() if self._time_attempt() else ()
         news = NodeNews(
             round=str(self._round.round),
             steps=steps,
             stall=None if self._have_all_ended else self._stall,
+            attempts=attempts,
             step_times=self._client.step_times,
         )
         self._client.tell(news)
@@ -319,6 +337,19 @@ class StepWatch:
         if steps >= STEPS_OF_TRAINING and on_training is not None:
             self.on_training = None
             on_training()
+
+    def _time_attempt(self) -> bool:
+        """Update the attempt's timer. Return False if the job has replica groups, and so none."""
+        ranks = list(self._ranks.values())
+        if self._timer is None or any(map(self._has_connected_manager, ranks)):
+            return False
+        # A step that NCCL's abort has released must not make the hang count as training.
+        if self.collectives.timeout is None:
+            self._timer.note_steps([rank.probe.counted() for rank in ranks])
+        are_workers_gone = self._has_started and self._have_all_ended
+        if self._is_stopping or are_workers_gone:
+            self._timer.note_end(are_workers_gone=are_workers_gone)
+        return True
 
     def _log(self, stall: Stall | None) -> None:
         """Log and report a stall's start and end.
@@ -338,7 +369,7 @@ class StepWatch:
             self._has_logged_stacks = False
             return
         is_new_stall = not was_stalled
-        when = f"after step {self._judge.steps}"
+        when = f"after step {self._judge.steps if self._timer is None else self._timer.news.step}"
         if self._judge.is_in_timed_start:
             when = f"during startup, which previously took {self._judge.times.start_s:.0f} s"
         detail = f"no step for {stall.for_s:.0f} s {when}: {stall.where}"

@@ -36,6 +36,7 @@ from everstep.core.restarts.restart_events import (
 from everstep.core.restarts.script_note import ScriptNote
 from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
+from everstep.launcher.workers.attempt_log import AttemptLog
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
@@ -84,6 +85,7 @@ class LocalNode:
     log_folder: Path | None
     final_states: FinalStates
     memory: MemoryKeeper
+    attempts: AttemptLog = dataclasses.field(default_factory=AttemptLog)
     # With `--numa-binding`, this has the CPUs for each GPU's worker.
     cpus_by_gpu: tuple[frozenset[int], ...]
     # Any thread may call these: when a worker has ended, and when its script asks for an action.
@@ -122,7 +124,9 @@ class GroupWorkers:
             node.settings, node.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
-        self.steps = StepWatch(node.settings, node.monitor, client, round_)
+        self.steps = StepWatch(
+            node.settings, node.monitor, client, round_, node.attempts, node.memory
+        )
         self._scripts = ScriptWatch(start, self.steps.log_with_stacks)
         self._has_counted_hang = False
         # This is released once for each worker whose exit has been handled.

@@ -110,6 +110,7 @@ function toneOfJob(summary) {
 }
 
 const isStepping = (summary) => ["training", "running"].includes(summary.state);
+const hasGroups = (summary) => summary.mode === "replica-groups";
 const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why);
 
 // ---- a job
@@ -135,6 +136,7 @@ function headline(summary) {
     epochAndBatch(summary),
     summary.step_s_ago !== null &&
       h("span", {}, "step ", h("b", {}, formatCount(summary.script_step)),
+        summary.counts_from_restart && " since the restart",
         summary.script_last_step && ` of ${formatCount(summary.script_last_step)}`),
     isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
@@ -153,9 +155,9 @@ function headline(summary) {
 // Where the time since the job's first step went.
 function goodput(summary) {
   if (summary.goodput === null) return null;
-  const lost = Object.entries(summary.lost).filter(([, part]) => part >= 0.001)
+  const lost = Object.entries(summary.lost).filter(([, part]) => part >= 0.001 && part * summary.wall_s >= 0.05)
     .map(([why, part]) => `${exactDuration(part * summary.wall_s)} to ${why}`);
-  return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(summary.goodput)),
+  return h("p", { class: "dim" }, "goodput ", summary.is_goodput_upper_bound && "at most ", h("b", {}, percent(summary.goodput)),
     lost.length > 0 && ` of ${exactDuration(summary.wall_s)} (lost ${lost.join(", ")})`);
 }
 
@@ -247,10 +249,10 @@ function timeline(summary) {
   const groups = summary.groups.filter((group) => group.turns.length);
   if (!groups.length) return [];
   const seconds = shownSeconds(summary);
-  // For a script without a Manager, the timeline shows only when its processes ran, including their startup.
   const hasTrained = groups.some((group) => group.turns.some(([, state]) => state === "training"));
   const legend = [["training", hasTrained ? "training" : "running"], ["recovering", "recovering"],
-    ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]];
+    ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]]
+    .filter(([name]) => hasGroups(summary) || name !== "recovering");
   return [
     h("h2", {}, `Timeline: ${duration(seconds)}`),
     h("div", { class: "lanes" }, groups.map((group) => lane(group, summary.at - seconds, summary.at)),
@@ -306,7 +308,7 @@ function charts(summary) {
 
 function incidents(summary) {
   if (!summary.incidents.length) {
-    return h("p", { class: "dim" }, `No group has failed since ${clock(summary.incidents_since, summary.at)}.`);
+    return h("p", { class: "dim" }, `No ${hasGroups(summary) ? "group" : "worker"} has failed since ${clock(summary.incidents_since, summary.at)}.`);
   }
   return h("ol", { class: "incidents" }, summary.incidents.map(({ at, text, log }) =>
     h("li", {}, h("time", {}, clock(at, summary.at)), h("span", {}, text, log && h("small", {}, ` Log: ${log}`)))));
@@ -323,7 +325,9 @@ function showJob(summary) {
   document.title = `${progress} · ${name || summary.job}`;
   patch(document.getElementById("job"), h("span", { id: "job" }, name && h("b", {}, name), ` job ${summary.job}`));
   const inTrouble = summary.groups.filter((group) => !group.is_well);
-  const stop = () => confirmThen("Stop the job after the current step?", "stop", { job });
+  const question = hasGroups(summary) ? "Stop the job after the current step?"
+    : "Stop the job? It saves first only if it has a checkpointer with a directory, or its own signal handler.";
+  const stop = () => confirmThen(question, "stop", { job });
   show(
     headline(summary),
     summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
@@ -346,8 +350,7 @@ function showJobs({ jobs, count: total }) {
   document.title = "Everstep";
   if (!jobs.length) {
     show(h("h1", {}, "No job yet"), h("p", {}, "No job has connected to this lighthouse. Start a job with ",
-      h("code", {}, `everstep run --job-ranks --lighthouse ${location.host} …`), ", and the dashboard shows it. ",
-      "For a native loop or a trainer, write `--replica-groups auto` in place of `--job-ranks`."));
+      h("code", {}, `everstep run --lighthouse ${location.host} …`), ", and the dashboard shows it."));
     return;
   }
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
@@ -360,7 +363,7 @@ function showJobs({ jobs, count: total }) {
       h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
       h("td", { "data-name": "step" }, formatCount(summary.script_step)),
       h("td", {}, isStepping(summary) && summary.steps_per_s !== null ? speed(summary.steps_per_s) : ""),
-      h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : percent(summary.goodput)),
+      h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : (summary.is_goodput_upper_bound ? "≤" : "") + percent(summary.goodput)),
       h("td", { "data-name": "lost" }, summary.goodput === null ? "" : exactDuration(summary.lost_s)),
       h("td", { class: "job" }, reasonOf(summary)))))));
 }

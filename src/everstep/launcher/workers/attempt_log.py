@@ -1,0 +1,127 @@
+"""Times each start of the workers of a job without replica groups (core/status/attempts.py).
+
+The steps come from one source at a time. A checkpointer knows the script's own step, so its count
+is used from the moment that it exists. Otherwise the optimizer's hook counts from the launch.
+"""
+
+import collections
+import threading
+import time
+from collections.abc import Sequence
+
+import msgspec
+
+from everstep.core.memory.history import Phase
+from everstep.core.node_news import AttemptNews, NodeNews
+from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.monitor.progress_file import RankProgress
+from everstep.monitor.step_probe import CountedSteps
+
+# The earlier attempts are sent again at this interval, for a lighthouse that has restarted.
+REPEAT_S = 30.0
+ATTEMPTS_KEPT_MAX = 50
+
+
+class AttemptTimer:
+    """Times one attempt on this node. Any thread may call the methods."""
+
+    def __init__(self, round_: str, memory: MemoryKeeper) -> None:
+        self._memory = memory
+        self._launched_at = time.monotonic()
+        # The lock guards the remaining fields.
+        self._lock = threading.Lock()
+        self._news = AttemptNews(round=round_)
+        # One rank's progress in each training stage, by the time at which the stage began.
+        self._stages: dict[float, RankProgress] = {}
+        # The hook's count at the checkpointer's last step, and the steps that it has seen since.
+        self._counted_in_loop = 0
+        self._steps_after_loops: dict[float, int] = {}
+
+    @property
+    def news(self) -> AttemptNews:
+        return msgspec.structs.replace(self._news, age_s=self._since_launch(time.monotonic()))
+
+    def note_steps(self, ranks: Sequence[CountedSteps]) -> None:
+        counted = max(ranks, default=CountedSteps())
+        with self._lock:
+            if self._news.gone_s is not None:
+                return
+            for progress in self._memory.progress()[:1]:
+                self._stages[progress.began_at] = progress
+            if self._stages:
+                self._note_stages(counted)
+            elif counted.steps > self._news.steps:
+                self._note_count(counted, step=counted.steps)
+
+    def note_end(self, *, are_workers_gone: bool) -> None:
+        with self._lock:
+            now_s = self._since_launch(time.monotonic())
+            if self._news.ended_s is None:
+                self._change(ended_s=now_s)
+            if self._news.gone_s is None and are_workers_gone:
+                self._change(gone_s=now_s)
+
+    def _note_stages(self, counted: CountedSteps) -> None:
+        stages = list(self._stages.values())
+        latest = stages[-1]
+        stepped = [stage for stage in stages if stage.steps] or [latest]
+        last_at = stepped[-1].last_step_at
+        if latest.has_left_loop and counted.last_at > last_at:
+            # The script goes on to train without its checkpointer.
+            self._steps_after_loops[latest.began_at] = counted.steps - self._counted_in_loop
+            last_at = counted.last_at
+        else:
+            self._counted_in_loop = counted.steps
+        steps = sum(stage.steps for stage in stages) + sum(self._steps_after_loops.values())
+        step = latest.step + self._steps_after_loops.get(latest.began_at, 0)
+        self._note_count(CountedSteps(steps, stepped[0].first_step_at or last_at, last_at), step)
+        self._change(
+            has_checkpointer=True,
+            is_restoring=latest.phase is Phase.RESUMING,
+            restore_s=stepped[0].restore_s_until(time.monotonic()),
+            repeated=self._memory.log.repeated_steps,
+        )
+
+    def _note_count(self, counted: CountedSteps, step: int) -> None:
+        self._change(
+            steps=counted.steps,
+            step=step,
+            first_step_s=self._since_launch(counted.first_at),
+            last_step_s=self._since_launch(counted.last_at),
+        )
+
+    def _since_launch(self, at: float) -> float:
+        return max(0.0, at - self._launched_at)
+
+    def _change(self, **fields: object) -> None:
+        self._news = msgspec.structs.replace(self._news, **fields)
+
+
+class AttemptLog:
+    """This node's latest attempts. Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        self._timers: collections.deque[AttemptTimer] = collections.deque(maxlen=ATTEMPTS_KEPT_MAX)
+        self._repeat_at = 0.0
+
+    def begin(self, round_: str, memory: MemoryKeeper) -> AttemptTimer:
+        self._timers.append(AttemptTimer(round_, memory))
+        self._repeat_at = 0.0
+        return self._timers[-1]
+
+    def take_news(self) -> tuple[AttemptNews, ...]:
+        """Return the latest attempt and, now and then, the earlier ones before it."""
+        timers = list(self._timers)
+        if time.monotonic() < self._repeat_at:
+            return (timers[-1].news,)
+        self._repeat_at = time.monotonic() + REPEAT_S
+        return tuple(timer.news for timer in timers)
+
+    def take_idle_news(self) -> NodeNews | None:
+        """Return a report if one is due while the node has no workers, whose watch would send it."""
+        if not self._timers or time.monotonic() < self._repeat_at:
+            return None
+        latest = self._timers[-1].news
+        if latest.gone_s is None:
+            return None
+        return NodeNews(round=latest.round, attempts=self.take_news())
