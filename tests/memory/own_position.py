@@ -125,7 +125,7 @@ SCRIPTS = {
     "subset": of(subset),
     "subset_restored": of(subset, restores=True),
     "unseeded": of(lambda _: DataLoader(Unseeded(), None, num_workers=1)),
-    "unseeded_counted": of(lambda _: Unseeded(), restores=True, seek="count"),
+    "unseeded_counted": of(lambda _: Unseeded(), restores=True, calls_next=True, seek="count"),
     "enumerate_within_steps": enumerate_within_steps,
     "iterator_from_an_iteration": iterator_from_an_iteration,
     "prepared": of(prepared),

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+import everstep as es
 from tests.kit.agents import start_agent, stderr_of
 from tests.memory import loader_kinds, positions
 
@@ -34,3 +35,80 @@ def test_a_resume_at_every_position_is_exact_and_a_slow_one_is_announced(
     warned = set(re.findall(r"(\w+): a resume will read all earlier batches", stderr_of(agent)))
     assert warned == {name for name, kind in kinds.items() if kind.warns}
     assert "begins with another batch" not in stderr_of(agent)
+
+
+def test_without_an_agent_an_iterator_repeats_its_loader_and_sets_the_epochs():
+    epochs = []
+    memory = es.MemoryCheckpointer({"progress": {}})
+    batches = memory.iter("ab", repeat=True, set_epoch=epochs.append, first_epoch=4)
+    assert [next(batches) for _ in memory.steps(5)] == list("ababa")
+    assert epochs == [4, 5, 6]
+    assert list(memory.iter("ab")) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("loader", "options", "text"),
+    [
+        (object(), {}, "cannot iterate over"),
+        ([], {"repeat": True}, "got no batch"),
+        ([1], {"seek": True}, 'one of "auto", "state"'),
+        ([1], {"set_epoch": 3}, "must be a function"),
+        ([1], {"first_epoch": 1.5}, "takes integers"),
+    ],
+)
+def test_a_wrong_argument_of_iter_is_explained(loader, options, text):
+    with pytest.raises(es.ConfigError, match=text):
+        next(es.MemoryCheckpointer({"progress": {}}).iter(loader, **options))
+
+
+ADDS_EPOCHS = """
+    from tests.memory.loader_kinds import PERSISTENT, Cursor, shuffled
+    from tests.memory.recipes import Run
+
+    run = Run(lambda objects: es.MemoryCheckpointer(objects, directory=sys.argv[1]), None)
+    memory = run.loops()
+    loader = shuffled(generator=torch.Generator(), **PERSISTENT)
+    others = memory.iter(Cursor(), repeat=True)
+    for epoch in memory.epochs(int(sys.argv[2])):
+        for _, batch in memory.enumerate(loader):
+            run.train(torch.as_tensor(batch) + next(others))
+        print("ran", epoch)
+    print("losses", run.seen)
+"""
+
+
+@pytest.mark.soak
+def test_a_job_that_adds_epochs_continues_the_loader_and_the_iterators(job):
+    job(ADDS_EPOCHS, "extended", "2").wait()
+    second = job(ADDS_EPOCHS, "extended", "3").wait()
+    assert second.steps == [2]
+    assert second.said("losses") == job(ADDS_EPOCHS, "at-once", "3").wait().said("losses")
+
+
+READS_SLOWLY = """
+    import itertools, time
+    from tests.memory.recipes import Run
+
+    is_first = once("started")
+
+    def stream():
+        for number in itertools.count():
+            time.sleep(0.02 if is_first else 0.4)
+            if number == 90 and not is_first:
+                print("hangs at", number, flush=True)
+                time.sleep(1000)
+            yield torch.ones(4)
+
+    run = Run(lambda objects: es.MemoryCheckpointer(objects, every_steps=5), 100)
+    run.die = lambda: os.kill(os.getpid(), 9)
+    for _, batch in run.loops().enumerate(stream()):
+        run.train(batch)
+"""
+
+
+@pytest.mark.soak
+def test_reading_forward_shows_its_progress_and_is_a_hang_only_once_it_stalls(job):
+    options = "--restart-on-hang --hang-timeout=3 --max-restarts=1 --no-standby"
+    reading = job(READS_SLOWLY, options=options).until_logged("no step for")
+    assert reading.said("hangs at") == ["90"]
+    assert re.search(r"80 % of the \d+ batches have been read again", reading.log)

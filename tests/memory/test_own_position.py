@@ -21,7 +21,8 @@ from tests.memory.scripts import wait_for_save
 os.chdir(sys.argv[1])
 
 def after_step(*_):
-    wait_for_save(memory)
+    if index in (21, 22, 23, 64, 65, 66):
+        wait_for_save(memory)
     step = str(100 * epoch + index)
     if step in sys.argv[2:] and not os.path.exists(step):
         open(step, "w").close()
@@ -62,9 +63,11 @@ def test_each_batch_is_trained_once_or_the_script_is_told(spawn, tmp_path):
         assert results[name]["loads"] == len(results[name]["bodies"]), name
     for name in refused:
         assert "RecoveryFailed: the script has resumed by itself" in results[name]["end"], name
-    assert warned(log, "begins with another batch") == {*refused, "next_restored", "unseeded"}
+    assert warned(log, "than before the restart, so") == {*refused, "next_restored", "unseeded"}
     assert not warned(log, "will read all earlier") & {"next_confirmed", "unseeded_counted"}
     assert warned(log, "memory.iter(") == set(unsaved)
+    differing = re.findall(r"(\w+): the repeated step .* has a different batch", log)
+    assert set(differing) == {"unseeded", "unseeded_counted"}
 
 
 @pytest.mark.extra

@@ -365,6 +365,10 @@ class Session:
             self._progress.update(step=self.step + 1)
         self._checks.note_optimizer_step(optimizer, is_first=is_first)
 
+    def note_read(self, iterator: int, batch: object) -> None:
+        """Note a batch that is read within a step, so that a resume can compare it."""
+        self._checks.note_read(iterator, batch)
+
     def begin_iteration(self) -> None:
         """Note that gradients may accumulate from now on, so no save is due before the next step."""
         self._follows_step = False

@@ -18,7 +18,7 @@ from everstep.errors import RecoveryFailed
 from everstep.memory.agent import Agent
 from everstep.memory.norms import GRADIENTS, WEIGHTS, Norms, StepNorms, deviation
 from everstep.memory.optimizer_steps import OptimizerSteps
-from everstep.recovery.batch_checksum import UNKNOWN
+from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 
 DIFFERENCES_MAX = 8
 # The norms are compared in this many steps. A wrong update shows in the next step's gradients.
@@ -40,6 +40,8 @@ class _Record(msgspec.Struct):
     # These are taken when the iteration is over, so a scheduler has set the next rates.
     rates_after: LearningRates | None = None
     integers_after: Integers | None = None
+    # The checksum of the first batch from each iterator of `memory.iter()`.
+    batches: dict[int, int] = {}
     # This has an entry for each step. The fields above are only of the first.
     norms: list[Norms] = []
 
@@ -119,6 +121,11 @@ class StepChecks:
         self._checks.append(repetition)
         return repetition
 
+    def note_read(self, iterator: int, batch: object) -> None:
+        for check in self._checks:
+            if not check.steps and iterator not in check.batches:
+                check.batches[iterator] = checksum_of([batch])
+
     def note_optimizer_step(self, optimizer: Optimizer, *, is_first: bool) -> None:
         for check in self._checks:
             if is_first and not check.steps:
@@ -159,6 +166,7 @@ class FirstExecution:
         self._agent = agent
         self._part = part
         self._record = _Record()
+        self.batches = self._record.batches
         self.steps = 0
 
     @property
@@ -189,6 +197,7 @@ class Repetition:
         self._agent = agent
         self._part = part
         self._first = _Record()
+        self.batches: dict[int, int] = {}
         self._first_before: Integers = {}
         self._before: Integers = {}
         # The script may catch the exception, so the end of the iteration raises it again.
@@ -210,7 +219,7 @@ class Repetition:
 
     def note_batch(self, first_checksum: int, checksum: int) -> None:
         is_known = UNKNOWN not in (first_checksum, checksum)
-        self.comparison.compared[_BATCH] = int(is_known)
+        self.comparison.compared[_BATCH] |= int(is_known)
         if is_known and checksum != first_checksum:
             self.comparison.differences[_BATCH] = f"rank {self._part.index} has a different batch"
 
@@ -219,6 +228,8 @@ class Repetition:
 
     def note_end(self, rates: LearningRates, integers: Integers) -> None:
         self._compare_rates(self._first.rates_after, rates, "after")
+        for iterator, checksum in self._first.batches.items():
+            self.note_batch(checksum, self.batches.get(iterator, UNKNOWN))
         self.comparison.compared[_RATES] = int(self._first.rates_after is not None)
         self.comparison.compared[_INTEGERS] = int(self._first.integers_after is not None)
         for name, expected in self._expected_integers(integers).items():

@@ -99,6 +99,7 @@ class Training:
         """`first_number` is the start that the script has passed to the loop."""
         session = self._session
         session.integers = self._integers
+        self._iterators.on_read = session.note_read
         self._start_checksum = start_checksum(self._objects, first_number)
         if session.position is None:
             return
@@ -310,13 +311,11 @@ class Training:
             self._session.load(self._sources(reader))
         self._seek_iterators(target)
         item = reader.resume(bookmark)
-        if isinstance(reader, LoaderReader) and reader.mode is Seek.STATE:
-            # The script has accepted other batches, even the loss of the epoch's last ones.
-            self._arrive(reader)
-        elif item is END:
+        # A trusted state may lack a buffer that had all of the epoch's remaining batches.
+        may_end = isinstance(reader, LoaderReader) and reader.mode is Seek.STATE
+        if item is END and not may_end:
             raise self._session.mismatch("the loader ends before the batch of the checkpoint")
-        else:
-            self._arrive(reader, _checksum(reader, item))
+        self._arrive(reader, _checksum(reader, item))
         return item
 
     def _seek_iterators(self, target: _Position) -> None:

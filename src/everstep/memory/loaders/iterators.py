@@ -66,13 +66,13 @@ class BatchIterator:
         return self
 
     def __next__(self) -> Any:
-        self._owner.note_read(self)
         for _ in range(EMPTY_PASSES_MAX + 1):
             if self.is_exhausted:
                 raise StopIteration
             tracker = self.tracker or self.open()
             batch = tracker.read() if self._owner.is_saving else tracker.reader.read()
             if batch is not END:
+                self._owner.note_read(self, batch)
                 return batch
             self.tracker = None
             self.epoch += 1
@@ -126,6 +126,8 @@ class Iterators:
         self.is_saving = True
         # This grows with each epoch and each iteration of the script's loops.
         self.iteration = 0
+        # This gets the number of a saved iterator, and each batch of it.
+        self.on_read: Callable[[int, object], None] | None = None
         self._saved: list[BatchIterator] = []
         self._has_warned = False
 
@@ -156,9 +158,11 @@ class Iterators:
         self._saved = [it for it in self._saved if it.created_in == 0]
         self.iteration += 1
 
-    def note_read(self, iterator: BatchIterator) -> None:
-        is_lost = iterator not in self._saved and iterator.created_in != self.iteration
-        if is_lost and self.is_saving and not self._has_warned:
+    def note_read(self, iterator: BatchIterator, batch: object) -> None:
+        if iterator in self._saved:
+            if self.on_read is not None:
+                self.on_read(self._saved.index(iterator), batch)
+        elif iterator.created_in != self.iteration and self.is_saving and not self._has_warned:
             self._has_warned = True
             self.readers.context.agent.warn(_NOT_SAVED)
 
