@@ -45,7 +45,7 @@ API = {
     },
     "Checkpoints": {
         "Checkpointer": "failure",
-        "MemoryCheckpointer": "restore discard read epochs steps enumerate",
+        "MemoryCheckpointer": "restore discard read epochs steps enumerate iter",
         "RngState": "",
     },
     "Trainer adapters": {

@@ -23,7 +23,7 @@ _NOT_REGISTERED = (
 )
 _OWN_ITERATOR = (
     "{} would start at its first batch again after a resume from memory. If it has the training "
-    "data, write the loop with memory.enumerate(loader)"
+    "data, create it with memory.iter(loader)"
 )
 _PERSISTENT = (
     "{} has persistent workers, whose random state a resume from memory would not restore. If they "
