@@ -17,6 +17,7 @@ import tempfile
 import time
 import types
 
+import numpy.random  # noqa: F401
 import torch
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg
@@ -61,7 +62,12 @@ def node(rank, nodes, folder, port, barrier, results):
         return MemoryKeeper(SETTINGS, on_stopped=print)
 
     try:
-        store = dist.TCPStore("127.0.0.1", port)
+        # A process must not fork while it hosts a store, whose thread may hold the resolver's lock.
+        if rank == 0:
+            server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            port.value = server.port
+        barrier.wait()
+        store = dist.TCPStore("127.0.0.1", port.value)
         dist.init_process_group("fake", store=store, rank=rank, world_size=nodes)
         keeper = new_keeper()
         _, cpu_s = train(keeper, rank, barrier, last_step=LAST_STEP)
@@ -81,9 +87,9 @@ def node(rank, nodes, folder, port, barrier, results):
 def measure(nodes):
     results = FORK.RawArray("d", nodes)
     barrier = FORK.Barrier(nodes, timeout=TIMEOUT_S)
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    port = FORK.RawValue("i")
     with tempfile.TemporaryDirectory() as folder:
-        arguments = (nodes, folder, store.port, barrier, results)
+        arguments = (nodes, folder, port, barrier, results)
         processes = [
             FORK.Process(target=node, args=(it, *arguments), daemon=True) for it in range(nodes)
         ]
