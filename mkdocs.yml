@@ -27,6 +27,7 @@ nav:
   - Getting started:
       - docs/getting-started/install.md
       - docs/getting-started/tutorial.md
+      - docs/getting-started/first-replica-groups.md
       - docs/getting-started/choose-a-mode.md
       - examples/README.md
   - Guides:

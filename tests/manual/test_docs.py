@@ -141,20 +141,20 @@ def test_every_make_target_of_the_readme_exists() -> None:
 
 def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
     call = r"\b(?:es|manager)\.\w+\("
-    (shown,) = fences(ROOT / "README.md", "python")
+    _, shown = fences(ROOT / "README.md", "python")
     example = (ROOT / "examples/ddp/ported.py").read_text()
     optional = {"manager.register("}
     assert set(re.findall(call, shown.text)) - optional == set(re.findall(call, example)) - optional
 
 
 def test_the_tutorial_and_the_first_example_show_the_readmes_way() -> None:
-    (shown,) = fences(ROOT / "README.md", "python")
-    (script,) = fences(ROOT / "docs/getting-started/tutorial.md", "python")
-    for call in set(re.findall(r"\b(?:es|manager)\.\w+\(", shown.text)) - {"manager.register("}:
-        assert call in script.text
+    tutorials = ("tutorial", "first-replica-groups")
+    for shown, name in zip(fences(ROOT / "README.md", "python"), tutorials, strict=True):
+        (script,) = fences(ROOT / f"docs/getting-started/{name}.md", "python")
+        calls = set(re.findall(r"\b(?:es|manager|memory)\.\w+\(", shown.text))
+        assert all(call in script.text for call in calls - {"manager.register("})
     for name in (
-        "README.md",
-        "docs/getting-started/tutorial.md",
+        "docs/getting-started/first-replica-groups.md",
         "docs/guides/run.md",
         "examples/README.md",
     ):

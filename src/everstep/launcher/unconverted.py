@@ -25,7 +25,7 @@ _UNCONVERTED = (
     "--job-ranks is only for a script with es.init_process_group(). If it has a trainer's adapter "
     "or es.Manager(), as for FSDP, write --replica-groups auto instead of --job-ranks. If it is a "
     "DDP script, convert it as `everstep help convert` shows. To run a script without Everstep's "
-    "calls, remove both options"
+    "calls, or with in-memory checkpoints, remove both options"
 )
 
 

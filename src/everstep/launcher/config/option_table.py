@@ -76,7 +76,7 @@ class EverstepOptions:
     job_ranks: bool = option(
         FLAG,
         "For a script with es.init_process_group(): RANK and WORLD_SIZE cover all replica groups. "
-        "This makes auto the default of --replica-groups.",
+        "This makes auto the default of --replica-groups. Leave it out for in-memory checkpoints.",
         default="0",
     )
     share_devices: bool = switch("Every replica group sees all devices of this node.")
