@@ -1,4 +1,4 @@
-# An image with torch, Everstep and the example's script. See docs/integrations/kubernetes.md.
+# An image with torch, Everstep and the examples' scripts. See docs/integrations/kubernetes.md.
 # It runs with any user number, and with a read-only root if /tmp can be written.
 # The default is the Python on which all tests run (docs/reference/compatibility.md).
 ARG PYTHON=3.11
@@ -16,6 +16,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends libibverbs1 ibv
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/venv /opt/venv
 COPY examples/train.py /app/train.py
+COPY examples/restart/fsdp_in_memory.py /app/fsdp_in_memory.py
 # The user number has no name and no home. Libraries ask for both.
 ENV PATH=/opt/venv/bin:$PATH USER=everstep HOME=/tmp
 # GKE mounts the GPUs' driver and nvidia-smi here, and expects the image to look for them.

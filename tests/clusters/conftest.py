@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.clusters.control_plane import ControlPlane, control_plane
+from tests.clusters.exact_job import train_undisturbed
 from tests.clusters.kubernetes import Kubernetes, kubernetes_cluster
 
 
@@ -18,3 +19,11 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 def cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
     with kubernetes_cluster(plane) as started:
         yield started
+
+
+@pytest.fixture(scope="session")
+def undisturbed(tmp_path_factory):
+    """The working directory of a run of exact_job.py that nothing has interrupted."""
+    folder = tmp_path_factory.mktemp("undisturbed")
+    train_undisturbed(folder)
+    return folder

@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from everstep.link.operate import lighthouse_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.control_plane import ControlPlane
+from tests.clusters.exact_job import EXAMPLE, PACED
 from tests.clusters.kubelet import Kubelet
 from tests.clusters.pod import NAMESPACE, Pod
 from tests.support.waiting import wait_until
@@ -101,17 +103,20 @@ class Kubernetes:
 
 @contextlib.contextmanager
 def kubernetes_cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
-    """Give the control plane its nodes and two volumes, and empty it again after the block.
+    """Give the control plane its nodes and three volumes, and empty it again after the block.
 
-    Every image has examples/train.py.
+    Every image has the scripts of the Containerfile, and paced.py.
     """
     script = (EXAMPLES / "train.py").read_text()
     assert script.count(END_OF_STEP) == 1
     (plane.folder / "app").mkdir(exist_ok=True)
     (plane.folder / "app/train.py").write_text(script.replace(END_OF_STEP, END_OF_STEP + PAUSE))
-    for mode, size in (("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "100Gi")):
+    for path in (EXAMPLE, PACED):
+        shutil.copy(path, plane.folder / "app")
+    volumes = [("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "100Gi"), ("ReadWriteMany", "100Gi")]
+    for number, (mode, size) in enumerate(volumes):
         spec = {"capacity": {"storage": size}, "accessModes": [mode], "hostPath": {"path": "/no"}}
-        volume = {"metadata": {"name": mode.lower()}, "spec": spec}
+        volume = {"metadata": {"name": f"volume-{number}"}, "spec": spec}
         plane.request("POST", "/api/v1/persistentvolumes", volume)
     kubelet = Kubelet(plane)
     try:

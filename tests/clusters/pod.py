@@ -85,7 +85,7 @@ class Pod:
             user=spec["securityContext"]["runAsUser"],
             folder=self._container.get("workingDir", "/app"),
             writable={
-                mount["mountPath"]: self._volume(mount["name"])
+                mount["mountPath"]: self.volume(mount["name"])
                 for mount in self._container.get("volumeMounts", [])
             },
             read_only=read_only,
@@ -154,7 +154,7 @@ class Pod:
         path.write_text("\n".join(lines) + "\n")
         return path
 
-    def _volume(self, name: str) -> Path:
+    def volume(self, name: str) -> Path:
         """Return a volume's folder. That of a claim is shared, and outlives the pod."""
         (volume,) = [each for each in self.manifest["spec"]["volumes"] if each["name"] == name]
         folder = self.folder / name

@@ -67,7 +67,8 @@ def test_the_guides_values_give_a_converted_script_its_ranks_at_the_first_start(
     tmp_path: Path,
 ) -> None:
     manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
-    (tmp_path / "mine.yaml").write_text(re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)[0])
+    blocks = re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)
+    (tmp_path / "mine.yaml").write_text(next(it for it in blocks if "--job-ranks" in it))
     command = [EXAMPLES.parent / "build/kubernetes/bin/helm", "template", CHART]
     rendered = subprocess.check_output([*command, "-f", tmp_path / "mine.yaml"], timeout=60)
     jobs = [it for it in yaml.safe_load_all(rendered) if it and it["kind"] == "Job"]

@@ -50,7 +50,8 @@ def test_the_guide_runs_as_it_is_written(slurm: Slurm) -> None:
         if step.verb == "power-off":
             slurm.fail(step.argument)
         type_commands(step, run)
-    Job(slurm, "1").expect_state("CANCELLED")
+    for job_id in ("1", "2"):
+        Job(slurm, job_id).expect_state("CANCELLED")
 
 
 def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm) -> None:
@@ -75,21 +76,6 @@ def documented_batch_script(words: str) -> str:
     page = (ROOT / "docs/integrations/slurm.md").read_text()
     (script,) = (it for it in re.findall(r"```bash\n(.*?)```", page, re.S) if words in it)
     return script
-
-
-def test_the_manuals_batch_script_resumes_from_memory_on_its_spare(slurm: Slurm) -> None:
-    script = documented_batch_script("--max-restarts")
-    smaller = script.replace("--nnodes 4 --nproc-per-node 8", "--nnodes 2 --nproc-per-node 1")
-    (slurm.home / "job.sbatch").write_text(smaller)
-    size = ("--nodes=3", "--gpus-per-node=1", "--cpus-per-task=1")
-    train = (f"{ROOT}/examples/ddp/in_memory.py", "--epochs=100000")
-    job = submit(slurm, *SMALL, *size, "job.sbatch", *train)
-    job.expect("epoch 3: loss", START_S)
-    slurm.fail(next(node for node in ("n2", "n3") if slurm.processes(node, f"-u {train[0]}")))
-    job.expect("resuming from the in-memory checkpoint", START_S)
-    job.expect(r"epoch \d+: loss")
-    (options,) = re.findall(r"everstep status (--.*)", job.log)
-    assert "step" in slurm.run("sh", "-c", f"everstep status {options}")
 
 
 def test_the_manuals_batch_script_saves_before_its_time_is_over(slurm: Slurm) -> None:

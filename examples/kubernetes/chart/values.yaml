@@ -12,10 +12,23 @@ options: []
 # More variables, written as in a container's `env`.
 env: []
 
+# Above 0, the job has no replica groups: this many pods train one model, and all their workers
+# restart after a failure. That is the mode for es.MemoryCheckpointer, and for an unchanged script.
+# The next three values apply only to it, and `groups` and `nodesPerGroup` do not.
+nodes: 0
+# This many further pods wait with their GPUs, and replace a lost one at once.
+spares: 0
+# The size of the weights and the optimizer state in one pod. The pod requests five times as much
+# memory for its checkpoints, and 8 GiB for each worker. A `memory` in `resources` wins.
+stateGiBPerNode: 0
+# How long the pods keep their checkpoint in memory while they wait for a missing pod.
+waitSeconds: 7200
+
 # Each replica group holds one copy of the model. A job needs two to survive a failure.
 groups: 2
 # The number of pods in each group.
 nodesPerGroup: 1
+
 # The number of GPUs in a pod, with a worker for each. With 0 a pod has one worker on the CPU.
 gpusPerNode: 8
 # A pod's other requests and limits, such as {requests: {cpu: 64, memory: 512Gi}}.
@@ -49,10 +62,11 @@ tokenSecret: ""
 # A group's Job fails once it has lost this many pods, or its containers have ended this often with
 # an error. That ends a job that gets nowhere. Raise it for nodes that are often preempted.
 # An excluded node uses up one retry with `cordonNodes`, and otherwise one at each restart.
+# With `nodes`, each pod may be replaced this often.
 retries: 20
 # How long Kubernetes waits before it replaces the pods of a node that it has found to be lost.
 lostNodeSeconds: 30
-# How long a terminating pod has to finish its step and to save.
+# How long a terminating pod has to finish its step and to write its checkpoint.
 terminationSeconds: 120
 # How many of the job's excluded nodes are tainted. Above 0, the pods get the right to change nodes.
 cordonNodes: 0

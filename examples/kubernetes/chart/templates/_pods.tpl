@@ -77,3 +77,11 @@ affinity:
 {{- define "everstep.workers" -}}
 {{ max 1 (min .Values.gpusPerNode (include "everstep.gpus" .)) }}
 {{- end }}
+
+{{/* A pod holds two copies of its state and two of another pod's, in 80 % of its free memory. */}}
+{{- define "everstep.memory" -}}
+{{- if not .Values.stateGiBPerNode }}
+{{- fail "with `nodes`, set `stateGiBPerNode` to the size of one pod's weights and optimizer state, or request `memory` in `resources`" }}
+{{- end }}
+{{- add (ceil (mulf 5 .Values.stateGiBPerNode)) (mul 8 (include "everstep.workers" .)) }}Gi
+{{- end }}

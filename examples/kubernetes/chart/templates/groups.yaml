@@ -6,19 +6,39 @@
 {{- if and .Values.cordonNodes .Values.serviceAccountName }}
 {{- fail "`cordonNodes` needs the chart's own account: leave `serviceAccountName` empty" }}
 {{- end }}
-{{- range $group := until (int .Values.groups) }}
+{{- $jobs := int .Values.groups }}
+{{- $nodes := int .Values.nodesPerGroup }}
+{{- if .Values.nodes }}
+{{- $jobs = 1 }}
+{{- $nodes = int .Values.nodes }}
+{{- if has "--job-ranks" .Values.options }}
+{{- fail "--job-ranks is for replica groups: remove it, or set `groups` instead of `nodes`" }}
+{{- end }}
+{{- if not (or ($resources.requests).memory ($resources.limits).memory) }}
+{{- $resources = merge $resources (dict "requests" (dict "memory" (include "everstep.memory" .))) }}
+{{- end }}
+{{- else if or .Values.spares .Values.stateGiBPerNode }}
+{{- fail "`spares` and `stateGiBPerNode` need `nodes`: set it to the number of pods that train" }}
+{{- end }}
+{{- range $group := until $jobs }}
 {{- with $ }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-{{ $group }}
+  name: {{ .Release.Name }}-{{ if .Values.nodes }}nodes{{ else }}{{ $group }}{{ end }}
   labels: {{- include "everstep.labels" . | nindent 4 }}
 spec:
   completionMode: Indexed
-  completions: {{ int .Values.nodesPerGroup }}
-  parallelism: {{ int .Values.nodesPerGroup }}
+  completions: {{ add $nodes .Values.spares }}
+  parallelism: {{ add $nodes .Values.spares }}
+  {{- if .Values.nodes }}
+  # One preemption of all pods would use up a limit that they share.
+  backoffLimitPerIndex: {{ int .Values.retries }}
+  maxFailedIndexes: {{ int .Values.spares }}
+  {{- else }}
   backoffLimit: {{ int .Values.retries }}
+  {{- end }}
   # There is no podFailurePolicy. With one, the pod of a node without power is never replaced.
   template:
     metadata:
@@ -39,6 +59,9 @@ spec:
       # The pod of an excluded node must end, so that another node gets its successor.
       restartPolicy: Never
       serviceAccountName: {{ .Release.Name }}-cordon
+      {{- else if .Values.nodes }}
+      restartPolicy: Never
+      automountServiceAccountToken: false
       {{- else }}
       # A new pod would come after a pause that doubles with each failure in the Job's life.
       restartPolicy: OnFailure
@@ -59,13 +82,18 @@ spec:
           workingDir: /job
           command: [everstep, run]
           args:
-            - --nnodes={{ int .Values.nodesPerGroup }}
+            - --nnodes={{ $nodes }}
             - --nproc-per-node={{ include "everstep.workers" . }}
             - --max-restarts=auto
             - --term-timeout={{ sub .Values.terminationSeconds 10 }}
             - --cordon-nodes={{ int .Values.cordonNodes }}
             # The lighthouse's node may still be pulling the image.
+            {{- if .Values.nodes }}
+            - --rdzv-conf=connect_timeout=600,join_timeout={{ int .Values.waitSeconds }}
+            - --restart-on-hang
+            {{- else }}
             - --rdzv-conf=connect_timeout=600
+            {{- end }}
             - --local-addr=$(POD_IP)
             {{- range concat .Values.options .Values.command }}
             {{- if kindIs "float64" . }}
@@ -75,8 +103,13 @@ spec:
             {{- end }}
           env:
             {{- include "everstep.variables" . | nindent 12 }}
+            {{- if .Values.nodes }}
+            # A new pod finds what torch.compile has compiled in the others.
+            - {name: TORCHINDUCTOR_CACHE_DIR, value: /job/compile-cache}
+            {{- else }}
             - {name: NUM_REPLICA_GROUPS, value: "{{ int .Values.groups }}"}
             - {name: REPLICA_GROUP_ID, value: "{{ $group }}"}
+            {{- end }}
             - name: POD_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}

@@ -1,0 +1,116 @@
+"""examples/slurm/in_memory.sbatch on a real Slurm cluster."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.clusters.exact_job import (
+    DEADLINE_S,
+    EPOCHS,
+    EXAMPLE,
+    PACED,
+    STEPS,
+    assert_same_weights,
+    steps_in,
+)
+from tests.clusters.slurm import slurm_cluster, submit
+
+pytestmark = pytest.mark.extra
+
+SBATCH = str(Path(__file__).parents[2] / "examples/slurm/in_memory.sbatch")
+TRAIN = (str(PACED), str(EXAMPLE), EPOCHS)
+
+
+@pytest.fixture
+def slurm():
+    with slurm_cluster() as cluster:
+        yield cluster
+
+
+def start(slurm, *arguments, nodes=3, partition="urgent", **variables):
+    variables |= {"OMP_NUM_THREADS": 1, "EVERSTEP_NO_STANDBY": 1}
+    exported = ",".join(f"{name}={value}" for name, value in variables.items())
+    size = (
+        f"--nodes={nodes}",
+        f"--partition={partition}",
+        "--gpus-per-node=1",
+        "--cpus-per-task=1",
+    )
+    return submit(slurm, *size, f"--export=ALL,{exported}", SBATCH, *arguments)
+
+
+def train_some_steps(job):
+    wanted = len(steps_in(job.log)) + 20
+    job.wait(lambda: len(steps_in(job.log)) > wanted, DEADLINE_S, "it trains")
+
+
+def second_training_node(slurm, job):
+    nodes = slurm.run("scontrol", "show", "hostnames", job.ask("NodeList")).split()
+    return next(node for node in nodes[1:] if slurm.processes(node, f"-u {PACED}"))
+
+
+def finish(slurm, job):
+    (slurm.home / "hurry").touch()
+    job.expect_state("COMPLETED", DEADLINE_S)
+    print(job.log)
+
+
+def test_two_time_limits_and_a_lost_node_change_no_weight(undisturbed, slurm):
+    job = start(slurm, *TRAIN)
+    for _ in range(2):
+        train_some_steps(job)
+        # Slurm now finds that the end is near enough for the signal.
+        slurm.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=5")
+        job.expect_state("PENDING", DEADLINE_S)
+        slurm.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
+        assert not (slurm.home / "output/model.pt").exists()
+        job.start_again()
+    train_some_steps(job)
+    steps = steps_in(job.log)
+    assert steps == list(range(1, len(steps) + 1)), job.log
+
+    node = second_training_node(slurm, job)
+    assert "1 spare left" in slurm.run("everstep", "why", host=node)
+    slurm.fail(node)
+    job.expect(f"node {node} was lost", DEADLINE_S)
+    job.expect("resuming from the in-memory checkpoint", DEADLINE_S)
+    finish(slurm, job)
+    assert job.ask("Restarts") == "2"
+    assert_same_weights(slurm.home, undisturbed)
+
+
+def test_without_a_spare_the_job_is_requeued_whichever_node_is_lost(undisturbed, slurm):
+    job = start(slurm, *TRAIN, nodes=2, SPARES=0, WAIT_SECONDS=20)
+    for choose in (lambda: second_training_node(slurm, job), lambda: job.ask("BatchHost")):
+        train_some_steps(job)
+        slurm.fail(choose())
+        job.expect_state("PENDING", DEADLINE_S)
+        job.start_again()
+    finish(slurm, job)
+    assert steps_in(job.log).count(1) == 1
+    assert_same_weights(slurm.home, undisturbed)
+
+
+def test_a_preempted_job_repeats_no_step(undisturbed, slurm):
+    job = start(slurm, *TRAIN, partition="main")
+    train_some_steps(job)
+    urgent = submit(slurm, "--partition=urgent", "--nodes=5", "--exclusive", "--wrap=true")
+    urgent.expect_state("COMPLETED", DEADLINE_S)
+    job.start_again()
+    finish(slurm, job)
+    assert steps_in(job.log) == list(range(1, STEPS + 1))
+    assert_same_weights(slurm.home, undisturbed)
+
+
+def test_a_script_that_fails_is_not_requeued(slurm):
+    job = start(slurm, "--max-restarts=1", "--no-python", "false")
+    job.expect_state("FAILED")
+    assert job.ask("Restarts") == "0"
+
+
+def test_nodes_that_are_always_unhealthy_do_not_requeue_the_job_forever(slurm):
+    job = start(slurm, "--health-check=false", "--no-python", "true", nodes=1, LOSSES_MAX=2)
+    job.wait(lambda: job.ask("Restarts") == "1", DEADLINE_S, "it is requeued")
+    job.start_again()
+    job.expect_state("FAILED")
+    assert "2 runs in a row have lost nodes" in job.log
