@@ -14,6 +14,7 @@ With --compile the nodes share torch's cache, as in the Slurm and Kubernetes exa
 """
 
 import argparse
+import contextlib
 import itertools
 import os
 import signal
@@ -55,7 +56,7 @@ class Cluster:
             self._add_node()
         self._wait_for_steps(STEPS_BEFORE_KILL[self._case])
         if self._case != "torchrun":
-            self._job.until(lambda: all(map(Process.standbys, self._nodes)), "standbys are ready")
+            self._job.until(lambda: all(map(_has_final_standby, self._nodes)), "standbys are ready")
         self._job.pause(1.0)
 
         old_pids = [node.reports[-1]["pid"] for node in self._nodes[:2]]
@@ -102,6 +103,13 @@ class Cluster:
         self._job.until(
             lambda: all(len(_times(it, "step")) >= count for it in training), "it trains"
         )
+
+
+def _has_final_standby(node: Process) -> bool:
+    """After slow imports a node first has a standby with torch alone, and then replaces it."""
+    with contextlib.suppress(OSError):
+        return any("tokenizers" in Path(f"/proc/{pid}/maps").read_text() for pid in node.standbys())
+    return False
 
 
 def _times(node: Process, phase: str) -> list[float]:
