@@ -51,27 +51,36 @@ on_each_node() {
     --rdzv-backend c10d --rdzv-endpoint "$first:$port" --rdzv-conf "join_timeout=$WAIT_SECONDS" \
     --max-restarts 10 --restart-on-hang --term-timeout "$STOP_SECONDS" "$@" &
   agent=$!
+  if ((SLURM_NODEID < 4)); then watch_first_node &>/dev/null & fi
   # A signal ends `wait`, too.
   while kill -0 $agent 2>/dev/null; do wait $agent; done
   wait $agent
   code=$?
   echo $code >"$folder/ended/$SLURMD_NODENAME"
-  [ "$SLURMD_NODENAME" = "$first" ] || [ $code != 91 ] || requeue_without_first_node
+  until wait; do :; done
   exit $code
 }
 
-# The lighthouse is gone. If this script has died with it, Slurm would keep the job until its time limit.
-requeue_without_first_node() {
-  [ ! -e "$folder/ended/$first" ] && mkdir "$folder/ended/.once" 2>/dev/null || return
-  # Slurm may take SlurmdTimeout, by default 300 s, to notice a dead node.
-  for _ in {1..60}; do
-    sleep 10
-    nodes=$(squeue --noheader --states RUNNING --jobs "$self" --format %N) && [ -n "$nodes" ] || continue
-    nodes=$(scontrol show hostnames "$nodes") || continue
-    grep -qxF "$first" <<<"$nodes" && continue
-    requeue || scancel "$self"
-    return
+# If this script dies with the first node, Slurm keeps the job until its time limit. So stop it, and requeue it.
+watch_first_node() {
+  trap '' USR1 TERM
+  until is_first_node_lost; do
+    for ((second = 0; second <= WAIT_SECONDS / 3; second++)); do
+      [ -e "$folder/ended/$first" ] && return
+      sleep 1
+    done
   done
+  mkdir "$folder/ended/.once" || return
+  scancel --signal=USR1 "$self"
+  SECONDS=0
+  until (($(ls "$folder/ended" | wc -l) >= $(wc -l <<<"$nodes") || SECONDS > STOP_SECONDS)); do sleep 1; done
+  rm -f "$folder/signalled"
+  if grep -rqx 0 "$folder/ended" || ! requeue; then scancel "$self"; fi
+}
+
+is_first_node_lost() {
+  nodes=$(squeue --noheader --states RUNNING --jobs "$self" --format %N) && [ -n "$nodes" ] &&
+    nodes=$(scontrol show hostnames "$nodes") && ! grep -qxF "$first" <<<"$nodes"
 }
 
 requeue() {
@@ -92,7 +101,7 @@ echo "everstep status --lighthouse $first:$port --job $EVERSTEP_JOB_ID --token-f
 # After scancel or a preemption, exit when srun has. Slurm itself requeues a preempted job.
 trap 'exit 92' TERM
 
-export -f on_each_node requeue_without_first_node requeue
+export -f on_each_node watch_first_node is_first_node_lost requeue
 srun --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
   bash -c 'on_each_node "$@"' bash "$@"
 

@@ -80,7 +80,7 @@ def test_two_time_limits_and_a_lost_node_change_no_weight(undisturbed, slurm):
 
 
 def test_without_a_spare_the_job_is_requeued_whichever_node_is_lost(undisturbed, slurm):
-    job = start(slurm, *TRAIN, nodes=2, SPARES=0, WAIT_SECONDS=20)
+    job = start(slurm, *TRAIN, nodes=2, SPARES=0, WAIT_SECONDS=15, STOP_SECONDS=20)
     for choose in (lambda: second_training_node(slurm, job), lambda: job.ask("BatchHost")):
         train_some_steps(job)
         slurm.fail(choose())
