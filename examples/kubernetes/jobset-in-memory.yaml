@@ -15,6 +15,8 @@ spec:
           parallelism: 5
           backoffLimitPerIndex: 10 # a pod that fails is replaced, but a job that gets nowhere must end
           maxFailedIndexes: 1 # the spares
+          successPolicy:
+            rules: [{succeededCount: 4}] # --nnodes, so that a pending spare does not keep the Job running
           # With this policy the pod of a node that has lost its power waits for an operator: docs/reference/clusters.md.
           podFailurePolicy:
             rules:

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from tests.clusters.exact_job import EPOCHS, STEPS, assert_same_weights, steps_in
-from tests.clusters.kubernetes import EXAMPLES
+from tests.clusters.kubernetes import EXAMPLES, NODES
 
 pytestmark = pytest.mark.extra
 
@@ -32,6 +32,7 @@ def apply_jobset(cluster):
     (replicated,) = jobset["spec"]["replicatedJobs"]
     spec = replicated["template"]["spec"] | {"completions": 3, "parallelism": 3}
     spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-uid": "one"}}
+    spec["successPolicy"]["rules"][0]["succeededCount"] = 2
     (agent,) = spec["template"]["spec"]["containers"]
     agent["args"][-1:] = ["--nnodes=2", "--nproc-per-node=1", *COMMAND]
     agent["resources"]["requests"]["memory"] = "13Gi"
@@ -61,12 +62,10 @@ def delete_all_pods(cluster, *selection):
 
 def finish(cluster):
     """Let the job end, and return its working directory."""
-    cluster.wait(
-        "no pod is missing", lambda: sum(pod.exit_code is None for pod in cluster.pods(JOB)) == 3
-    )
     folder = cluster.pods(JOB)[-1].volume("job")
     (folder / "hurry").touch()
-    cluster.wait("the job is complete", lambda: cluster.job_is(JOB, "Complete"))
+    # A Job is not Complete while a dead node still has one of its pods.
+    cluster.wait("the job has succeeded", lambda: cluster.job_is(JOB, "SuccessCriteriaMet"))
     return folder
 
 
@@ -87,6 +86,8 @@ def test_under_the_chart_a_power_cut_and_the_loss_of_all_pods_change_no_weight(
     steps = steps_of(cluster)
     assert steps == list(range(1, len(steps) + 1))
 
+    # The next spare finds no node, which must not keep the Job from ending.
+    cluster.kubectl("cordon", *NODES)
     cluster.kubelet.cut_power(pod_of_rank_0(cluster).node)
     train_some_steps(cluster)
     assert "resuming from the in-memory checkpoint" in pod_of_rank_0(cluster).log

@@ -36,6 +36,9 @@ spec:
   # One preemption of all pods would use up a limit that they share.
   backoffLimitPerIndex: {{ int .Values.retries }}
   maxFailedIndexes: {{ int .Values.spares }}
+  # A spare that is still pending at the end would start then, and wait for a job that is over.
+  successPolicy:
+    rules: [{succeededCount: {{ $nodes }}}]
   {{- else }}
   backoffLimit: {{ int .Values.retries }}
   {{- end }}
