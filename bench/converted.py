@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 import torch.distributed as dist
 from steady_state import BATCH_SIZE, BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures
-from workers.figures import cell, spread
+from workers.figures import cell, mean_and_margin, spread
 from workers.job import Job, Process, Report, free_port
 from workers.machine_load import cpu_s
 
@@ -167,6 +167,13 @@ def processor_ratio(converted: list[Block], plain: list[Block]) -> float:
     return round(ratio, 3)
 
 
+def extra_percent(converted: list[Block], plain: list[Block]) -> list[float]:
+    """Return the mean elapsed time over DDP's, as timeline.py does, and two standard errors."""
+    plain_s = statistics.mean(it.seconds for it in plain)
+    pairs = zip(converted, plain, strict=True)
+    return mean_and_margin([100 * (ours.seconds - its.seconds) / plain_s for ours, its in pairs])
+
+
 def measure_steps(size: str, ranks: int, views: str, count: int) -> dict[str, Any]:
     starts = [
         time_one_start(size, ranks, views, min(BLOCKS_PER_START, count - done))
@@ -177,6 +184,7 @@ def measure_steps(size: str, ranks: int, views: str, count: int) -> dict[str, An
     return {
         "plain": figures(plain, plain),
         "converted": figures(converted, plain),
+        "elapsed_percent": extra_percent(converted, plain),
         "processor_ratio": processor_ratio(converted, plain),
         "ratios_of_starts": [processor_ratio(it["converted"], it["plain"]) for it in starts],
     }
@@ -214,11 +222,11 @@ def measure_kills(kills: int) -> dict[str, Any]:
 
 def show(rows: list[dict[str, Any]], kills: dict[str, Any]) -> None:
     for row in rows:
-        low, median, high = row["converted"]["percent_over_ddp"]
+        mean, margin = row["elapsed_percent"]
         ratios = row["ratios_of_starts"]
         print(
             f"groups of {row['ranks']}, views {row['views']}: "
-            f"time over DDP {median:+.1f} % ({low:+.1f} to {high:+.1f}); "
+            f"time over DDP {mean:+.1f} ± {margin:.1f} %; "
             f"processor time {row['processor_ratio']:.3f} ({min(ratios):.3f} to {max(ratios):.3f}) "
             f"of DDP's {row['plain']['processor_ms']:.0f} ms; "
             f"a rank's memory {row['memory']:+.2f} models"
