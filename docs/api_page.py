@@ -49,6 +49,9 @@ API = {
         "RngState": "",
     },
     "Trainer adapters": {
+        "integrations.huggingface.checkpoint_in_memory": "",
+        "integrations.lightning.MemoryCheckpointCallback": "",
+        "integrations.torchtitan.checkpoint_in_memory": "",
         "integrations.huggingface.prepare": "",
         "integrations.accelerate.prepare": "",
         "integrations.lightning.EverstepStrategy": "",
@@ -137,9 +140,12 @@ NOT_CONSTRUCTED = (
 )
 # Importing these needs a trainer, so they are read from their source files.
 SOURCE_FILES = {
-    "integrations.huggingface.prepare": "integrations/huggingface/__init__.py",
+    "integrations.huggingface.checkpoint_in_memory": "integrations/memory/huggingface.py",
+    "integrations.lightning.MemoryCheckpointCallback": "integrations/memory/lightning.py",
+    "integrations.torchtitan.checkpoint_in_memory": "integrations/memory/torchtitan.py",
+    "integrations.huggingface.prepare": "integrations/huggingface/replica_group.py",
     "integrations.accelerate.prepare": "integrations/accelerate.py",
-    "integrations.lightning.EverstepStrategy": "integrations/lightning/__init__.py",
+    "integrations.lightning.EverstepStrategy": "integrations/lightning/strategy.py",
     "integrations.lightning.FaultToleranceCallback": "integrations/lightning_callback.py",
     "integrations.torchtitan.over_groups": "integrations/torchtitan.py",
 }

@@ -12,7 +12,7 @@ scripts/venv-on-top.sh "$base/bin/python" "$venv"
 sed "1s,.*,#!$(pwd -P)/$venv/bin/python," "$base/bin/everstep" >"$venv/bin/everstep"
 chmod +x "$venv/bin/everstep"
 # LightningCLI does not support jsonargparse 5.
-"${install[@]}" transformers accelerate peft bitsandbytes lightning torchdata datasets webdataset tyro einops \
+"${install[@]}" transformers accelerate trl peft bitsandbytes lightning torchdata datasets webdataset tyro einops \
   tensorboard triton wandb 'jsonargparse[signatures]<5' deepspeed expecttest torchao omegaconf diffusers s3fs 'moto[s3]' flask flask-cors
 # By the dependencies that they declare, these do not go with the others.
 "${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft

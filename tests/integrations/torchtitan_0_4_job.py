@@ -10,34 +10,14 @@ import hashlib
 import json
 import os
 import sys
-import types
 from dataclasses import dataclass, fields
 from pathlib import Path
 
 import torch
-from torch.distributed.fsdp import FSDPModule
+
+from tests.integrations.torchtitan_on_cpus import pretend_that_the_cpu_is_a_gpu
 
 PLAN = json.loads(os.environ["PLAN"])
-SEQUENCE = 16
-
-
-def pretend_that_the_cpu_is_a_gpu():
-    cpu = types.SimpleNamespace(**{it: getattr(torch.cpu, it) for it in torch.cpu.__all__})
-    cpu.get_device_name = lambda _: "CPU"
-    cpu.memory_stats = lambda _: {}
-    cpu.current_device = lambda: 0
-    cpu.get_device_properties = lambda _: types.SimpleNamespace(total_memory=1)
-    cpu.reset_peak_memory_stats = cpu.empty_cache = lambda: None
-    torch._utils._get_available_device_type = lambda: "cpu"
-    torch._utils._get_device_module = lambda _: cpu
-    divide = FSDPModule.set_gradient_divide_factor
-
-    def divide_after_sum(module, factor):
-        """Gloo lacks the reduction that a factor asks for."""
-        divide(module, factor)
-        module.set_force_sum_reduction_for_comms(True)
-
-    FSDPModule.set_gradient_divide_factor = divide_after_sum
 
 
 if __name__ == "__main__":
@@ -46,28 +26,11 @@ if __name__ == "__main__":
 
     sys.exit(main())
 
-from examples import torchtitan_recipe
 from torchtitan.components.optim.ema import EMA
-from torchtitan.models.common.attention.attention import InnerAttention
 from torchtitan.trainer import Trainer
 
+from tests.integrations.torchtitan_0_4_model import small_llama
 from tests.integrations.troubles import Troubles
-
-
-class CpuAttention(InnerAttention):
-    """torchtitan's own need a GPU."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(InnerAttention.Config):
-        pass
-
-    def __init__(self, config):
-        super().__init__()
-
-    def forward(self, q, k, v, **_):
-        by_head = [it.transpose(0, 1) for it in (q, k, v)]
-        attend = torch.nn.functional.scaled_dot_product_attention
-        return attend(*by_head, is_causal=True, enable_gqa=True).transpose(0, 1)
 
 
 def digest_of(tensors):
@@ -123,14 +86,7 @@ class Watched(Trainer):
 
 
 def tiny():
-    config = torchtitan_recipe.llama(SEQUENCE)
-    del config.model.layers[1:]
-    config.model.layers[0].attention.inner_attention = CpuAttention.Config()
-    config.model.local_compile_regions = []
-    config.activation_remat = None
-    config.debug.seed = 1
-    config.training.mixed_precision_param = "float32"
-    config.training.disable_cuda_graphs = True
+    config = small_llama()
     config.training.steps = PLAN["steps"]
     config.training.num_tokens_per_train_step = PLAN.get("tokens", -1)
     config.checkpointer.interval = 10

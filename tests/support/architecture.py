@@ -43,7 +43,8 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     | {"engine", "running_function", "inspection", "collectives", "recovery", "monitor", "link"},
     "train": SHELLS_ALL | {"train", "engine", "inspection", "collectives", "recovery", "monitor"},
     "integrations": SHELLS_ALL
-    | {"integrations", "train", "engine", "recovery", "inprocess", "monitor", "link"},
+    | {"integrations", "train", "engine", "recovery", "inprocess", "monitor", "link"}
+    | {"memory", "inspection"},
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
     # A campaign shares no code with what it judges. `import_hooks` knows nothing of training, and
     # imports nothing of ours, so the probe still loads none of the product into a rival's workers.

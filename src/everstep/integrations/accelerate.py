@@ -26,13 +26,13 @@ import torch
 from everstep.engine.api import Trait
 from everstep.engine.state.live_state import check_sendable
 from everstep.errors import ConfigError
+from everstep.integrations.overrides import override_methods
 from everstep.integrations.trainer import (
     NOT_FINITE,
     FiniteWeights,
     ReplicaGroupLoader,
     announced_workers,
     make_manager,
-    override_methods,
     warn_of_diverged,
 )
 from everstep.integrations.trainer_saves import TrainerSaves, replace_when_whole

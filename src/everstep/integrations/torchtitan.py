@@ -1,4 +1,6 @@
-"""Runs torchtitan over replica groups that may fail, with any of its configurations.
+"""Protects torchtitan, with any of its configurations.
+
+`checkpoint_in_memory` is in memory/torchtitan.py. The rest of this file is for replica groups:
 
     --module everstep.integrations.torchtitan --config torchtitan_recipes.models.llama3.llama3_8b
 
@@ -14,24 +16,32 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
+from everstep.integrations.memory.torchtitan import checkpoint_in_memory
 from everstep.integrations.versions import check_version, lacks
 
+__all__ = ["checkpoint_in_memory", "over_groups"]
 
-def _import_adapter() -> Any:
-    """Import our module for the installed torchtitan. Raises ConfigError if none fits.
+
+def _find_adapter() -> str:
+    """Name our module for the installed torchtitan. Raises ConfigError if none fits.
 
     This goes by the trainer's methods, since torchtitan's version number stays the same for months.
     """
     check_version("torchtitan")
     trainer = importlib.import_module("torchtitan.trainer").Trainer
     if hasattr(trainer, "engine_cls"):
-        return importlib.import_module("everstep.integrations.torchtitan_0_4")
+        return "everstep.integrations.torchtitan_0_4"
     if hasattr(trainer, "forward_backward_step"):
-        return importlib.import_module("everstep.integrations.torchtitan_0_3")
+        return "everstep.integrations.torchtitan_0_3"
     raise lacks("torchtitan", "trainer like that of 0.3 or 0.4")
 
 
-_adapter = _import_adapter()
+_ADAPTER = _find_adapter()
+
+
+def _adapter() -> Any:
+    """Import the code for replica groups, which in-memory checkpoints do not need."""
+    return importlib.import_module(_ADAPTER)
 
 
 def __getattr__(name: str) -> Callable[[], Any]:
@@ -46,9 +56,9 @@ def __getattr__(name: str) -> Callable[[], Any]:
     if not module:
         raise ConfigError(
             f"--config {name} lacks the module: put your former --module in front of it, as in "
-            f"--config {_adapter.EXAMPLE_MODULE}.{name}"
+            f"--config {_adapter().EXAMPLE_MODULE}.{name}"
         )
-    return lambda: over_groups(_adapter.load_config(module, function))
+    return lambda: over_groups(_adapter().load_config(module, function))
 
 
 def over_groups(config: Any) -> Any:
@@ -93,11 +103,11 @@ def over_groups(config: Any) -> Any:
     # from the old owner and makes it the owner of the new Config. Its result is not needed.
     types.new_class(
         "Trainer",
-        (_adapter.Trainer, config._owner),
+        (_adapter().Trainer, config._owner),
         exec_body=lambda namespace: namespace.update(Config=Config),
     )
     # A CUDA graph cannot capture an average over groups that come and go.
-    _adapter.switch_off_cuda_graphs(config)
+    _adapter().switch_off_cuda_graphs(config)
     return Config(
         **{field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
     )

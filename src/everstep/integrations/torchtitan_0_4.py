@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
+from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.torchtitan_trainer import ReplicaGroupTrainer
-from everstep.integrations.trainer import override_methods, wrap_methods
 from everstep.train.manager import engine_of
 
 EXAMPLE_MODULE = "torchtitan_recipes.models.llama3"

@@ -4,10 +4,9 @@ Each of these trainers believes that it trains alone. So it needs a loader that 
 replica group's batches. trainer_saves.py lets one group write checkpoints for all.
 """
 
-import functools
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -17,7 +16,6 @@ from everstep.engine.api import Trait
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
-from everstep.integrations.versions import OLDEST, lacks
 from everstep.recovery.loader_batches import loader_like
 from everstep.settings.config import PLACE_ARGUMENTS
 from everstep.train import formats
@@ -32,39 +30,6 @@ NOT_FINITE = "not-finite"
 _DEFAULT_TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
 
 log = logging.getLogger("everstep")
-
-
-def override_methods(owner: Any, *methods: Callable[..., Any]) -> Callable[[], None]:
-    """Replace each method of `owner` by the one in `methods` that has the same name.
-
-    Afterwards `owner.NAME(...)` calls `method(original, ...)`. Return a function that undoes this.
-    Raises ConfigError if the installed version of the library lacks one of the methods.
-    """
-    return _override(owner, {method.__name__: method for method in methods})
-
-
-def wrap_methods(owner: Any, wrapper: Callable[..., Any], *names: str) -> Callable[[], None]:
-    """Do as `override_methods`, with one replacement for all the methods of these names."""
-    return _override(owner, dict.fromkeys(names, wrapper))
-
-
-def _override(owner: Any, methods: Mapping[str, Callable[..., Any]]) -> Callable[[], None]:
-    earlier = {name: vars(owner)[name] for name in methods if name in vars(owner)}
-    for name, method in methods.items():
-        original = getattr(owner, name, None)
-        if original is None:
-            # The owner may be of a subclass that the script or another library has defined.
-            packages = (kind.__module__.partition(".")[0] for kind in reversed(type(owner).__mro__))
-            library = next(package for package in packages if package in OLDEST)
-            raise lacks(library, f"{type(owner).__name__}.{name}")
-        setattr(owner, name, functools.partial(method, original))
-
-    def undo() -> None:
-        for name in methods:
-            vars(owner).pop(name, None)
-        vars(owner).update(earlier)
-
-    return undo
 
 
 def make_manager(

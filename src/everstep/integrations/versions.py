@@ -6,6 +6,7 @@
 import importlib
 import logging
 import re
+from typing import Any
 
 from everstep.errors import ConfigError
 
@@ -44,6 +45,13 @@ def lacks(library: str, what: str) -> ConfigError:
         f"{library} {installed} has no {what}. Everstep needs {library} {OLDEST[library]} or newer: "
         "install one of the releases that `everstep help trainers` lists"
     )
+
+
+def require(library: str, owner: Any, *names: str) -> None:
+    """Raise ConfigError unless this class or module of the library has all of these attributes."""
+    for name in names:
+        if not hasattr(owner, name):
+            raise lacks(library, f"{owner.__name__}.{name}")
 
 
 def _numbers(version: str) -> list[int]:

@@ -13,8 +13,9 @@ import torch
 from torch.utils.data import IterableDataset
 
 from everstep.errors import ConfigError
+from everstep.integrations.overrides import override_methods
 from everstep.integrations.planned_batches import has_plain_order
-from everstep.integrations.trainer import ReplicaGroupLoader, announced_workers, override_methods
+from everstep.integrations.trainer import ReplicaGroupLoader, announced_workers
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sampler import DistributedSampler
 

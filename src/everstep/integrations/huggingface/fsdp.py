@@ -2,7 +2,7 @@
 
 accelerate goes on as under torchrun, with this group as its world: it shards the model, divides an
 evaluation among the ranks, and gathers the weights for a checkpoint. So all ranks of a group must
-save and load together. __init__.py adds the other groups.
+save and load together. replica_group.py adds the other groups.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from everstep.engine.api import Trait
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface.loop import replaced_function
-from everstep.integrations.trainer import override_methods, wrap_methods
+from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.settings.worker_environment import Grouping, grouping
 from everstep.train.manager import engine_of
 

@@ -1,14 +1,14 @@
 """Opens and feeds the loggers of Hugging Face's Trainer, such as TensorBoard and W&B.
 
 Loggers are callbacks of the Trainer, and write only in the job's main process. When its replica
-group dies, a process of another group takes that role. __init__.py calls these functions.
+group dies, a process of another group takes that role. replica_group.py calls these functions.
 """
 
 import functools
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.integrations.trainer import wrap_methods
+from everstep.integrations.overrides import wrap_methods
 from everstep.integrations.trainer_saves import LoggerGuard
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import override_methods, wrap_methods
+from everstep.integrations.overrides import override_methods, wrap_methods
 
 
 class Plan(NamedTuple):

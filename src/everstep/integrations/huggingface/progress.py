@@ -1,6 +1,6 @@
 """The progress of Hugging Face's Trainer, as a joining group gets it.
 
-The progress is the Trainer's `TrainerState` and the state of its callbacks. __init__.py
+The progress is the Trainer's `TrainerState` and the state of its callbacks. replica_group.py
 registers it with the Manager, beside the model, the optimizer and the sampler.
 
 Its *totals* are `total_flos`, `num_input_tokens_seen` and the `num_tokens` of trl's trainers. A

@@ -24,7 +24,7 @@ import xxhash
 
 from everstep.damaged_files import is_damaged, is_damaged_zip
 from everstep.errors import ConfigError, RecoveryFailed
-from everstep.integrations.trainer import override_methods
+from everstep.integrations.overrides import override_methods
 from everstep.monitor import agent_notes
 from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager, engine_of

@@ -10,7 +10,7 @@ from typing import Any
 
 from everstep.integrations.lightning.stock import close_files
 from everstep.integrations.lightning_package import import_lightning
-from everstep.integrations.trainer import wrap_methods
+from everstep.integrations.overrides import wrap_methods
 from everstep.integrations.trainer_saves import LoggerGuard
 
 # Which package this base class comes from is known only at run time, so mypy cannot check it.

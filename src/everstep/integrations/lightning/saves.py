@@ -18,12 +18,8 @@ from everstep.damaged_files import is_damaged_zip, storage_error_in
 from everstep.errors import ConfigError
 from everstep.integrations.lightning.stock import callbacks_of
 from everstep.integrations.lightning_package import import_lightning
-from everstep.integrations.trainer import (
-    NOT_FINITE,
-    FiniteWeights,
-    override_methods,
-    warn_of_diverged,
-)
+from everstep.integrations.overrides import override_methods
+from everstep.integrations.trainer import NOT_FINITE, FiniteWeights, warn_of_diverged
 from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_whole
 from everstep.train.manager import Manager
 

@@ -1,0 +1,19 @@
+"""In-memory checkpoints for trainers. Nothing here imports the integrations for replica groups.
+
+Every adapter works in the same way:
+
+- It saves when the trainer has read the first batch of a step. The previous step's evaluation and
+  disk checkpoint are complete by then.
+- It saves the tensors that the rank holds. The trainer's own save would gather them.
+- After a restart it loads twice. The first load replaces the trainer's read from disk, and the
+  trainer then begins the checkpoint's epoch. The second comes at the point of the save, and undoes
+  what the trainer's hooks have done on the way there.
+
+Read the files in this order:
+
+    steps.py        drives the Session of everstep.memory from a trainer's steps
+    loader.py       takes the place of a training loader, so that its position is known
+    attributes.py   warns about state in subclasses and callbacks that is not saved
+    huggingface.py, lightning.py, torchtitan.py
+                    each has all the private names that are used of its trainer
+"""

@@ -1,0 +1,409 @@
+"""In-memory checkpoints for Hugging Face's Trainer and its subclasses, such as those of TRL.
+
+The Trainer fixes its first epoch and batch before any callback runs. So after a restart it is told to
+resume from a temporary folder, which has only an empty trainer_state.json, and its methods that would
+load anything else are replaced. A release that loads in some other way finds nothing, and raises.
+"""
+
+import contextlib
+import functools
+import importlib
+import json
+import os
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+
+from everstep.errors import ConfigError
+from everstep.integrations.memory.loader import Pass, untracked
+from everstep.integrations.memory.steps import Arguments, TrainerSteps, by_class
+from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.integrations.versions import check_version, require
+from everstep.memory.contents.adapters import has_state_dict
+from everstep.memory.contents.deepspeed import is_engine
+from everstep.memory.loaders.bookmark import END
+from everstep.memory.options import WRITE_EVERY_S
+
+Original = Callable[..., Any]
+
+_LOADING = (
+    "_load_from_checkpoint",
+    "_load_optimizer_and_scheduler",
+    "_load_scaler",
+    "_load_rng_state",
+)
+_METHODS = (
+    *_LOADING,
+    *("_inner_training_loop", "_load_callback_state", "_maybe_log_save_evaluate"),
+    *("get_batch_samples", "get_train_dataloader", "set_initial_training_values", "training_step"),
+)
+# These attributes of a trainer are saved, if its release has them.
+_COUNTERS = (
+    "current_flos",
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+)
+_TRL_STATE = (
+    *("_metrics", "_total_train_tokens", "_step", "_buffered_inputs"),
+    *("entropy_coef", "_last_world_entropy", "_entropy_window_stats"),
+)
+# These change too, but are saved in another way, or do not matter to the next step.
+_OTHER_ATTRIBUTES = (
+    *("_tr_loss", "current_gradient_accumulation_steps", "optimizer", "gather_function"),
+    *("_logs", "_current_train_step_time", "_last_loaded_step"),
+)
+# These fields of the TrainerState follow from this job's arguments and nodes.
+_OF_THIS_JOB = (
+    *("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps"),
+    *("is_local_process_zero", "is_world_process_zero"),
+)
+
+_OWN_LOOP = (
+    "checkpoint_in_memory() cannot follow {}, which has its own training loop or reads its batches "
+    "in another way. Remove the call, or use es.MemoryCheckpointer in that loop"
+)
+_SKIPS_METHOD = (
+    "a resume from memory does not call {}(). If that restores state of your own, define "
+    "state_dict() and load_state_dict() in that class, or pass the state as `objects`"
+)
+
+
+def checkpoint_in_memory(
+    trainer: Any,
+    objects: Mapping[str, object] | None = None,
+    *,
+    every_steps: int | None = None,
+    name: str = "",
+    directory: str | os.PathLike[str] | None = None,
+    write_every_s: float = WRITE_EVERY_S,
+    seek: str = "auto",
+) -> None:
+    """Give a `transformers.Trainer`, or a subclass, in-memory checkpoints.
+
+    Call this on every rank, before `trainer.train()`. That then resumes from memory or from
+    `directory`, and uses its `resume_from_checkpoint` only if neither has a checkpoint. The trainer
+    keeps its own DDP, FSDP or DeepSpeed, and its checkpoints on disk.
+
+    `objects` is any state besides the trainer's own. It and the other arguments are those of
+    `es.MemoryCheckpointer`, and `seek` is that of its `enumerate()`. To train a second time, call
+    this again with another `name`.
+
+    Raises ConfigError for a transformers older than 4.57, `auto_find_batch_size`, layer-wise
+    optimizers, and DeepSpeed's NVMe offload and sequence parallelism.
+    """
+    _check(trainer)
+    arguments = Arguments.checked(
+        objects,
+        seek,
+        every_steps=every_steps,
+        name=name,
+        directory=directory,
+        write_every_s=write_every_s,
+    )
+    own_train = trainer.train
+    if isinstance(own_train, functools.partial) and own_train.func is _train:
+        own_train = own_train.args[0]
+    trainer.train = functools.partial(_train, own_train, trainer, arguments)
+
+
+def _module() -> Any:
+    return importlib.import_module("transformers.trainer")
+
+
+def _check(trainer: Any) -> None:
+    check_version("transformers")
+    check_version("accelerate")
+    if not isinstance(trainer, _module().Trainer):
+        raise ConfigError(
+            f"checkpoint_in_memory() takes a transformers.Trainer, not a {type(trainer).__name__}"
+        )
+    require("transformers", _module().Trainer, *_METHODS)
+    require("transformers", _module(), "deepspeed_load_checkpoint", "skip_first_batches")
+    args = trainer.args
+    parallelism = getattr(trainer.accelerator, "parallelism_config", None)
+    plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
+    zero = plugin.deepspeed_config.get("zero_optimization", {}) if plugin else {}
+    offloads = [zero.get(it) or {} for it in ("offload_optimizer", "offload_param")]
+    unsupported = {
+        "auto_find_batch_size": args.auto_find_batch_size,
+        "a layer-wise optimizer": "layerwise" in args.optim,
+        "DeepSpeed's sequence parallelism": getattr(parallelism, "sp_enabled", False),
+        "DeepSpeed's NVMe offload": any(it.get("device") == "nvme" for it in offloads),
+    }
+    for setting, is_set in unsupported.items():
+        if is_set:
+            raise ConfigError(
+                f"checkpoint_in_memory() does not work with {setting}. Train without that, or "
+                "remove the call and resume from the Trainer's own checkpoints"
+            )
+
+
+def _train(
+    own_train: Original, trainer: Any, arguments: Arguments, /, *args: Any, **kwargs: Any
+) -> Any:
+    steps = TrainerSteps.open(arguments)
+    if steps is None:
+        return own_train(*args, **kwargs)
+    if steps.target is not None:
+        # This leaves out `resume_from_checkpoint`, which is the first argument.
+        kwargs.pop("resume_from_checkpoint", None)
+        args = (None, *args[1:]) if args else ()
+    with contextlib.closing(steps), contextlib.ExitStack() as undo:
+        _Training(trainer, steps).install(undo)
+        return own_train(*args, **kwargs)
+
+
+class _Place(msgspec.Struct, kw_only=True):
+    """Where the Trainer's loop is. This is a stored format."""
+
+    epoch: int
+    steps_in_epoch: int = 0
+    # The Trainer's own resume from disk has left this many batches out of the epoch's loader.
+    skipped_batches: int = 0
+
+
+class _Training:
+    """One call of `train()`. A method that takes `original` replaces the Trainer's of that name."""
+
+    def __init__(self, trainer: Any, steps: TrainerSteps) -> None:
+        self._trainer = trainer
+        self._steps = steps
+        self._progress = _Progress(trainer)
+        self._place = _Place(epoch=0)
+        self._steps_per_epoch = 0
+        self._pass: Pass | None = None
+        self._has_epoch_ended = False
+        # This undoes what only the way to the checkpoint needs. `load_best_model_at_end` must find
+        # the Trainer's own methods again.
+        self._resuming = contextlib.ExitStack()
+
+    def install(self, undo: contextlib.ExitStack) -> None:
+        trainer = self._trainer
+        steps = self._steps
+        steps.details = lambda: self._place
+        if not has_state_dict(trainer):
+            for name in _LOADING:
+                method = getattr(type(trainer), name)
+                if method.__module__.partition(".")[0] not in ("transformers", "trl"):
+                    steps.memory.agent.warn(_SKIPS_METHOD.format(method.__qualname__))
+        data = (self.get_train_dataloader, self.set_initial_training_values, self.get_batch_samples)
+        undo.callback(override_methods(trainer, *data, self._maybe_log_save_evaluate))
+        events = (self.on_train_begin, self.on_epoch_begin, self.on_step_begin, self.on_epoch_end)
+        undo.callback(override_methods(trainer.callback_handler, *events))
+        if hasattr(trainer, "get_resumed_dataloader"):
+            undo.callback(wrap_methods(trainer, self._skip_batches, "get_resumed_dataloader"))
+        else:
+            undo.callback(wrap_methods(_module(), self._skip_batches, "skip_first_batches"))
+        if steps.target is None:
+            return
+        self._place = steps.decode(steps.target.details, _Place)
+        resuming = undo.enter_context(self._resuming)
+        resuming.callback(wrap_methods(trainer, _do_nothing, *_LOADING))
+        resuming.callback(wrap_methods(_module(), _do_nothing, "deepspeed_load_checkpoint"))
+        steering = (self._inner_training_loop, self._load_callback_state, self.training_step)
+        resuming.callback(override_methods(trainer, *steering))
+
+    # ---- the way to the checkpoint
+
+    def _inner_training_loop(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        folder = self._resuming.enter_context(tempfile.TemporaryDirectory(prefix="everstep-"))
+        # The Trainer compares these with its arguments, and would warn about the defaults.
+        blank = dict.fromkeys(("logging_steps", "eval_steps", "save_steps"))
+        state = blank | {"train_batch_size": self._trainer.args.train_batch_size}
+        Path(folder, "trainer_state.json").write_text(json.dumps(state))
+        self._switch_off("ignore_data_skip")
+        return original(*args, **kwargs | {"resume_from_checkpoint": folder})
+
+    def _load_callback_state(self, _: Original) -> None:
+        """Set the step from which the Trainer computes its epoch and batch next.
+
+        That differs from the real step if an epoch has ended early, as those of a stream do.
+        """
+        place = self._place
+        self._trainer.state.global_step = place.epoch * self._steps_per_epoch + place.steps_in_epoch
+
+    def _switch_off(self, argument: str) -> None:
+        args = self._trainer.args
+        self._resuming.callback(setattr, args, argument, getattr(args, argument))
+        setattr(args, argument, False)
+
+    def training_step(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        """Add the restored sum of losses to the first new one. The Trainer's own begins at 0."""
+        self._resuming.close()
+        loss = original(*args, **kwargs)
+        return loss + self._progress.unlogged_loss.to(loss.device)
+
+    # ---- the loop
+
+    def get_train_dataloader(self, original: Original) -> Any:
+        if self._steps_per_epoch:
+            # The loop has its loader already, so this one is for a callback.
+            return original()
+        self._steps.repeat_inputs("loader")
+        return self._steps.track(original())
+
+    def set_initial_training_values(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        values = original(*args, **kwargs)
+        self._steps_per_epoch = values[1]
+        return values
+
+    def on_train_begin(
+        self, original: Original, args: Any, state: Any, control: Any, **kwargs: Any
+    ) -> Any:
+        steps = self._steps
+        if not self._steps_per_epoch:
+            raise ConfigError(_OWN_LOOP.format(type(self._trainer).__name__))
+        if steps.target is None:
+            self._place.epoch = state.global_step // self._steps_per_epoch
+        else:
+            state.compute_steps(args, state.max_steps)
+            # A callback may create its state in this hook, and a logger wants the real step.
+            state.global_step = steps.target.trainer_step
+        control = original(args, state, control, **kwargs)
+        steps.begin(self._objects(), state.global_step, state.max_steps)
+        if steps.target is not None:
+            self._switch_off("eval_on_start")
+            if state.global_step >= state.max_steps or self._place.epoch >= state.num_train_epochs:
+                steps.check_resumed()
+        return control
+
+    def on_epoch_begin(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        if self._has_epoch_ended:
+            self._place = _Place(epoch=self._place.epoch + 1)
+            self._has_epoch_ended = False
+        self._steps.begin_epoch()
+        return original(*args, **kwargs)
+
+    def _skip_batches(self, original: Original, loader: Any, count: int) -> Any:
+        place = self._place
+        if self._steps.target is None:
+            place.skipped_batches = count
+            place.steps_in_epoch = count // self._trainer.args.gradient_accumulation_steps
+        if not place.skipped_batches:
+            return loader
+        return self._steps.track(original(untracked(loader), place.skipped_batches))
+
+    def get_batch_samples(self, original: Original, batches: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(batches, Pass):
+            return original(batches, *args, **kwargs)
+        self._pass = batches
+        result: Any = None
+
+        def read() -> Any:
+            nonlocal result
+            result = original(batches, *args, **kwargs)
+            return result[0] or END
+
+        if self._steps.read(self._trainer.state.global_step, [batches], read) is not END:
+            self._place.steps_in_epoch += 1
+        return result
+
+    def on_step_begin(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        if self._pass is None:
+            raise ConfigError(_OWN_LOOP.format(type(self._trainer).__name__))
+        return original(*args, **kwargs)
+
+    def on_epoch_end(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        self._has_epoch_ended = True
+        return original(*args, **kwargs)
+
+    def _maybe_log_save_evaluate(
+        self, original: Original, loss: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """The Trainer calls this at the end of each step and of each epoch."""
+        self._progress.unlogged_loss = loss
+        original(loss, *args, **kwargs)
+        state = self._trainer.state
+        is_last_epoch = self._place.epoch + 1 >= state.num_train_epochs
+        is_over = is_last_epoch or self._trainer.control.should_training_stop
+        if not self._has_epoch_ended or not is_over or self._pass is None:
+            return
+        has_length = _module().has_length(self._pass.reader.loader)
+        is_complete = has_length and self._place.steps_in_epoch == self._steps_per_epoch
+        if is_complete:
+            self._place = _Place(epoch=self._place.epoch + 1)
+        self._steps.end(state.global_step, [self._pass], is_epoch_complete=is_complete)
+
+    def _objects(self) -> dict[str, object]:
+        """Return the Trainer's objects, most of which it creates within `train()`."""
+        trainer = self._trainer
+        syncs_reference = getattr(trainer.args, "sync_ref_model", False)
+        reference: Any = trainer.ref_model if syncs_reference else None
+        objects = {
+            "model": trainer.model_wrapped,
+            "optimizer": None if trainer.is_deepspeed_enabled else trainer.optimizer,
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+            "progress": self._progress,
+            "subclass": trainer if has_state_dict(trainer) else None,
+            "ref_model": reference.module if is_engine(reference) else reference,
+        }
+        self._steps.attributes.watch(trainer, (*self._progress.names, *_OTHER_ATTRIBUTES))
+        for name, callback in by_class(trainer.callback_handler.callbacks).items():
+            if has_state_dict(callback):
+                objects[name] = callback
+            elif isinstance(callback, _module().ExportableState):
+                objects[name] = _Exported(callback)
+            else:
+                self._steps.attributes.watch(callback)
+        return objects
+
+
+class _Progress:
+    """The TrainerState, and the counters that the Trainer keeps beside it."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
+        self.names = (*_COUNTERS, *(_TRL_STATE if is_trl else ()))
+        # This is the Trainer's sum of the losses since it last logged them.
+        self.unlogged_loss = torch.zeros((), device=trainer.args.device)
+
+    def state_dict(self) -> dict[str, Any]:
+        attributes = vars(self._trainer)
+        fields = {
+            key: it for key, it in vars(self._trainer.state).items() if key not in _OF_THIS_JOB
+        }
+        # As text, even a long history is a single value.
+        fields["log_history"] = json.dumps(fields["log_history"], default=_as_json)
+        return {
+            "state": fields,
+            "attributes": {name: attributes[name] for name in self.names if name in attributes},
+            "unlogged_loss": self.unlogged_loss,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        history = json.loads(state["state"]["log_history"])
+        vars(self._trainer.state).update(state["state"], log_history=history)
+        vars(self._trainer).update(state["attributes"])
+        self.unlogged_loss = state["unlogged_loss"]
+
+
+class _Exported:
+    """The state of a callback that is an ExportableState."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._callback.state()
+        # The Trainer would pass the "args" to a new instance, but the script may hold this one.
+        kept = {key: it for key, it in state.get("args", {}).items() if key in vars(self._callback)}
+        return {**kept, **state.get("attributes", {})}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, value in state.items():
+            setattr(self._callback, name, value)
+
+
+def _as_json(value: Any) -> object:
+    return value.tolist() if hasattr(value, "tolist") else str(value)
+
+
+def _do_nothing(*_: object, **__: object) -> None:
+    pass

@@ -1,0 +1,75 @@
+"""Takes the place of a trainer's training loader, so that its position can be saved and restored."""
+
+import collections
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from everstep.memory.loaders.bookmark import END
+from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.tracker import Position, Tracker
+
+
+class TrackedLoader:
+    """Behaves like the loader, also for `isinstance`, but gets its iterators from `iterate`."""
+
+    def __init__(self, loader: Any, iterate: Callable[[Any], Iterator[Any]]) -> None:
+        vars(self).update(__wrapped__=loader, _iterate=iterate)
+
+    @property  # type: ignore[misc]  # read-only
+    def __class__(self) -> Any:
+        return self.__wrapped__.__class__
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.__wrapped__, name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.__wrapped__.__reduce_ex__(protocol)
+
+    def __len__(self) -> int:
+        return len(self.__wrapped__)
+
+    def __iter__(self) -> Iterator[Any]:
+        batches: Iterator[Any] = self._iterate(self.__wrapped__)
+        return batches
+
+
+def untracked(loader: Any) -> Any:
+    return loader.__wrapped__ if type(loader) is TrackedLoader else loader
+
+
+class Pass:
+    """An iterator for one pass through a loader. The trainer reads `read_ahead` batches early."""
+
+    def __init__(self, reader: LoaderReader, read_ahead: int) -> None:
+        self.reader = reader
+        self._read_ahead = read_ahead
+        self._tracker = Tracker(reader, look_back=read_ahead)
+        self._is_open = False
+        # After a seek, these are the batches that the trainer had read ahead.
+        self._waiting: collections.deque[Any] = collections.deque()
+
+    def open(self) -> None:
+        self.reader.open()
+        self._is_open = True
+
+    def position(self) -> Position:
+        """Return the position of the first batch that has not been trained on."""
+        return self._tracker.position(self.reader.index - self._read_ahead)
+
+    def seek(self, position: Position) -> None:
+        self._waiting.extend(self._tracker.seek(position))
+        self._is_open = True
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        if not self._is_open:
+            self.open()
+        batch = self._waiting.popleft() if self._waiting else self._tracker.read()
+        if batch is END:
+            raise StopIteration
+        return batch

@@ -1,0 +1,261 @@
+"""Drives a Session from the steps of a trainer. This is what all the adapters have in common."""
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from everstep.core.memory.choice import Bounds
+from everstep.errors import ConfigError
+from everstep.integrations.memory.attributes import UnsavedAttributes
+from everstep.integrations.memory.loader import Pass, TrackedLoader, untracked
+from everstep.memory.loaders.bookmark import END, Leftovers
+from everstep.memory.loaders.context import Seek
+from everstep.memory.loaders.factory import Readers
+from everstep.memory.loaders.tracker import Position
+from everstep.memory.objects import Objects
+from everstep.memory.options import Options
+from everstep.memory.random_state import States, get_states, set_states
+from everstep.memory.session import Session
+from everstep.recovery.batch_checksum import checksum_of
+from everstep.recovery.packing import pack, unpack
+
+# The names of the trainer's own objects begin with this.
+PREFIX = "trainer."
+
+
+@dataclasses.dataclass(frozen=True)
+class Arguments:
+    """What the script has passed to an adapter."""
+
+    objects: dict[str, object]
+    seek: Seek
+    options: Options
+
+    @classmethod
+    def checked(
+        cls, objects: Mapping[str, object] | None, seek: str, **options: Any
+    ) -> "Arguments":
+        """Raise ConfigError for a wrong argument."""
+        given = {} if objects is None or objects == {} else Objects(objects).by_name
+        for name in given:
+            if name.startswith(PREFIX):
+                raise ConfigError(f"rename {name!r}: names that begin with {PREFIX!r} are reserved")
+        return cls(given, Seek.parse(seek), Options.checked(**options))
+
+
+class _Inputs(msgspec.Struct, frozen=True, kw_only=True):
+    """What a hook that runs again after a restart has seen the first time."""
+
+    generators: States
+    scalars: bytes
+
+
+class TrainerPosition(msgspec.Struct, frozen=True, kw_only=True):
+    """What a trainer's checkpoint has besides the objects. This is a stored format."""
+
+    trainer_step: int
+    # There is one for each training loader, or none if the training has ended with its epoch.
+    passes: list[Position]
+    inputs: dict[str, _Inputs]
+    # This is an encoded struct of the adapter.
+    details: bytes
+    # The training has ended here, so no further batch was read.
+    is_final: bool = False
+    # If there are no passes, this is what the last ones have left in their loaders.
+    leftovers: list[Leftovers] = []
+
+
+class TrainerSteps:
+    """One training on one rank. Create it with `open`, and make the same calls on all ranks."""
+
+    def __init__(self, session: Session, arguments: Arguments) -> None:
+        self.memory = session
+        self._arguments = arguments
+        # A trainer may open its loader before it has created its own objects.
+        self._given = Objects(arguments.objects | {PREFIX: {}})
+        self.readers = Readers(self._given, session.agent)
+        self.readers.context.any_rank = session.any_rank
+        self.attributes = UnsavedAttributes()
+        # This is the checkpoint's position, until the trainer has reached it.
+        self.target: TrainerPosition | None = None
+        # The adapter may replace these two.
+        self.details: Callable[[], msgspec.Struct | None] = lambda: None
+        self.read_ahead: Callable[[], int] = lambda: 0
+        # The trainer reads from copies of these loaders, which therefore need no warning.
+        self.copied_loaders: list[object] = []
+        self._inputs: dict[str, _Inputs] = {}
+        # This is the trainer's own count of steps, as of the latest read.
+        self._trainer_step = 0
+        self._leftovers: list[Leftovers] = []
+        self._is_closed = False
+
+    @classmethod
+    def open(cls, arguments: Arguments) -> "TrainerSteps | None":
+        """Meet the other ranks, and choose a checkpoint. Return None if nothing is to be saved."""
+        session = Session.open(arguments.options)
+        if session is None:
+            return None
+        steps = cls(session, arguments)
+        if session.position is not None:
+            steps.target = steps.decode(session.position, TrainerPosition)
+        return steps
+
+    def decode(self, encoded: bytes, kind: type[msgspec.Struct]) -> Any:
+        try:
+            return msgspec.msgpack.decode(encoded, type=kind)
+        except msgspec.DecodeError:
+            raise self.memory.mismatch("another kind of trainer has saved it") from None
+
+    def track(self, loader: Any) -> TrackedLoader:
+        """Return what the trainer is to read from. Its iterators are the passes for `read`."""
+        return TrackedLoader(untracked(loader), self._iterate)
+
+    def _iterate(self, loader: Any) -> Iterator[Any]:
+        if self._is_closed:
+            return iter(loader)  # type: ignore[no-any-return]
+        batches = Pass(self.readers.reader_of(loader, self._arguments.seek), self.read_ahead())
+        if self._leftovers:
+            batches.reader.continue_after(self._leftovers.pop(0))
+        if self.target is None:
+            batches.open()
+        return batches
+
+    def begin(self, own: Mapping[str, object], step: int, stop: int | None) -> None:
+        """Take the trainer's objects, and load them if the training resumes.
+
+        `step` is where the trainer begins otherwise. Only a larger `stop` extends a finished training.
+        """
+        given = self._arguments.objects
+        named = {
+            PREFIX + name: it
+            for name, it in own.items()
+            if it is not None and not any(it is other for other in given.values())
+        }
+        start = step if self.target is None else 0
+        self.memory.begin(Objects(named | given), Bounds(start, stop or None, steps_before=start))
+        self._trainer_step = step
+        if self.target is not None:
+            self._trainer_step = self.target.trainer_step
+            self.memory.load()
+
+    def repeat_inputs(self, place: str) -> None:
+        """Give the hooks that follow the same random numbers and counters after a restart."""
+        given = self._given
+        if self.target is None:
+            generators = get_states(given.generators())
+            self._inputs[place] = _Inputs(generators=generators, scalars=pack(given.scalars()))
+        elif (inputs := self.target.inputs.get(place)) is not None:
+            self._inputs[place] = inputs
+            set_states(given.generators(), inputs.generators)
+            given.set_scalars(unpack(inputs.scalars))
+
+    def begin_epoch(self) -> None:
+        """Call this before the trainer's hooks for the start of an epoch."""
+        if self.target is not None and not self.target.passes:
+            self._leftovers = list(self.target.leftovers)
+            self.target = None
+            self.memory.resume()
+        self.repeat_inputs("epoch")
+
+    def read(self, step: int, passes: Sequence[Pass], read: Callable[[], Any]) -> Any:
+        """Return `read()`, which is the next batch or END. Save or resume if this begins a step.
+
+        `step` is the trainer's count of completed steps. Raises SystemExit if the job is stopped.
+        """
+        session = self.memory
+        if self.target is not None:
+            batch = self._resume(self.target, passes, read)
+        else:
+            self._count(step)
+            batch = self._save(passes, read) if session.is_due() else read()
+        if batch is not END:
+            session.begin_iteration()
+        return batch
+
+    def end(self, step: int, passes: Sequence[Pass], *, is_epoch_complete: bool = False) -> None:
+        """Call this after the last step. With a directory it saves, for a job with more steps."""
+        self.check_resumed()
+        self._count(step)
+        if not self.memory.options.directory:
+            return
+        if is_epoch_complete:
+            self._leftovers = [it.reader.leftovers() for it in passes]
+            self.memory.save_final(self._position([], is_final=True))
+        else:
+            position = self._position([it.position() for it in passes], is_final=True)
+            self.memory.save_final(position, self._sources(passes))
+
+    def check_resumed(self) -> None:
+        if self.target is not None:
+            step = self.target.trainer_step
+            raise self.memory.mismatch(f"the training ends before its step {step + 1:,}")
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.memory.finish()
+        # These refer to the adapter. A loader's workers end slowly if a cycle keeps them alive.
+        self.details = lambda: None
+        self.read_ahead = lambda: 0
+        self.readers.close()
+
+    def _count(self, step: int) -> None:
+        if step != self._trainer_step:
+            self._trainer_step = step
+            self.memory.end_step(is_step=True)
+
+    def _save(self, passes: Sequence[Pass], read: Callable[[], Any]) -> Any:
+        position = self._position([it.position() for it in passes])
+        sources = self._sources(passes)
+        batch = read()
+        if batch is END:
+            return END
+        self.memory.save(position, sources, checksum_of([batch]))
+        for it in passes:
+            it.reader.warn_if_slow()
+        if self.memory.rank == 0:
+            for warning in self.attributes.look(self.memory.objects):
+                self.memory.agent.warn(warning)
+        return batch
+
+    def _resume(
+        self, target: TrainerPosition, passes: Sequence[Pass], read: Callable[[], Any]
+    ) -> Any:
+        session = self.memory
+        if len(passes) != len(target.passes):
+            raise session.mismatch("the number of training loaders has changed")
+        for it, position in zip(passes, target.passes, strict=True):
+            it.seek(position)
+        # A rank that reads its data again must not leave the others in a collective that times out.
+        session.any_rank(False)
+        self.target = None
+        if target.is_final:
+            session.resume(self._sources(passes))
+            return read()
+        batch = read()
+        if batch is END:
+            raise session.mismatch("the loader ends before the batch of the checkpoint")
+        session.resume(self._sources(passes), checksum_of([batch]))
+        return batch
+
+    def _position(self, passes: list[Position], *, is_final: bool = False) -> bytes:
+        position = TrainerPosition(
+            trainer_step=self._trainer_step,
+            passes=passes,
+            inputs=self._inputs,
+            details=msgspec.msgpack.encode(self.details()),
+            is_final=is_final,
+            leftovers=self._leftovers,
+        )
+        return msgspec.msgpack.encode(position)
+
+    def _sources(self, passes: Sequence[Pass]) -> list[object]:
+        """Return the objects that the passes restore themselves."""
+        return [source for it in passes for source in it.reader.sources] + self.copied_loaders
+
+
+def by_class(objects: Sequence[Any]) -> dict[str, Any]:
+    """Name each object by its class, so that other kinds of callbacks may come and go."""
+    names = [type(it).__name__ for it in objects]
+    return {f"{name}.{names[:at].count(name)}": objects[at] for at, name in enumerate(names)}

@@ -1,0 +1,204 @@
+"""In-memory checkpoints for torchtitan.
+
+The Trainer of release 0.3 holds all objects itself. In 0.4 they belong to its `engine`.
+"""
+
+import contextlib
+import dataclasses
+import importlib
+import itertools
+import os
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from everstep.errors import ConfigError
+from everstep.integrations.memory.loader import Pass
+from everstep.integrations.memory.steps import Arguments, TrainerSteps
+from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.integrations.versions import require
+from everstep.memory.options import WRITE_EVERY_S
+
+Original = Callable[..., Any]
+
+# These entries of `checkpointer.states` are found without it, since disk checkpoints may be off.
+_STANDARD_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
+
+_OWN_LOOP = (
+    "checkpoint_in_memory() cannot follow this trainer, whose train() or train_step() differs from "
+    "torchtitan's. Remove the call, or use es.MemoryCheckpointer in that loop"
+)
+
+
+def checkpoint_in_memory(
+    config: Any,
+    objects: Mapping[str, object] | None = None,
+    *,
+    every_steps: int | None = None,
+    name: str = "",
+    directory: str | os.PathLike[str] | None = None,
+    write_every_s: float = WRITE_EVERY_S,
+    seek: str = "auto",
+) -> Any:
+    """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
+
+    Call this in the function that `--config` names. The trainer then resumes from memory or from
+    `directory`, and loads its own checkpoint only if neither has one. It keeps its parallelism, its
+    options and its checkpoints on disk, which may also be off.
+
+    `objects` is any state besides the trainer's own. It and the other arguments are those of
+    `es.MemoryCheckpointer`, and `seek` is that of its `enumerate()`.
+
+    Raises ConfigError if the trainer is not like that of torchtitan 0.3 or 0.4.
+    """
+    stock = importlib.import_module("torchtitan.trainer").Trainer
+    if not isinstance(config, stock.Config):
+        raise ConfigError(
+            f"checkpoint_in_memory() takes a Trainer.Config, not a {type(config).__qualname__}"
+        )
+    require("torchtitan", stock, "train_step", "should_continue_training", _generator_of(stock))
+    if hasattr(stock, "engine_cls"):
+        require("torchtitan", stock.engine_cls, "load_checkpoint")
+    arguments = Arguments.checked(
+        objects,
+        seek,
+        every_steps=every_steps,
+        name=name,
+        directory=directory,
+        write_every_s=write_every_s,
+    )
+
+    # torchtitan builds a config's `_owner`, which is the class that the config's class is defined in.
+    class Trainer(config._owner):  # type: ignore[misc]  # known when it is called
+        @dataclasses.dataclass(kw_only=True, slots=True)
+        class Config(type(config)):  # type: ignore[misc]  # known when it is called
+            pass
+
+        def train(self) -> None:
+            with contextlib.ExitStack() as undo:
+                steps = TrainerSteps.open(arguments)
+                if steps is not None:
+                    undo.callback(steps.close)
+                    _Training(self, steps, undo).install()
+                super().train()
+
+    # Logs and warnings name the script's own class.
+    Trainer.__name__ = config._owner.__name__
+    Trainer.__module__ = config._owner.__module__
+    config.__class__ = Trainer.Config
+    return config
+
+
+def _generator_of(trainer: Any) -> str:
+    return "microbatch_generator" if hasattr(trainer, "engine_cls") else "batch_generator"
+
+
+def _states_of(trainer: Any) -> dict[str, Any]:
+    """Return the objects of the trainer's checkpoints on disk, or none if those are off."""
+    checkpointer = getattr(getattr(trainer, "engine", trainer), "checkpointer", None)
+    return getattr(checkpointer, "states", {})
+
+
+class _Training:
+    """One call of `train()`. A method that takes `original` replaces one of torchtitan's."""
+
+    def __init__(self, trainer: Any, steps: TrainerSteps, undo: contextlib.ExitStack) -> None:
+        self._trainer = trainer
+        self._engine: Any = getattr(trainer, "engine", None)
+        self._steps = steps
+        self._undo = undo
+        self._passes: list[Pass] = []
+        self._has_begun = False
+
+    def install(self) -> None:
+        trainer = self._trainer
+        undo = self._undo
+        if self._engine is None:
+            undo.callback(wrap_methods(trainer.checkpointer, self._load, "load"))
+        else:
+            undo.callback(wrap_methods(self._engine, self._load, "load_checkpoint"))
+        undo.callback(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
+        undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
+
+    def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
+        has_loaded = self._steps.target is not None or original(*args, **kwargs)
+        if not self._has_begun:
+            self._has_begun = True
+            self._steps.begin(self._objects(), self._step(), self._trainer.config.training.steps)
+        return has_loaded
+
+    def _objects(self) -> dict[str, object]:
+        holder = self._engine or self._trainer
+        optim = getattr(holder, "optim", holder)
+        trainer = self._trainer
+        states = _states_of(trainer)
+        stock = importlib.import_module("torchtitan.trainer").Trainer
+        has_own_state = getattr(type(trainer), "state_dict", None) is not getattr(
+            stock, "state_dict", None
+        )
+        if not has_own_state:
+            component = importlib.import_module("torchtitan.config").Configurable
+            components = [name for name, it in vars(trainer).items() if isinstance(it, component)]
+            self._steps.attributes.watch(trainer, (*components, "engine", "step", "ntokens_seen"))
+        return {
+            **{f"model.{at}": it for at, it in enumerate(holder.model_parts)},
+            **{f"optimizer.{at}": it for at, it in enumerate(optim.optimizers.optimizers)},
+            "scheduler": optim.lr_schedulers,
+            "ema": getattr(optim, "ema", None),
+            # The trainer itself would count as saved, with all of its attributes.
+            "train_state": types.SimpleNamespace(
+                state_dict=holder.state_dict, load_state_dict=holder.load_state_dict
+            ),
+            "subclass": trainer if has_own_state and trainer is not holder else None,
+            **{name: it for name, it in states.items() if name not in _STANDARD_STATES},
+        }
+
+    def _open_loader(self, original: Original, loader: Any) -> Any:
+        if loader is not self._trainer.dataloader:
+            return original(loader)
+        self._avoid_pickle(loader)
+        batches: Any = iter(self._steps.track(loader))
+        self._passes = [batches]
+        return original(batches)
+
+    def _avoid_pickle(self, loader: Any) -> None:
+        """Use torchdata's plain state, which 0.3 pickles. Checkpoints on disk stay as they are."""
+        module = sys.modules.get("torchtitan.components.dataloader")
+        pickling = getattr(module, "ParallelAwareDataloader", None)
+        if pickling is None or type(loader).state_dict is not pickling.state_dict:
+            return
+        own = {name: getattr(loader, name) for name in ("state_dict", "load_state_dict")}
+        _states_of(self._trainer)["dataloader"] = types.SimpleNamespace(**own)
+        for name in own:
+            setattr(loader, name, getattr(super(pickling, loader), name))
+            self._undo.callback(delattr, loader, name)
+
+    def train_step(self, original: Original, batches: Iterator[Any]) -> Any:
+        if not self._has_begun or not self._passes:
+            raise ConfigError(_OWN_LOOP)
+        # The batch is read when the step asks for it, since 0.4 first resets its count of tokens.
+        return original(itertools.chain(map(self._read_first, [batches]), batches))
+
+    def _read_first(self, batches: Iterator[Any]) -> Any:
+        # Release 0.3 has counted this step already.
+        if self._engine is None:
+            self._trainer.step -= 1
+        try:
+            return self._steps.read(self._step(), self._passes, lambda: next(batches))
+        except SystemExit:
+            # torchtitan closes its loggers only after an Exception.
+            self._trainer.close()
+            raise
+        finally:
+            if self._engine is None:
+                self._trainer.step += 1
+
+    def should_continue_training(self, original: Original) -> bool:
+        if original():
+            return True
+        self._steps.end(self._step(), self._passes)
+        return False
+
+    def _step(self) -> int:
+        return int(self._engine.num_completed_steps if self._engine else self._trainer.step)

@@ -1,0 +1,1 @@
+"""In-memory checkpoints for trainers. jobs.py says how these tests run."""

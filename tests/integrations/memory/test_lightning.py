@@ -1,0 +1,96 @@
+"""MemoryCheckpointCallback gives the weights, metrics, counters and files of an undisturbed run."""
+
+import importlib.metadata
+
+import pytest
+
+SCRIPT = "lightning_script"
+NO_ACCUMULATION = {"accumulate_grad_batches": 1}
+VARIANTS = {
+    "ddp": {"ranks": 2, "trainer": {"enable_progress_bar": True}},
+    "fsdp2": {"ranks": 2, "fsdp": True},
+    "zero2": {"ranks": 2, "zero": 2, "trainer": {"precision": "bf16-true"}},
+    "zero3": {"ranks": 2, "zero": 3, "trainer": {"precision": "bf16-true"}},
+    "loss_scale": {"scaler": True},
+    "workers": {"loader": {"num_workers": 2, "persistent_workers": True}},
+    "stream": {"stream": True, "trainer": {"max_steps": 18, "max_epochs": -1}},
+    "two_loaders": {"two_loaders": True},
+    "stream_and_loader": {"two_loaders": True, "stream": True},
+    "reloads": {
+        "trainer": {
+            "reload_dataloaders_every_n_epochs": 2,
+            "max_epochs": 6,
+            "limit_train_batches": 6,
+        }
+    },
+    "late_state": {"callbacks": ["saved_average"]},
+    "datamodule": {"datamodule": True, "trainer": {"limit_val_batches": 0}},
+    "tuner": {"tunes": True},
+    "estimates": {"estimates": True},
+    "manual": {"manual": True, "trainer": NO_ACCUMULATION},
+    "finetuning": {"callbacks": ["finetuning", "accumulation"], "trainer": NO_ACCUMULATION},
+    "best": {
+        "callbacks": ["early_stopping"],
+        "default_directory": True,
+        "trainer": {"max_epochs": 5},
+    },
+    "ema": {"callbacks": ["ema"]},
+}
+
+
+def test_kills_at_the_end_the_middle_and_the_start_of_an_epoch_change_nothing(jobs):
+    jobs.assert_kills_change_nothing([4, 7, 10])
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", VARIANTS)
+def test_kills_change_nothing_with(jobs, name):
+    if name == "ema" and importlib.metadata.version("lightning").startswith("2.5"):
+        pytest.skip("this release has no WeightAveraging")
+    jobs.assert_kills_change_nothing([4, 7, 10], **VARIANTS[name])
+
+
+@pytest.mark.extra
+def test_the_next_job_continues_after_a_stop(jobs):
+    jobs.assert_stop_changes_nothing(ranks=2)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("steps", [5, 7])
+def test_a_larger_limit_extends_a_finished_training(jobs, steps):
+    jobs.run(directory="resume", ranks=2, trainer={"max_steps": steps})
+    jobs.run(directory="resume", ranks=2, trainer={"max_steps": 12})
+    jobs.run("plain", plain=True, ranks=2, trainer={"max_steps": 12})
+    assert jobs.starts() == [0, steps]
+    assert jobs.results()[0]["weights"] == jobs.results("plain")[0]["weights"]
+
+
+@pytest.mark.extra
+def test_a_kill_changes_nothing_in_a_job_that_has_resumed_from_disk(jobs):
+    jobs.run("first", plain=True)
+    plan = {"ckpt_path": "../first/out/step=04.ckpt"}
+    jobs.run(kills=[8], **plan)
+    assert jobs.starts() == [4, 8]
+    jobs.assert_undisturbed(**plan)
+
+
+@pytest.mark.extra
+def test_state_that_would_be_lost_is_named_before_anything_fails(jobs):
+    log = jobs.run(callbacks=["forgetful", "average"])
+    assert "training changes Average.shadow," in log
+    assert "does not call Forgetful.on_load_checkpoint()" in log
+    assert "training changes Forgetful.batches," in log
+
+
+@pytest.mark.extra
+def test_an_unsupported_callback_is_refused_before_the_first_step(jobs):
+    assert "does not work with StochasticWeightAveraging" in jobs.run(code=1, callbacks=["swa"])
+    assert not (jobs.folder / "job/starts").exists()
+
+
+@pytest.mark.extra
+def test_steps_that_are_repeated_across_a_disk_checkpoint_match_their_first_execution(jobs):
+    log = jobs.run(kills=[9], every_steps=6)
+    assert jobs.starts() == [0, 6]
+    assert "matches its first execution in the learning rates" in log
+    jobs.assert_undisturbed()

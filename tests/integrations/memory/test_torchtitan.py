@@ -1,0 +1,34 @@
+"""checkpoint_in_memory gives the weights, counters and files of an undisturbed torchtitan."""
+
+import importlib.util
+import shutil
+
+import pytest
+
+pytestmark = pytest.mark.extra
+
+if importlib.util.find_spec("torchtitan") is None:
+    pytest.skip(
+        "torchtitan is not installed: `make test-extra` sees to it", allow_module_level=True
+    )
+
+SCRIPT = "torchtitan_script"
+
+
+def test_kills_change_nothing_and_torchtitan_can_still_resume_from_its_own_checkpoints(jobs):
+    log = jobs.assert_kills_change_nothing([4, 8], ranks=2)
+    assert "batches of the epoch again" not in log
+
+    shutil.rmtree(jobs.folder / "job/out/step-12")
+    jobs.run(plain=True, ranks=2)
+    assert jobs.starts()[-1] == 10
+    assert jobs.results() == jobs.results("plain")
+
+
+def test_the_next_job_continues_after_a_stop_without_checkpoints_of_torchtitan(jobs):
+    jobs.assert_stop_changes_nothing(saves=False)
+
+    log = jobs.run(saves=False, directory="resume", steps=16, counts=1)
+    assert "training changes Failing.count, which" in log
+    assert jobs.starts()[-1] == 12
+    assert jobs.results()[0]["state"]["step"] == 16
