@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-STRATEGIES = ("zero3", "fsdp2", "ddp")
+STRATEGIES = ("zero3", "fsdp2")
 TIMEOUT_S = 900.0
 
 
