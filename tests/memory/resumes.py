@@ -5,6 +5,7 @@ Like recipes.py, it forks each attempt. The agent's log has the name before each
 
 import functools
 import json
+import os
 import sys
 
 import torch
@@ -102,6 +103,13 @@ def adds_a_group(run, at):
             run.train(torch.randn(4))
 
 
+def renames_a_dict(run):
+    memory = run.loops(**{f"process {os.getpid()}": {"number": 1}})
+    for _ in memory.epochs(3):
+        for _ in memory.steps(4):
+            run.train(torch.randn(4))
+
+
 def forgets_a_scale(run, growth):
     scale = 1.0
     for _ in run.loops().steps(STEPS):
@@ -126,6 +134,7 @@ SCRIPTS = {
     "group_of_an_earlier_epoch": functools.partial(adds_a_group, at=0),
     "group_of_this_epoch": functools.partial(adds_a_group, at=1),
     "forgets_average": functools.partial(with_average, is_passed=False),
+    "renames_a_dict": renames_a_dict,
     "forgets_patience": forgets_patience,
     "forgets_a_scale": functools.partial(forgets_a_scale, growth=1.3),
     "rounds": functools.partial(forgets_a_scale, growth=1.00001),

@@ -24,6 +24,7 @@ def views(files):
     return list(map(memoryview, files))
 
 
-def load(files, objects, **options):
+def load(files, objects, is_final=True, **options):
     objects = Objects(objects)
-    objects.load(read_state(views(files), objects.state(()), objects.dicts()), **options)
+    state = read_state(views(files), objects.state(()), objects.dicts(), **options)
+    objects.load(state, is_final=is_final, **options)

@@ -50,10 +50,11 @@ def test_the_log_tells_right_resumes_from_wrong_ones_and_neither_falls_back(spaw
     is_exact, logs = resumed(spawn, tmp_path, resumes.SCRIPTS)
 
     groups = ("group_of_an_earlier_epoch", "group_of_this_epoch")
-    for name in ("nested_average", "masters_and_a_meter", *groups):
+    for name in ("nested_average", "masters_and_a_meter", "renames_a_dict", *groups):
         assert is_exact[name], name
         assert re.search(r"matches [^;]* the gradients' norms, the weights' norms", logs[name])
         assert "not registered" not in logs[name]
+    assert "may be incomplete: the checkpoint has no 'process" in logs["renames_a_dict"]
     assert "ema (Average) changes during training" in logs["forgets_average"]
     assert "stoppers['used'] (Patience) changes during training" in logs["forgets_patience"]
     assert "unused" not in logs["forgets_patience"]

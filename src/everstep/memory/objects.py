@@ -11,6 +11,7 @@ from everstep.inspection.parameter_bytes import float_values
 from everstep.memory import random_state
 from everstep.memory.contents import classes, deepspeed, tags
 from everstep.memory.contents.adapters import Adapter, adapter_of, has_state_dict, load_completely
+from everstep.memory.contents.differences import OnDifference, refuse
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of
 from everstep.recovery.layout import check_travels
@@ -51,14 +52,21 @@ class Objects:
                 state[name] = self._adapter_of(it).state()
         return state
 
-    def load(self, state: Mapping[str, Any], *, is_final: bool = True) -> None:
-        """Load what `read_state` has returned. Raise StateMismatch if an object differs.
+    def load(
+        self,
+        state: Mapping[str, Any],
+        *,
+        is_final: bool = True,
+        on_difference: OnDifference = refuse,
+    ) -> None:
+        """Load what `read_state` has returned. Raise StateMismatch if an object cannot take it.
 
         If another load follows, an optimizer may still lack some of its parameter groups.
         """
         for name, it in self.by_name.items():
             if name in state:
-                load_completely(self._adapter_of(it, is_final=is_final), state[name], name)
+                adapter = self._adapter_of(it, is_final=is_final, on_difference=on_difference)
+                load_completely(adapter, state[name], name, on_difference)
 
     def trained_parameters(self) -> list[torch.Tensor]:
         """Return this rank's values of what the optimizers train, as plain tensors without a copy.
@@ -94,14 +102,17 @@ class Objects:
         }
 
     def set_scalars(self, scalars: Mapping[str, Mapping[str, object]]) -> None:
-        dicts = self.dicts()
-        for name, values in scalars.items():
-            for key, value in values.items():
-                dicts[name][key] = value
+        for name, table in self.dicts().items():
+            for key, value in scalars.get(name, {}).items():
+                table[key] = value
 
-    def _adapter_of(self, it: object, *, is_final: bool = True) -> Adapter:
+    def _adapter_of(
+        self, it: object, *, is_final: bool = True, on_difference: OnDifference = refuse
+    ) -> Adapter:
         if isinstance(it, torch.optim.Optimizer):
-            return OptimizerAdapter(it, self.modules, is_final=is_final)
+            return OptimizerAdapter(
+                it, self.modules, is_final=is_final, on_difference=on_difference
+            )
         return adapter_of(it)
 
 

@@ -43,7 +43,7 @@ from everstep.core.memory.choice import (
 )
 from everstep.core.memory.history import FailureKind, Phase, kind_of_exception
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
-from everstep.errors import ConfigError, PeerLost, RecoveryFailed, first_line
+from everstep.errors import ConfigError, PeerLost, RecoveryFailed, StateMismatch, first_line
 from everstep.memory import resume
 from everstep.memory.agent import Agent
 from everstep.memory.committer import SaveRequest
@@ -312,8 +312,10 @@ class Session:
         try:
             state: dict[str, Any] = self._state(without)
             with self._reading_state():
-                state = read_state(files, state, self.objects.dicts())
-                self.objects.load(state, is_final=is_final)
+                state = read_state(
+                    files, state, self.objects.dicts(), on_difference=self._on_difference
+                )
+                self.objects.load(state, is_final=is_final, on_difference=self._on_difference)
             if is_final:
                 self.optimizers.restore_gradients(state[_GRADIENTS])
         except Exception as error:
@@ -324,6 +326,12 @@ class Session:
             raise
         if self._changes is not None:
             self._changes.put_back()
+
+    def _on_difference(self, difference: str) -> None:
+        # The next write to a directory would replace what was not loaded.
+        if self.options.directory:
+            raise StateMismatch(difference)
+        self.agent.warn(f"the resume from memory may be incomplete: {difference}")
 
     def mismatch(self, why: str) -> Exception:
         """Return what to raise if the checkpoint does not fit the script.

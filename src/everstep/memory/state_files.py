@@ -19,7 +19,7 @@ from everstep.errors import ConfigError, StateMismatch
 from everstep.memory.buffers import Buffer, checksum
 from everstep.memory.contents import tags
 from everstep.memory.contents.decoder import Decoder
-from everstep.memory.contents.differences import require_equal
+from everstep.memory.contents.differences import OnDifference, refuse, require_equal
 from everstep.memory.contents.encoder import Encoder
 from everstep.recovery.checksums import tensor_checksums
 from everstep.recovery.layout import as_bytes, lay_out, view_of
@@ -147,7 +147,7 @@ def read_state(
     current: Mapping[str, object],
     dicts: Iterable[str],
     *,
-    is_partial: bool = False,
+    on_difference: OnDifference = refuse,
 ) -> dict[str, Any]:
     """Return the state in a rank's own file and in the slices, with each tensor on its device.
 
@@ -155,12 +155,12 @@ def read_state(
     for a second copy. The exception is a view in one of the script's `dicts`, such as a batch that
     is a slice of the dataset. The result shares no memory with the files.
 
-    Raise StateMismatch if the objects have other names, before anything is overwritten. With
-    `is_partial`, the checkpoint may have further names, which are not read.
+    If the objects have other names, `on_difference` is called before anything is overwritten. If it
+    returns, those that both sides have are read.
     """
     stored = _Stored(files)
-    saved = {name: tag for name, tag in stored.tags.items() if name in current or not is_partial}
-    names = _names_to_read(saved, {name: tags.tag_of(it) for name, it in current.items()})
+    own = {name: tags.tag_of(it) for name, it in current.items()}
+    names = _names_to_read(stored.tags, own, on_difference)
     encoder = Encoder()
     encoded = encoder.encode(dict(current))
     keys = _keys_of(stored.manifest)
@@ -251,7 +251,9 @@ class _Stored:
         )
 
 
-def _names_to_read(saved: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
+def _names_to_read(
+    saved: Mapping[str, Any], own: Mapping[str, Any], on_difference: OnDifference
+) -> list[str]:
     """Compare the tags of the objects. What the caller has saved beside them has none."""
     skipped = {name for side in (saved, own) for name in side if side[name] == tags.Elsewhere()}
 
@@ -262,8 +264,13 @@ def _names_to_read(saved: Mapping[str, Any], own: Mapping[str, Any]) -> list[str
             if tag is not None
         }
 
-    require_equal(kinds_of(saved), kinds_of(own))
-    return [name for name in saved if name not in skipped]
+    require_equal(kinds_of(saved), kinds_of(own), on_difference)
+    common = [name for name in saved if name in own and name not in skipped]
+    for name in common:
+        # Only these two have the same content, which is a state dict.
+        if {type(saved[name]), type(own[name])} != {tags.Module, tags.Stateful}:
+            require_equal(kinds_of({name: saved[name]}), kinds_of({name: own[name]}))
+    return [name for name, tag in saved.items() if tag is None or name in common]
 
 
 def _devices_here(

@@ -1,6 +1,6 @@
 """Names the tensors in which a saved state differs from that of the script's object."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,14 +13,23 @@ from everstep.recovery.sharded import is_sharded
 
 DIFFERENCES_MAX = 5
 
+# This gets each difference in spite of which a state can be loaded. It may raise, or warn.
+OnDifference = Callable[[str], None]
+
+
+def refuse(difference: str) -> None:
+    raise StateMismatch(difference)
+
 
 def shapes_in(state: object, path: str) -> dict[str, str]:
     """Describe each floating-point tensor that is no scalar, by path."""
     return dict(_shapes_in(state, path))
 
 
-def require_equal(saved: Mapping[str, str], own: Mapping[str, str]) -> None:
-    """Raise StateMismatch unless both have the same paths, with the same descriptions."""
+def require_equal(
+    saved: Mapping[str, str], own: Mapping[str, str], on_difference: OnDifference = refuse
+) -> None:
+    """Call `on_difference` unless both have the same paths, with the same descriptions."""
     differences = [f"the checkpoint has no {path}" for path in own if path not in saved]
     differences += [f"the script has no {path}" for path in saved if path not in own]
     differences += [
@@ -31,7 +40,7 @@ def require_equal(saved: Mapping[str, str], own: Mapping[str, str]) -> None:
     if len(differences) > DIFFERENCES_MAX:
         differences[DIFFERENCES_MAX:] = [f"and {len(differences) - DIFFERENCES_MAX:,} more"]
     if differences:
-        raise StateMismatch("; ".join(differences))
+        on_difference("; ".join(differences))
 
 
 def _shapes_in(value: Any, path: str) -> Iterator[tuple[str, str]]:

@@ -16,7 +16,7 @@ from everstep.collectives.torch_private.modules import is_flattened, without_wra
 from everstep.collectives.torch_private.optimizer_steps import has_own_loader
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
-from everstep.memory.contents.differences import require_equal, shapes_in
+from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
 from everstep.memory.contents.in_place import overwrite
 from everstep.recovery.manifest import Tagged
 
@@ -25,12 +25,18 @@ Group = Sequence[tags.Parameter]
 
 class OptimizerAdapter:
     def __init__(
-        self, optimizer: Any, modules: Mapping[str, torch.nn.Module], *, is_final: bool = True
+        self,
+        optimizer: Any,
+        modules: Mapping[str, torch.nn.Module],
+        *,
+        is_final: bool = True,
+        on_difference: OnDifference = refuse,
     ) -> None:
         """Only a final load adds missing groups. Before that, the script may add them itself."""
         self._optimizer = optimizer
         self._modules = modules
         self._is_final = is_final
+        self._on_difference = on_difference
 
     def state(self) -> Tagged:
         optimizer = self._optimizer
@@ -50,20 +56,20 @@ class OptimizerAdapter:
 
     def load(self, saved: Tagged, path: str) -> None:
         optimizer = self._optimizer
-        require_equal({path: saved.tag.class_name}, {path: type(unwrapped(optimizer)).__name__})
+        class_name = type(unwrapped(optimizer)).__name__
+        require_equal({path: saved.tag.class_name}, {path: class_name}, self._on_difference)
         state = saved.content["state_dict"]
-        if self._is_final:
-            self._add_groups(saved.tag.groups, path)
-        groups = self._groups()
-        numbers = _numbers_among(saved.tag.groups, groups, path)
+        numbers = self._match_groups(saved.tag.groups, path)
         starts = list(itertools.accumulate(map(len, saved.tag.groups), initial=0))
         indices = [index for it in numbers for index in range(starts[it], starts[it + 1])]
 
-        own = {indices[index]: it for index, it in self._unnamed(groups).items()}
-        values = {index: saved.content["parameters"][index] for index in own}
-        require_equal(shapes_in(values, f"{path}.parameters"), shapes_in(own, f"{path}.parameters"))
-        for index, parameter in own.items():
-            overwrite(parameter, values[index])
+        for index, parameter in zip(indices, parameters_of(optimizer), strict=True):
+            if (value := saved.content["parameters"].get(index)) is None:
+                continue
+            where = f"{path}.parameters.{index}"
+            require_equal(shapes_in(value, where), shapes_in(parameter, where), self._on_difference)
+            if value.shape == parameter.shape:
+                overwrite(parameter.detach(), value)
 
         is_complete = numbers == list(range(len(saved.tag.groups)))
         if _is_zero(optimizer):
@@ -74,6 +80,20 @@ class OptimizerAdapter:
             _load(optimizer, state)
         elif is_standard(state):
             _load(optimizer, _with_groups(state, numbers))
+
+    def _match_groups(self, saved: Sequence[Group], path: str) -> list[int]:
+        """Return the number that each of the optimizer's groups has in the checkpoint."""
+        try:
+            if self._is_final:
+                self._add_groups(saved, path)
+            return _numbers_among(saved, self._groups(), path)
+        except StateMismatch as error:
+            if list(map(len, saved)) != list(map(len, self._groups())):
+                raise
+            difference = str(error)
+        # torch itself matches the parameters by their order.
+        self._on_difference(difference)
+        return list(range(len(saved)))
 
     def _named(self) -> list[tuple[tuple[str, str], torch.Tensor]]:
         return [
