@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 from torch.testing._internal.two_tensor import TwoTensor
 
 from everstep.errors import ConfigError, StateMismatch
+from everstep.memory.forgotten import ForgottenState
 from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
 from tests.memory.states import load, saved
@@ -224,6 +225,18 @@ def test_a_wrapper_of_several_optimizers_steps_with_each_of_them():
 
     steps = OptimizerSteps({"optimizer": (combined := Combined())})
     assert [steps.followed(it) for it in (*inner, other)] == [combined, combined, None]
+
+
+def test_a_module_that_enters_a_dict_during_the_training_is_reported_at_the_save():
+    progress = {"early": layers(1)}
+    objects = Objects({"progress": progress})
+    forgotten = ForgottenState(objects)
+    progress |= {"early": layers(1), "meter": Meter()}
+    assert "within the loop" not in "".join(forgotten.warnings(objects.state(()), ()))
+    progress["best"] = layers(1)
+    assert (
+        "progress.best was created within the loop" in forgotten.warnings(objects.state(()), ())[0]
+    )
 
 
 def reversed_adam(parameters):

@@ -1,5 +1,6 @@
 """Warns, before anything fails, about state that a resume from memory would not restore."""
 
+import contextlib
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -8,12 +9,13 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from everstep.collectives.torch_private.loaders import LoaderIterator
+from everstep.errors import ConfigError
 from everstep.inspection.saved_values import SavedValues
 from everstep.inspection.script_variables import STATEFUL, find_objects
 from everstep.inspection.stateful_objects import HasStateDict, StatefulObjects
 from everstep.inspection.unsaved_objects import UnsavedObjects
 from everstep.memory.contents import deepspeed, tags
-from everstep.memory.contents.adapters import has_state_dict
+from everstep.memory.contents.adapters import adapter_of, has_state_dict
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
 
@@ -24,6 +26,10 @@ _NOT_REGISTERED = (
 _OWN_ITERATOR = (
     "{} would start at its first batch again after a resume from memory. If it has the training "
     "data, create it with memory.iter(loader)"
+)
+_CREATED_LATE = (
+    "{} was created within the loop and is no plain data, so a resume would fail to restore it. "
+    "Create it before the loop, or keep only its state there, such as a copy of its state_dict()"
 )
 _PERSISTENT = (
     "{} has persistent workers, whose random state a resume from memory would not restore. If they "
@@ -41,19 +47,32 @@ class ForgottenState:
         self._unsaved = UnsavedObjects()
         self._others = StatefulObjects()
         self._has_searched = False
+        self._paths_at_start = set(self._required_paths())
 
     def warnings(self, state: dict[str, object], restored: Collection[object]) -> list[str]:
         """Call this after each save, with its state, which it may empty.
 
         `restored` has the loaders that are saved with the position.
         """
+        late = [it for it in self._required_paths() if it not in self._paths_at_start]
+        warnings = [_CREATED_LATE.format(it) for it in late[:1]]
         if not self._has_searched:
             self._has_searched = True
-            return self._search(self._take_values(state), restored)
+            return warnings + self._search(self._take_values(state), restored)
         changed = self._others.take_changed()
         if self._unsaved.is_watching:
             changed |= self._unsaved.take_changed(self._given)
-        return [_NOT_REGISTERED.format(*names) for names in changed.items()]
+        return warnings + [_NOT_REGISTERED.format(*names) for names in changed.items()]
+
+    def _required_paths(self) -> list[str]:
+        """Return where the dicts and plain objects have a value that only the script can make."""
+        encoder = Encoder(calls_state_dict=False)
+        for name, it in self._objects.by_name.items():
+            if not has_state_dict(it):
+                # The save reports a value that cannot be saved.
+                with contextlib.suppress(ConfigError):
+                    encoder.encode(adapter_of(it).state(), name)
+        return encoder.required_paths
 
     def _take_values(self, state: dict[str, object]) -> SavedValues:
         """Note what the state has, including the objects within the given ones, and drop it."""

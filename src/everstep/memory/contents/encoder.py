@@ -38,6 +38,8 @@ class Encoder:
     def __init__(self, *, calls_state_dict: bool = True) -> None:
         self._calls_state_dict = calls_state_dict
         self.dtensors: list[torch.Tensor] = []
+        # A restarted script must have its own value at each of these paths.
+        self.required_paths: list[str] = []
         # This has each object's number by id. It holds the object too, so that no id is used twice.
         self._numbers: dict[int, tuple[int, object]] = {}
         # The objects with these numbers contain the value that is being encoded.
@@ -62,6 +64,7 @@ class Encoder:
         if kind in DICTS or kind in SEQUENCES:
             return self._container(value, path, depth + 1)
         if issubclass(kind, classes.WITHOUT_STATE):
+            self.required_paths.append(path)
             return Tagged(tags.Reference(classes.name_of(value)), None)
         if issubclass(kind, torch.Tensor):
             return self._tensor(value, path, depth)
@@ -110,6 +113,8 @@ class Encoder:
         if kind is collections.defaultdict:
             factory = classes.name_of(value.default_factory) if value.default_factory else ""
             return Tagged(tags.DefaultDict(factory), self.encode(dict(value), path, depth))
+        if random_state.is_generator(value) or has_state_dict(value):
+            self.required_paths.append(path)
         if random_state.is_generator(value):
             return Tagged(tags.Generator(), random_state.get_state(value))
         if conversion := classes.conversion_of(kind):
