@@ -272,7 +272,7 @@ class Jobs:
                 answer = "every group leaves at a step boundary, and the job ends"
                 groups_with_agents = orders.book.groups()
                 if not members_and_absent and groups_with_agents:
-                    answer = "the workers get SIGTERM, and the job ends"
+                    answer = "the workers are asked to exit, and the job ends"
                     if status["agents"]["memory"] is not None:
                         answer = (
                             "the job ends. With `directory=` it saves after its current step, and "

@@ -21,6 +21,7 @@ Read the files in this order:
 These deal with the script:
 
     options.py          its arguments
+    errors.py           the errors that it gets
     script_changes.py   keeps the settings that it changes after `restore()`
     script_saves.py     waits for its asynchronous saves
     stop_signal.py      turns SIGTERM into a stop

@@ -21,7 +21,6 @@ All ranks make the same calls, on their training threads. Only `discard` is not 
 
 import contextlib
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
@@ -41,13 +40,14 @@ from everstep.core.memory.choice import (
     Situation,
     why_finished,
 )
-from everstep.core.memory.history import FailureKind, Phase, kind_of_exception
+from everstep.core.memory.history import Phase
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
-from everstep.errors import ConfigError, PeerLost, RecoveryFailed, StateMismatch, first_line
+from everstep.errors import ConfigError, RecoveryFailed, StateMismatch
 from everstep.memory import resume
 from everstep.memory.agent import Agent
 from everstep.memory.committer import SaveRequest
 from everstep.memory.connect import connect
+from everstep.memory.errors import directory_error, failing_with_peers, report_failed_attempt
 from everstep.memory.forgotten import ForgottenState
 from everstep.memory.health import HealthCheck
 from everstep.memory.objects import Objects
@@ -156,13 +156,13 @@ class Session:
         Pass no `bounds` if they depend on whether the script resumes by itself.
         """
         agent = Agent(memory_keeper(), options.name)
-        with _failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
+        with failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
             if (connected := connect(agent, options)) is None:
                 return None
             node, peers = connected
             met_at = time.monotonic()
             on_error.callback(peers.close)
-            at_early_end(lambda error: _end_attempt(agent, peers.rank, error))
+            at_early_end(lambda error: report_failed_attempt(agent, peers.rank, error))
             situation = Situation(
                 world_size=peers.world_size,
                 bounds=bounds,
@@ -175,7 +175,7 @@ class Session:
                 if choice.action is Action.REFUSE:
                     raise ConfigError(choice.reason)
             except ConfigError as error:
-                refusal = _refusal(agent, options, str(error))
+                refusal = directory_error(agent, options, str(error))
                 peers.barrier()
                 raise refusal from None
             if choice.action in (Action.SKIP, Action.DISABLE):
@@ -211,7 +211,7 @@ class Session:
 
     def any_rank(self, flag: bool) -> bool:
         """Wait for all ranks, without a timeout. This works only until `resume` is called."""
-        with _failing_with_peers():
+        with failing_with_peers():
             return self._peers.all_reduce(flag, max)
 
     # ---- beginning
@@ -246,7 +246,7 @@ class Session:
                 raise RecoveryFailed(_NO_OWN_RESUME.format(self.options.directory))
             self.discard()
         if why := why_finished(self._choice, bounds):
-            raise _refusal(self.agent, self.options, why)
+            raise directory_error(self.agent, self.options, why)
         are_objects_restored = Session._latest is not None and Session._latest() is self
         if bounds.is_empty and self._choice.is_stage_complete and not are_objects_restored:
             self.agent.tell(messages.Log(f"nothing is restored, since {STAGE_IS_COMPLETE}"))
@@ -267,7 +267,7 @@ class Session:
         hook = untraced(lambda optimizer, *_: self._after_optimizer_step(optimizer))
         self._at_finish.enter_context(register_optimizer_step_post_hook(hook))
         if self._saved is None:
-            with _failing_with_peers():
+            with failing_with_peers():
                 self.step = self.first_step = self._peers.all_reduce(bounds.steps_before or 0, min)
             self._start_saving()
         return True
@@ -339,7 +339,7 @@ class Session:
         With a directory, that ends the job. Otherwise the script restarts, and resumes by itself.
         """
         if self.options.directory:
-            return _refusal(self.agent, self.options, _CANNOT_LOAD.format(why))
+            return directory_error(self.agent, self.options, _CANNOT_LOAD.format(why))
         return RecoveryFailed(why)
 
     def resume(self, without: Collection[object] = (), batch_checksum: int = UNKNOWN) -> None:
@@ -402,7 +402,7 @@ class Session:
         is_due = self._follows_step and self.saver.is_due(self.step)
         if self.saver.why_never_saved:
             why = f"in-memory checkpoints are impossible: {self.saver.why_never_saved}"
-            raise _refusal(self.agent, self.options, why)
+            raise directory_error(self.agent, self.options, why)
         return is_due
 
     def save(
@@ -505,29 +505,3 @@ class Session:
             self.saver.join()
             if self.saver.has_stopped:
                 raise TrainingStopped
-
-
-@contextlib.contextmanager
-def _failing_with_peers() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise PeerLost(f"another rank failed while the training began ({error})") from error
-
-
-def _refusal(agent: Agent, options: Options, why: str) -> ConfigError:
-    """Return an error after which the agent does not restart the job."""
-    agent.tell(messages.Refused())
-    return ConfigError(f"cannot use the directory {options.directory}: {why}")
-
-
-def _kind_of(error: BaseException) -> FailureKind:
-    if not isinstance(error, Exception):
-        # The function was interrupted, because it hung or another rank failed.
-        return FailureKind.COMMUNICATION
-    return kind_of_exception("".join(traceback.format_exception(error)))
-
-
-def _end_attempt(agent: Agent, rank: int, error: BaseException) -> None:
-    cause = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
-    agent.tell(messages.EndAttempt(rank, _kind_of(error), cause))

@@ -143,7 +143,7 @@ def test_a_program_is_watched_too_and_a_call_that_holds_the_gil_is_not_disturbed
     wrapper = ("--no-python", "sh", "-c", f"{sys.executable} -u {path}; exit 0")
     agent = start(spawn, tmp_path, lighthouse, *QUICK, *wrapper)
     wait_for(agent, f"rank 0 hangs at train.py:{line_of(source, holds)}")
-    assert ask(lighthouse, "stop") == "the workers get SIGTERM, and the job ends"
+    assert ask(lighthouse, "stop") == "the workers are asked to exit, and the job ends"
     assert agent.wait(PATIENCE_S) == 0
     assert "disturbed" not in agent.stdout_path.read_text()
 

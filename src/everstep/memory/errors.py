@@ -1,0 +1,37 @@
+"""The errors that a session raises, and what it tells its agent about them."""
+
+import contextlib
+import traceback
+from collections.abc import Iterator
+
+from everstep.core.memory import messages
+from everstep.core.memory.history import FailureKind, kind_of_exception
+from everstep.errors import ConfigError, PeerLost, first_line
+from everstep.memory.agent import Agent
+from everstep.memory.options import Options
+
+
+@contextlib.contextmanager
+def failing_with_peers() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise PeerLost(f"another rank failed while the training began ({error})") from error
+
+
+def directory_error(agent: Agent, options: Options, why: str) -> ConfigError:
+    """Return an error after which the agent does not restart the job."""
+    agent.tell(messages.Refused())
+    return ConfigError(f"cannot use the directory {options.directory}: {why}")
+
+
+def _kind_of(error: BaseException) -> FailureKind:
+    if not isinstance(error, Exception):
+        # The function was interrupted, because it hung or another rank failed.
+        return FailureKind.COMMUNICATION
+    return kind_of_exception("".join(traceback.format_exception(error)))
+
+
+def report_failed_attempt(agent: Agent, rank: int, error: BaseException) -> None:
+    cause = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
+    agent.tell(messages.EndAttempt(rank, _kind_of(error), cause))
