@@ -56,6 +56,11 @@ class Stream(IterableDataset):
         return (data[index] + torch.randn(4) for index in order)
 
 
+class Generator(Stream):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
 class Cursor(IterableDataset):
     """A stateful stream. With a buffer, its state is incomplete."""
 
@@ -223,6 +228,7 @@ TORCHDATA = {
     "torchdata_with_set_epoch": Kind(of(distributed, kind=torchdata), sets_epoch="sampler"),
     "torchdata_stream": Kind(of(streamed, data=Cursor, kind=torchdata)),
     "torchdata_stateless_stream": Kind(of(streamed, kind=torchdata), **SLOW),
+    "torchdata_stateless_generator": Kind(of(streamed, data=Generator, kind=torchdata), **SLOW),
 }
 DATASETS = {
     "datasets": Kind(lambda size: hugging_face(size // 2)),

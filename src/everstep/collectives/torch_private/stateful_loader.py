@@ -1,7 +1,8 @@
 """Positions torchdata's StatefulDataLoader where its `state_dict()` is not enough.
 
 The private names are the loader's `_iterator` and `_initial_iter_for_state_dict`, and its
-iterator's `_sampler_iter`, `_sampler_iter_yielded` and `_num_yielded`.
+iterator's `_sampler_iter`, `_sampler_iter_yielded` and `_num_yielded`. The keys of its state are
+undocumented too.
 """
 
 import collections
@@ -25,6 +26,13 @@ def has_begun_a_pass(loader: Any) -> bool:
     """Return whether the loader keeps an earlier pass's iterator, as torch's own may too."""
     is_waiting = is_torchdata_loader(loader) and has_waiting_iterator(loader)
     return getattr(loader, "_iterator", None) is not None and not is_waiting
+
+
+def has_stateless_iterator(state: Any) -> bool:
+    """Return whether the loader's state shows that the iterator of its stream has none."""
+    by_worker = state.get("_snapshot", {}).get("_worker_snapshots") or {"main": state}
+    fetcher = (next(iter(by_worker.values())) or {}).get("fetcher_state") or {}
+    return fetcher.get("dataset_iter_state", True) is None
 
 
 def prefetched_count(iterator: Any) -> int:

@@ -5,7 +5,10 @@ from typing import Any
 
 import msgspec
 
-from everstep.collectives.torch_private.stateful_loader import is_torchdata_loader
+from everstep.collectives.torch_private.stateful_loader import (
+    has_stateless_iterator,
+    is_torchdata_loader,
+)
 from everstep.core.memory.messages import Log
 from everstep.errors import ConfigError
 from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
@@ -30,7 +33,7 @@ _IS_RANDOM = "the loader does not repeat its batches, so its state_dict() is use
 
 
 class _States(msgspec.Struct, frozen=True):
-    """Packed states. They are empty if they would need pickle."""
+    """Packed states. They are empty if they lack the position, or would need pickle."""
 
     current: bytes
     at_start: bytes
@@ -194,6 +197,9 @@ class MosaicReader(StatefulReader):
 
 def _packed_state(owner: Any) -> bytes:
     try:
-        return pack(owner.state_dict())
+        state = owner.state_dict()
+        is_torchdatas_alone = is_torchdata_loader(owner) and not is_stateful(owner.dataset)
+        # torchdata would read such a stream forward in silence, and fail near its end.
+        return b"" if is_torchdatas_alone and has_stateless_iterator(state) else pack(state)
     except ConfigError:
         return b""
