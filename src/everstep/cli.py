@@ -254,7 +254,7 @@ def demo(args: Namespace) -> None:
         "--failures",
         kind=spelling.COUNT,
         metavar="N",
-        help="The number of failures to inject. Default: 20.",
+        help="The number of failures to inject. Default: 3, or 20 with replica groups.",
     ),
     option("--seed", kind=spelling.COUNT, help="The seed for the failure schedule. Default: 0."),
     option(
@@ -267,7 +267,7 @@ def demo(args: Namespace) -> None:
         "--nodes",
         kind=spelling.COUNT,
         metavar="N",
-        help="The number of emulated nodes. Default: 3.",
+        help="The number of emulated nodes. Default: 2, or 3 with replica groups.",
     ),
     option(
         "--nproc-per-node",
@@ -278,14 +278,28 @@ def demo(args: Namespace) -> None:
     option(
         "--run-options",
         metavar="TEXT",
-        help="More options for `everstep run`, in place of `--replica-groups auto`.",
+        help="More options for `everstep run`. Default: `--replica-groups auto` for a script with "
+        "an es.Manager, and otherwise none.",
+    ),
+    option(
+        "--compare",
+        kind=spelling.ITEMS,
+        metavar="PATHS",
+        help="Result files or directories that the faults must not change, such as "
+        "`final.pt,metrics.json`. Not for replica groups.",
+    ),
+    option(
+        "--ignore",
+        kind=spelling.ITEMS,
+        metavar="NAMES",
+        help="Objects, variables or entries that may differ, such as `local_step,progress.seconds`.",
     ),
     option(
         "--checkpoints",
         type=nonempty_path,
         metavar="PATH",
         help="The script's directory for checkpoints. This command mounts an empty disk over it, "
-        "and makes that disk fail.",
+        "and with replica groups makes that disk fail.",
     ),
     option(
         "--save-every",
@@ -319,6 +333,7 @@ def campaign(args: Namespace) -> int:
     import shlex
 
     from everstep.campaign import course, plan
+    from everstep.campaign.comparison import course as comparison
 
     given = {name: value for name, value in vars(args).items() if value is not None}
     # "command" is not an option. `_parser` has stored this function under that name.
@@ -326,7 +341,10 @@ def campaign(args: Namespace) -> int:
     given["script"] = tuple(args.script)
     if args.run_options is not None:
         given["run_options"] = tuple(shlex.split(args.run_options))
-    return course.run(plan.Plan(**given), _without_foreign_variables())
+    environ = _without_foreign_variables()
+    without_groups = plan.Plan(**comparison.DEFAULTS | given)
+    code = None if without_groups.asks_for_groups else comparison.run(without_groups, environ)
+    return course.run(plan.Plan(**given), environ) if code is None else code
 
 
 @command(option("topic", nargs="*", help="The name of a page, or words of a heading."))

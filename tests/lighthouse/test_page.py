@@ -254,7 +254,7 @@ def test_the_page_names_a_lost_node_and_counts_the_spares(spawn: Spawner, tmp_pa
 
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/jobs/night")
-            await page.read_until("1 spare left", "No group has failed")
+            await page.read_until("1 spare left", "No worker has failed")
             first.kill()
             await page.read_until("no spare left", "node birch was lost")
 

@@ -48,7 +48,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
     # A campaign shares no code with what it judges. `import_hooks` knows nothing of training, and
     # imports nothing of ours, so the probe still loads none of the product into a rival's workers.
-    "campaign": frozenset({"campaign", "errors", "import_hooks"}),
+    "campaign": frozenset({"campaign", "core", "errors", "exit_codes", "import_hooks"}),
     "manual": frozenset({"errors"}),
     "sim": frozenset(),
     "demo": None,
@@ -198,6 +198,7 @@ DEPENDENCIES_OF = {
     ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
     "memory": frozenset({"numpy"}),
+    "campaign": frozenset({"numpy", "safetensors"}),  # only for a result file in that format
 }
 
 PICKLING_MODULES = frozenset(
@@ -219,6 +220,7 @@ PICKLING_CALLS = frozenset(
 )
 # Files that may read or write pickles, each with why.
 PICKLING_ALLOWED: dict[str, str] = {
+    f"src/{PACKAGE}/campaign/comparison/result_files.py": "the tested script's files; weights only",
     f"src/{PACKAGE}/train/checkpoints/dcp_format.py": "torch's format of checkpoints; files only",
     f"src/{PACKAGE}/train/world/functions.py": "passes on the script's own calls, and makes none",
 }
@@ -279,6 +281,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
     "source": {"engine/loop/breaks.py": "names the one instruction at which a loop was left"},
     "frames": {
         # These decide something.
+        "campaign/comparison/snapshot.py": "compares the state that nobody has registered",
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",

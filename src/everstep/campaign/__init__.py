@@ -1,5 +1,7 @@
 """`everstep campaign`: runs a training script through many failures, and judges the result.
 
+comparison/ tests a script without replica groups. For one with them:
+
 course.py     runs the campaign from beginning to end; start reading there
 plan.py       holds the campaign's options
 schedule.py   draws the failures from a seed

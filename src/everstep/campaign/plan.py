@@ -17,6 +17,7 @@ MACHINES_MAX = 250
 PORT = 29400
 NODES_MIN = 3
 ALL_KINDS = "all"
+AUTOMATIC_GROUPS = ("--replica-groups", "auto")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,7 +54,7 @@ class Plan:
     kinds: tuple[str, ...] = ()
     nodes: int = 3
     nproc_per_node: int = 1
-    run_options: tuple[str, ...] = ("--replica-groups", "auto")
+    run_options: tuple[str, ...] = AUTOMATIC_GROUPS
     # These two say where the script saves its checkpoints, and after how many steps. They only
     # inform the campaign, and are not passed on to the script.
     checkpoints: Path | None = None
@@ -62,29 +63,29 @@ class Plan:
     replay: Path | None = None
     # How long the job may take to recover.
     patience_s: float = 400.0
+    # Without replica groups: the result files to compare, and the names to leave out.
+    compare: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = ()
 
-    def check(self) -> None:
+    @property
+    def asks_for_groups(self) -> bool:
+        options = (word.replace("_", "-") for word in self.run_options)
+        return any(it.startswith(("--replica-group", "--job-ranks")) for it in options)
+
+    def check_for_any_mode(self) -> None:
         if not self.script:
             raise ConfigError("specify the script to test: everstep campaign train.py")
         for file in (Path(self.script[0]), self.replay):
             if file is not None and not file.is_file():
                 raise ConfigError(f"there is no file {file}")
-        if self.nodes < NODES_MIN or self.nproc_per_node < 1 or self.save_every < 1:
+        if not 0 < self.nodes <= MACHINES_MAX or self.nproc_per_node < 1:
             raise ConfigError(
-                "fault injection needs --nodes of 3 or more, so that any one node may fail, and "
-                "--nproc-per-node and --save-every of 1 or more"
+                f"--nodes must be 1 to {MACHINES_MAX}, and --nproc-per-node 1 or more"
             )
         known = [*KINDS, ALL_KINDS]
         for kind in self.kinds:
             if kind not in known:
                 raise ConfigError(f"--kinds: unknown kind {kind!r}; choose from {', '.join(known)}")
-            if kind in CHECKPOINT_KINDS and self.checkpoints is None:
-                raise ConfigError(
-                    f"the failure kind {kind!r} needs --checkpoints before the script's name, "
-                    "with the directory in which the script saves its checkpoints"
-                )
-        if len(self.machines) > MACHINES_MAX:
-            raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
         if self.results.exists() and (self.results.is_file() or any(self.results.iterdir())):
             raise ConfigError(
                 f"{self.results} is not empty: remove it, or choose another directory with "
@@ -97,6 +98,25 @@ class Plan:
                         "fault injection mounts an empty disk over the --checkpoints directory, "
                         f"which would hide {needed}: give the checkpoints a directory of their own"
                     )
+
+    def check(self) -> None:
+        """Raise ConfigError unless this plan can test a job with replica groups."""
+        self.check_for_any_mode()
+        if self.compare or self.ignore:
+            raise ConfigError("--compare and --ignore are for scripts without replica groups")
+        if self.nodes < NODES_MIN or self.nproc_per_node < 1 or self.save_every < 1:
+            raise ConfigError(
+                "fault injection needs --nodes of 3 or more, so that any one node may fail, and "
+                "--nproc-per-node and --save-every of 1 or more"
+            )
+        for kind in self.kinds:
+            if kind in CHECKPOINT_KINDS and self.checkpoints is None:
+                raise ConfigError(
+                    f"the failure kind {kind!r} needs --checkpoints before the script's name, "
+                    "with the directory in which the script saves its checkpoints"
+                )
+        if len(self.machines) > MACHINES_MAX:
+            raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
 
     @property
     def about_checkpoints(self) -> str:

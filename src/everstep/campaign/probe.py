@@ -43,16 +43,18 @@ if TYPE_CHECKING:
 SAVE_WEIGHTS_EVERY = 50
 # This file in the run's folder gets a line whenever a Checkpointer opens its folder.
 OPENED_FOLDERS = "checkpoint-folders"
-SITECUSTOMIZE = """\
+RUN_HIDDEN_SITECUSTOMIZE = """\
 import importlib.machinery, os, sys
-from everstep.campaign import probe
-
-probe.install({folder!r}, keeps_weights={keeps_weights})
 # This file hides any other of its name, so run that too.
 later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]
 if hidden := importlib.machinery.PathFinder.find_spec("sitecustomize", later):
-    exec(hidden.loader.get_code("sitecustomize"), {{"__file__": hidden.origin}})
+    exec(hidden.loader.get_code("sitecustomize"), dict(__file__=hidden.origin))
 """
+SITECUSTOMIZE = f"""\
+from everstep.campaign import probe
+
+probe.install({{folder!r}}, keeps_weights={{keeps_weights}})
+{RUN_HIDDEN_SITECUSTOMIZE}"""
 
 _probe: "Probe | None" = None
 

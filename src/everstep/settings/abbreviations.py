@@ -28,7 +28,7 @@ KEPT_FOR_RUN = {
     "--restart-policy": "--res",
 }
 # The table for all other commands.
-KEPT_FOR_OTHERS = {"--stuck-timeout": "--stu", "--token-file": "--t"}
+KEPT_FOR_OTHERS = {"--checkpoints": "--c", "--stuck-timeout": "--stu", "--token-file": "--t"}
 # torchft's flags for its lighthouse count only in full. Otherwise `--heartbeat_timeout 5` would
 # mean five milliseconds.
 NEVER_ABBREVIATED = ("--min_replicas", "--join_timeout_ms", "--heartbeat_timeout_ms")

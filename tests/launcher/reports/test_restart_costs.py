@@ -86,3 +86,18 @@ def test_a_stop_with_a_directory_is_no_failure(spawn, tmp_path, lighthouse, is_o
     logs = "".join(map(stderr_of, job.agents))
     assert f"saved step {end['step']:,};" in logs
     assert logs.count("no failure, goodput 100.0%") == 1
+
+
+@pytest.mark.soak
+def test_a_job_that_gives_up_on_a_lost_node_blames_no_healthy_worker(spawn, tmp_path, lighthouse):
+    with RestartingJob(spawn, tmp_path, lighthouse, "memory") as job:
+        for _ in range(2):
+            job.add_node("--nnodes=2", "--rdzv-conf=join_timeout=8")
+        job.summary_when(lambda it: it["step"])
+        with job.held_in_setup():
+            job.agents[1].kill(signal.SIGKILL)
+            assert job.agents[0].wait(DEADLINE_S) != 0
+    end = job.summary_when(lambda it: it["ending"])
+    assert end["headline"] == "FAILED"
+    assert end["cost_s"]["waiting"] > 7
+    assert "SIGTERM" not in stderr_of(job.agents[0]).partition("Root Cause")[2]

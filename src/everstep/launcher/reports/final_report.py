@@ -5,7 +5,7 @@ group has ended on this node. At the end this is printed, followed by the notes 
 have left in the agent's temporary folder (monitor/agent_notes.py). report.py formats the table of
 failed workers.
 
-A job without replica groups counts as one group, whose name is "".
+A job without replica groups counts as one group, named WORLD.
 """
 
 import logging
@@ -147,7 +147,9 @@ class FinalReport:
     def _print_failures(self) -> None:
         """Print why the job has failed: the table of failed workers, and why each group ended."""
         failures = [failure for group in self._failures.values() for failure in group]
-        if failures:
+        # If the agent has only stopped its healthy workers, the cause is on another node.
+        were_stopped = all(it.was_asked_to_end and it.status.signal for it in failures)
+        if failures and (self._settings.replica_groups or not were_stopped):
             sys.stderr.write("\n" + failure_table(self._settings.options.script, failures) + "\n")
             sys.stderr.flush()
             copy_error_file(

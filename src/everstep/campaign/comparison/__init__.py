@@ -1,0 +1,11 @@
+"""The campaign of a job without replica groups: do faults change the script's result?
+
+course.py          runs the script twice undisturbed and once with faults; start reading there
+faults.py          decides which faults come, and after which steps
+run.py             runs the script to its end on emulated machines, and injects the faults
+private_files.py   keeps each run from changing any real file
+observer.py        is loaded into the job's processes, and reports to the campaign (records.py)
+snapshot.py        turns objects and variables into named values; result_files.py does so for files
+differences.py     compares those values
+report.py          writes the result
+"""

@@ -1,0 +1,98 @@
+"""What the campaign and the job's processes tell each other, through the files of one folder."""
+
+from pathlib import Path
+
+import msgspec
+
+ORDERS = "orders.json"
+RECORDS = "records.jsonl"
+# Rank 0 appends one byte to this file for each step.
+STEPS = "steps"
+
+
+class Place(msgspec.Struct, frozen=True):
+    """A step of the script."""
+
+    # This is the checkpointer's name. Without a checkpointer it is None, and `step` counts the
+    # steps of all attempts, since only the script knows where it resumes.
+    stage: str | None
+    step: int
+
+    def __str__(self) -> str:
+        return f"step {self.step:,}" + (f" of {self.stage}" if self.stage else "")
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """A fault that is due at this place, or as soon after it as there is a checkpoint."""
+
+    kind: str
+    place: Place
+
+
+class Orders(msgspec.Struct, frozen=True, kw_only=True):
+    """What the observers of one run are to do."""
+
+    faults: tuple[Fault, ...] = ()
+    # The interval for each checkpointer, unless the script has given one.
+    every_steps: dict[str, int] = {}
+    # Change the last bit of the gradients, as another order of their sum would.
+    varies_rounding: bool = False
+    # For each writable directory, where the files appear that the script writes to it.
+    written_to: dict[str, str] = {}
+
+
+class HasManager(msgspec.Struct, frozen=True, tag=True):
+    """The script is written for replica groups."""
+
+
+class ReadOnly(msgspec.Struct, frozen=True, tag=True):
+    """A process has tried to write to this directory, which is read-only in this run."""
+
+    directory: str
+
+
+class Began(msgspec.Struct, frozen=True, tag=True):
+    """A rank has begun to train."""
+
+    rank: int
+    pid: int
+    place: Place
+    has_resumed: bool = False
+    has_directory: bool = False
+
+
+class Ended(msgspec.Struct, frozen=True, tag=True):
+    """Rank 0 has left its loop."""
+
+    place: Place
+
+
+class Saved(msgspec.Struct, frozen=True, tag=True):
+    """The script has written a checkpoint of its own."""
+
+    place: Place
+
+
+class FaultDue(msgspec.Struct, frozen=True, tag=True):
+    """Rank 0 waits here until the campaign has injected the fault of this number."""
+
+    number: int
+    place: Place
+
+
+Record = HasManager | ReadOnly | Began | Ended | Saved | FaultDue
+_DECODER = msgspec.json.Decoder(Record)
+
+
+def append(folder: Path, record: Record) -> None:
+    with (folder / RECORDS).open("ab") as file:
+        file.write(msgspec.json.encode(record) + b"\n")
+
+
+def read(folder: Path) -> list[Record]:
+    complete_lines, _, _ = (folder / RECORDS).read_bytes().rpartition(b"\n")
+    return _DECODER.decode_lines(complete_lines)
+
+
+def injected_marker(folder: Path, number: int) -> Path:
+    return folder / f"injected-{number}"

@@ -1,0 +1,87 @@
+"""What a comparison takes for a difference, and what for noise."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from everstep.campaign.comparison import faults, snapshot
+from everstep.campaign.comparison.differences import Comparison
+from everstep.campaign.comparison.records import Began, Ended, Place, Saved
+from everstep.campaign.comparison.result_files import read_files
+from everstep.campaign.plan import Plan
+from everstep.errors import ConfigError
+
+
+def failed(comparison):
+    return {it.subject: it.detail for it in comparison.findings() if it.holds is False}
+
+
+@pytest.mark.parametrize(
+    ("noise", "change", "subjects"),
+    [
+        (0, 0, []),
+        (0, 2e-7, ["object model"]),
+        (1e-5, 3e-5, []),
+        (1e-5, 1e-3, ["object model"]),
+        (1e-5, float("nan"), ["object model"]),
+        (0.5, 0.5, ["two undisturbed runs"]),
+    ],
+)
+def test_the_second_undisturbed_run_sets_the_tolerance(tmp_path, noise, change, subjects):
+    def run(offset, seconds):
+        objects = {
+            "model": {"weight": torch.ones(9) + offset, "seconds": seconds, "at": 2e9 + seconds}
+        }
+        objects["others"] = [torch.tensor(True), torch.ones(0), torch.ones(2, 3).bfloat16().T]
+        snapshot.write(tmp_path, "rank 0", snapshot.final_state(objects, [], {}))
+        return snapshot.read_states(tmp_path)
+
+    comparison = Comparison()
+    comparison.add_states(run(0, 5.0), run(noise, 5.5), run(change, 70.0))
+    assert list(failed(comparison)) == subjects
+
+
+def test_only_variables_that_the_loop_changes_are_compared():
+    def run(start):
+        tokens = 0
+        in_this_process = 0
+        before = snapshot.digests_of_variables({})
+        for _ in range(start, 10):
+            tokens += 8
+            in_this_process += 2
+        return {"rank 0": snapshot.final_state({}, [], before)}
+
+    runs = (run(0), run(0), run(7))
+    comparison = Comparison(ignored=["in_this_process"])
+    comparison.add_states(*runs)
+    assert failed(comparison) == {"variable tokens": "the value on rank 0 is 24 instead of 80"}
+
+
+def test_a_file_that_differs_or_is_missing_is_named(tmp_path):
+    def run(loss, *others):
+        for name in ("log.txt", *others):
+            (tmp_path / name).write_text(f"start\nloss {loss}\n")
+        torch.save(
+            {"weight": torch.ones(3, dtype=torch.bfloat16), "none": torch.ones(0)},
+            tmp_path / "a.pt",
+        )
+        values = read_files(tmp_path, "out")
+        (tmp_path / "best").unlink(missing_ok=True)
+        return values
+
+    comparison = Comparison()
+    comparison.add_files(run(0.5, "best"), run(0.5, "best"), run(0.75))
+    assert set(failed(comparison)) == {"file out/best", "file out/log.txt"}
+
+
+def test_faults_follow_the_first_save_and_reach_the_end_of_the_scripts_own_range():
+    plan = Plan(script=("train.py",), failures=3, results=Path("none"))
+    began = Began(0, 1, Place("", 5000), has_directory=True)
+    orders = faults.plan_faults(plan, [began, Saved(Place("", 5010)), Ended(Place("", 5100))])
+    steps = {fault.kind: fault.place.step for fault in orders.faults}
+    assert set(steps) == set(faults.DESCRIPTIONS)
+    assert steps["after-save"] == 5011
+    assert 5090 < max(steps.values()) < 5100
+    with pytest.raises(ConfigError, match="has made 4 steps"):
+        faults.plan_faults(plan, [began, Ended(Place("", 5004))])
