@@ -90,8 +90,9 @@ test-oldest-trainers: $(TRAINERS)/.installed ## the trainers' tests, with the ol
 	$(OLDEST)-trainers/bin/python -m pip install --quiet --disable-pip-version-check \
 	  transformers==4.57.1 accelerate==1.10.1 datasets==3.6.0 peft==0.17.1 lightning==2.5.0 pytorch-lightning==2.5.0 rich==14.0.0
 	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
-	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer} \
-	  tests/integrations/memory/test_{huggingface,lightning}.py -k "not trl_"
+	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer}
+	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m "" -o faulthandler_timeout=1800 tests/integrations/memory \
+	  -k "at_the_end or (huggingface and (ddp or from_disk or own_state or (stream and not per_rank)))"
 
 # Its release needs a newer torch than the other tests have, and that exists only as a CUDA build.
 test-torchtitan: ## the tests of torchtitan 0.4; 6 GB

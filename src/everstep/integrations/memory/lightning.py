@@ -253,7 +253,7 @@ class _Fit:
         for name, state in self._callbacks.items():
             callback = state.callback
             if isinstance(callback, getattr(_callbacks, "WeightAveraging", ())):
-                objects[f"{name}.model"] = callback._average_model
+                objects[f"{name}.model"] = state.callback._average_model
             elif _overrides(callback, _callbacks.Callback, "on_load_checkpoint"):
                 self._warn_of_hook(callback, "state_dict() and load_state_dict()")
             if _overrides(callback, _callbacks.Callback, "state_dict"):

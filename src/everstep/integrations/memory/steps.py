@@ -114,7 +114,7 @@ class TrainerSteps:
 
     def _iterate(self, loader: Any) -> Iterator[Any]:
         if self._is_closed:
-            return iter(loader)  # type: ignore[no-any-return]
+            return iter(loader)
         batches = Pass(self.readers.reader_of(loader, self._arguments.seek), self.read_ahead())
         if self._leftovers:
             batches.reader.continue_after(self._leftovers.pop(0))
