@@ -184,6 +184,8 @@ class Kind(NamedTuple):
     sets_epoch: str = ""
     # The script leaves its first pass after this many batches.
     leaves_at: int | None = None
+    # The dataset is among the checkpointer's objects.
+    passes_dataset: bool = False
 
 
 def of(make, **options):
@@ -210,7 +212,7 @@ WITHOUT_WORKERS = {
     "map_with_set_epoch": Kind(distributed, sets_epoch="sampler"),
     "stream": Kind(streamed, **SLOW),
     "stateful": Kind(lambda size: Cursor(size // 2)),
-    "stateful_dataset": Kind(of(streamed, data=Cursor)),
+    "stateful_dataset": Kind(of(streamed, data=Cursor), passes_dataset=True),
     "incomplete_state": Kind(lambda size: Cursor(size // 2, buffered=2), is_fast=False),
     "counts_its_epochs": Kind(CountsItsEpochs),
     "counts_its_epochs_with_break": Kind(CountsItsEpochs, leaves_at=3),

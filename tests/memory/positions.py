@@ -47,7 +47,8 @@ class Script:
         self.kind = KINDS[name]
         # The last batch is incomplete.
         self.loader = self.kind.make(samples * dist.get_world_size() - 1)
-        self.readers = Readers(Objects({"progress": {}}), Agent(memory_keeper(), name))
+        objects = {"data": self.loader.dataset if self.kind.passes_dataset else {}}
+        self.readers = Readers(Objects(objects), Agent(memory_keeper(), name))
         self.readers.context.any_rank = any_rank
         self.saves = []
 

@@ -112,3 +112,47 @@ def test_reading_forward_shows_its_progress_and_is_a_hang_only_once_it_stalls(jo
     reading = job(READS_SLOWLY, options=options).until_logged("no step for")
     assert reading.said("hangs at") == ["90"]
     assert re.search(r"80 % of the \d+ batches have been read again", reading.log)
+
+
+def test_an_iterator_within_enumerate_is_refused_before_the_first_step(job):
+    source = "t = Tiny()\nfor _ in t.memory.enumerate(t.memory.iter(range(5))): t.train()"
+
+    assert "would skip its batches twice" in job(source).wait(1).log
+
+
+def test_a_stream_that_was_not_passed_keeps_its_later_epochs(job):
+    source = """
+        class Stream(torch.utils.data.IterableDataset):
+            start = at = 0
+            def state_dict(self): return {"at": self.at}
+            def load_state_dict(self, state): self.start = state["at"]
+            def __iter__(self):
+                for self.at in range(self.start + 1, 6): yield self.at
+        t = Tiny()
+        loader = torch.utils.data.DataLoader(Stream())
+        for epoch in t.memory.epochs(2):
+            for i, _ in t.memory.enumerate(loader):
+                t.train()
+                if i == 2 and once("kill"): die()
+        t.finish()
+    """
+    assert job(source, options="--max-restarts 1").wait().said("weight") == ["10.0"]
+
+
+@pytest.mark.extra
+def test_accelerates_loader_counts_on_after_a_resume_in_its_skipping_copy(job):
+    source = """
+        import accelerate.data_loader as accelerate
+        t = Tiny()
+        loader = accelerate.prepare_data_loader(torch.utils.data.DataLoader(range(6)))
+        start, skipped = divmod(t.load(), 6)
+        for epoch in t.memory.epochs(start, 3):
+            is_resumed = skipped and epoch == start
+            active = accelerate.skip_first_batches(loader, skipped) if is_resumed else loader
+            for _ in t.memory.enumerate(active):
+                t.train()
+                if t.progress["step"] == 7: t.save()
+                if t.progress["step"] == 11 and once("kill"): die()
+        say("passes", loader.iteration, t.progress["step"])
+    """
+    assert job(source, options="--max-restarts 1").wait().said("passes") == ["3 18"]

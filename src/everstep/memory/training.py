@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from everstep.errors import ConfigError
 from everstep.inspection.script_variables import integer_variables
 from everstep.memory.loaders.bookmark import END, Bookmark
 from everstep.memory.loaders.context import ScriptStart, Seek, start_checksum
@@ -28,6 +29,10 @@ from everstep.recovery.packing import pack, unpack
 # A loop that has run this often without a step is reported.
 ITERATIONS_WITHOUT_STEP = 1000
 
+_RESTORED_TWICE = (
+    "memory.enumerate() reads from an iterator of memory.iter(), so a resume would skip its batches "
+    "twice. Call next() on that iterator within the loop, which may be memory.steps()"
+)
 _NO_STEPS = (
     "no in-memory checkpoint was saved so far, since the loop has not called step() of a "
     "torch.optim.Optimizer. Pass the optimizer that it uses to es.MemoryCheckpointer"
@@ -159,8 +164,12 @@ class Training:
     ) -> Iterator[tuple[int, Any]]:
         reader = self._readers.reader_of(loader, mode)
         reader.start = start
+        reads = self._iterators.reads
         for batch in self._iterate(reader, module):
+            if self._iterators.reads != reads:
+                raise ConfigError(_RESTORED_TWICE)
             yield reader.start + reader.index - 1, batch
+            reads = self._iterators.reads
 
     def nested(self, items: Iterable[Any]) -> Iterator[Any]:
         """Run a loop within one iteration of another. No checkpoint has its position."""

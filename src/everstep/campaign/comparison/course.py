@@ -71,7 +71,7 @@ def _expected_directories(plan: Plan) -> set[Path]:
     """Return where the script may write. A library that is not in Python gives no notice of that."""
     arguments = (word.rpartition("=")[2] for word in plan.script[1:])
     named = [it for it in arguments if it.startswith(("/", "../"))]
-    usual = [Path.cwd(), Path.home(), "/tmp", "/dev/shm", plan.checkpoints or "."]
+    usual: list[str | Path] = [Path.cwd(), Path.home(), "/tmp", "/dev/shm", plan.checkpoints or "."]
     found = {existing_directory(Path(it)) for it in (*usual, *named, *plan.compare)}
     # A file cannot be renamed from one overlay to another, so the working directory has only one.
     cwd = Path.cwd()

@@ -71,6 +71,7 @@ class PrivateFiles:
         # The options could not hold a path with a comma or a colon.
         (own / "lower").symlink_to(directory)
         layers = f"lowerdir={own}/lower,upperdir={own}/upper,workdir={own}/work"
+        problem = ""
         # Only root can do without `userxattr`, which needs Linux 5.11.
         for options in (f"{layers},userxattr", layers):
             command = ["mount", "-t", "overlay", "-o", options, "overlay", str(own / "merged")]
@@ -79,7 +80,8 @@ class PrivateFiles:
                 self._overlays[directory] = own / "merged"
                 self.written_to[str(directory)] = str(own / "upper")
                 return
-        self.refusals[directory] = " ".join(result.stderr.split())
+            problem = " ".join(result.stderr.split())
+        self.refusals[directory] = problem
 
 
 def existing_directory(path: Path) -> Path:

@@ -5,6 +5,7 @@ import enum
 from collections.abc import Callable
 
 import xxhash
+from torch import Tensor
 from torch.optim import Optimizer
 
 from everstep.errors import ConfigError
@@ -44,13 +45,15 @@ class ScriptStart(enum.Enum):
 
 @dataclasses.dataclass
 class Context:
-    """Whoever resumes sets the last two fields before the first seek."""
+    """Whoever resumes sets `script_start` and `any_rank` before the first seek."""
 
     objects: Objects
     agent: Agent
     script_start: ScriptStart = ScriptStart.UNCHANGED
     # This waits for all ranks without a timeout, and returns whether any of them has passed True.
     any_rank: Callable[[bool], bool] = bool
+    # The datasets of accelerate's loaders that a seek has moved to another pass, and its number.
+    moved_passes: list[tuple[object, int]] = dataclasses.field(default_factory=list)
 
 
 def start_checksum(objects: Objects, start: int) -> int:
@@ -60,7 +63,12 @@ def start_checksum(objects: Objects, start: int) -> int:
         counters += (value for _, value in sorted(values.items()) if type(value) is int)
     for it in objects.by_name.values():
         if isinstance(it, Optimizer):
-            first = next(iter(it.state.values()), None)
+            # An optimizer that wraps others may have no state of its own.
+            state = getattr(it, "state", {})
+            first = next(iter(state.values()), None)
             step = first.get("step", 0) if isinstance(first, dict) else 0
-            counters += [len(it.state), int(step)]
+            is_number = (
+                step.numel() == 1 if isinstance(step, Tensor) else isinstance(step, int | float)
+            )
+            counters += [len(state), int(step) if is_number else 0]
     return xxhash.xxh3_64_intdigest(repr(counters).encode())

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from everstep.collectives.torch_private.loaders import is_plain_map_loader
 from everstep.memory.agent import Agent
 from everstep.memory.loaders.context import Context, Seek
-from everstep.memory.loaders.libraries import is_mosaic_loader, is_prepared
+from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
 from everstep.memory.loaders.map_reader import MapReader
 from everstep.memory.loaders.prepared_reader import PreparedReader
@@ -44,7 +44,10 @@ class Readers:
         if _has_state(loader):
             return StatefulReader(loader, context, mode, loader)
         if _streams_without_workers(loader) and _has_state(loader.dataset):
-            return StatefulReader(loader, context, mode, loader.dataset)
+            # Another stream might apply a loaded state to all its later passes too.
+            is_passed = any(it is loader.dataset for it in context.objects.by_name.values())
+            if is_passed or mode is Seek.STATE or is_hugging_face_stream(loader.dataset):
+                return StatefulReader(loader, context, mode, loader.dataset)
         return LoaderReader(loader, context, mode)
 
     def close(self) -> None:

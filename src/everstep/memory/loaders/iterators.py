@@ -128,6 +128,8 @@ class Iterators:
         self.iteration = 0
         # This gets the number of a saved iterator, and each batch of it.
         self.on_read: Callable[[int, object], None] | None = None
+        # The saved iterators have returned this many batches.
+        self.reads = 0
         self._saved: list[BatchIterator] = []
         self._has_warned = False
 
@@ -160,6 +162,7 @@ class Iterators:
 
     def note_read(self, iterator: BatchIterator, batch: object) -> None:
         if iterator in self._saved:
+            self.reads += 1
             if self.on_read is not None:
                 self.on_read(self._saved.index(iterator), batch)
         elif iterator.created_in != self.iteration and self.is_saving and not self._has_warned:

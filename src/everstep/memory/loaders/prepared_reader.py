@@ -63,6 +63,7 @@ class PreparedReader(LoaderReader):
         self._tracker = Tracker(base, look_back=self._reads_per_batch + 1)
         self._skipped: int = loader.skip_batches
         self._padding = b""
+        self._has_sought = False
         # This is set if the pass was resumed after its first read.
         self._resumed_at: Position | None = None
         self._is_open = False
@@ -84,6 +85,14 @@ class PreparedReader(LoaderReader):
     def _iterate(self) -> Iterator[Any]:
         # This is a generator, which opens the base loader when it is first read.
         self._is_open = False
+        # The seek may have moved a copy from `skip_first_batches()`, which serves only one pass.
+        for dataset, iteration in self._context.moved_passes:
+            if (
+                dataset is self.loader.dataset
+                and not self.loader.iteration
+                and not self._has_sought
+            ):
+                self.loader.iteration = iteration + 1
         return iter(self.loader)
 
     def _next(self) -> Any:
@@ -147,7 +156,10 @@ class PreparedReader(LoaderReader):
             return
         if self.index:
             self.loader.end()
+        if self.loader.iteration != details.iteration:
+            self._context.moved_passes.append((self.loader.dataset, details.iteration))
         self.loader.iteration = details.iteration
+        self._has_sought = True
         self._skipped = details.skipped
         self._padding = details.padding
         self._resumed_at = details.base

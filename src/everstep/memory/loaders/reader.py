@@ -23,7 +23,8 @@ from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 _NO_STATE = "the loader is not a map-style DataLoader, and has no state_dict() of plain data"
 _USE_STATE = (
     "Pass the DataLoader itself instead of a wrapper, or give the stream state_dict() and "
-    "load_state_dict() (with workers, use torchdata's StatefulDataLoader). If the script opens the "
+    "load_state_dict() and pass it with the objects (with workers, use torchdata's "
+    "StatefulDataLoader). If the script opens the "
     'stream at its own position after memory.restore(), pass seek="none"'
 )
 _BEGINS_ELSEWHERE = "the loader begins with another batch than before the restart"
