@@ -19,6 +19,8 @@ from tests.releases import recorded
 WITH_OPTIONS_OF_RUN = ("run", "config show")
 # This release read its other commands with typer, which takes no abbreviations.
 ABBREVIATED_ONLY_RUN = "0.1.0"
+# No release has taken an abbreviation of these flags of torchft.
+ONLY_IN_FULL = {"--min_replicas", "--join_timeout_ms", "--heartbeat_timeout_ms"}
 
 
 def flags_by_command(release: str) -> dict[str, set[str]]:
@@ -48,7 +50,7 @@ def abbreviations_among(flags: set[str], command: str) -> dict[str, str]:
     actions = parser_of(command)._option_string_actions
     # For each beginning of a flag: the options that it fits, each with one of its spellings.
     fitting: dict[str, dict[str, str]] = defaultdict(dict)
-    for flag in sorted(flags):
+    for flag in sorted(flags - ONLY_IN_FULL):
         for length in range(len("--x"), len(flag)):
             fitting[flag[:length]][actions[flag].dest] = flag
     meanings = {}
