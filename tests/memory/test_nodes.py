@@ -49,7 +49,7 @@ class Job(Nodes):
 def test_both_nodes_lose_power_in_a_row_and_spares_reach_the_same_result(spawn, tmp_path, how):
     options = "--nnodes 2 --nproc-per-node 2 --max-restarts 3 --failover"
     # The second loss comes before a newer checkpoint, and the kill while one is being replicated.
-    faults = ("2:12:halt", "0:11:halt", "3:copied18:kill")
+    faults = ("2:12:halt", "0:12:halt", "3:copied18:kill")
     with Job(spawn, tmp_path, 4, options, *faults, "--ballast-mib=64", *how) as job:
         job.add("node0", "node1")
         job.until_fault(0)
