@@ -137,7 +137,7 @@ def test_a_damaged_checkpoint_is_not_used(spawn, tmp_path):
 def test_a_second_stage_resumes_after_the_end_of_the_first(spawn, tmp_path):
     agent = jobs.run(spawn, tmp_path, "0:30:kill", "--second-stage=named")
 
-    assert steps_run(agent) == spans((1, 29), (22, 24), (28, 32))
+    assert steps_run(agent) == spans((1, 29), (28, 32))
     jobs.assert_same_as_under_torchrun(spawn, tmp_path, "--second-stage=named")
 
 
