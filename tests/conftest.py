@@ -53,7 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--every-line",
         action="store_true",
-        help="inject all faults of tests/every_line in the soak",
+        help="inject all faults of tests/faults_by_line in the soak",
     )
     parser.addoption(
         "--cold", action="store_true", help="treat every test as if it had the marker `cold`"

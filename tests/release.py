@@ -74,8 +74,8 @@ def _ignoring(folders: Sequence[str]) -> list[str]:
 def _long_parts(seed: int, is_full: bool) -> list[Part]:
     """Return the parts that --full extends. Their names differ, so that no sample counts for all."""
     simulator = _python("tests.soak_seeds", "--minutes")
-    faults = _python(*SOAK, "tests/every_line")
-    soak = _python(*SOAK, "--durations=15", *_ignoring(["every_line"]))
+    faults = _python(*SOAK, "tests/faults_by_line")
+    soak = _python(*SOAK, "--durations=15", *_ignoring(["faults_by_line"]))
     memory = (sys.executable, "bench/soak.py", "--minutes")
     if is_full:
         return [

@@ -1,0 +1,1 @@
+"""Tests of src/everstep/collectives/: process groups, stores and votes."""

@@ -1,1 +1,1 @@
-"""The commands for operators, and what they print."""
+"""Tests of the commands for operators, and of what they print."""

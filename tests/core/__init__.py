@@ -1,0 +1,1 @@
+"""Tests of src/everstep/core/: the state machines, without processes or torch."""

@@ -1,1 +1,1 @@
-"""The job of `everstep demo`."""
+"""Tests of `everstep demo`."""

@@ -1,1 +1,1 @@
-"""Jobs whose agents elect the lighthouse."""
+"""Tests of jobs whose agents elect the lighthouse's node."""

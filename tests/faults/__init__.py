@@ -1,1 +1,1 @@
-"""Whole jobs of real processes through kills, stops, partitions and outages of the lighthouse."""
+"""Tests that take real replica groups through kills, freezes, partitions and lighthouse outages."""

@@ -1,0 +1,1 @@
+"""Tests that give malformed input to everything that reads from a peer, a file or a variable."""

@@ -17,12 +17,12 @@ from everstep.memory.buffers import Buffer
 from everstep.recovery.layout import flatten, lay_out
 from everstep.recovery.packing import pack, unpack
 from everstep.train.checkpoints.tree import empty_state
+from tests.converted_scripts.conftest import start
 from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average
 from tests.kit.groups import Processes
 from tests.kit.loop import make_step, wrap
 from tests.kit.returns import with_a_return
-from tests.world.conftest import start
 
 __all__ = ["start"]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.converted_scripts.conftest import start
 from tests.gpu import EMULATED
 from tests.kit.agents import script
-from tests.world.conftest import start
 
 __all__ = ["start"]
 

@@ -2,13 +2,13 @@
 
 import pytest
 
+from tests.converted_scripts.conftest import start
+from tests.converted_scripts.jobs import SCRIPT
+from tests.converted_scripts.test_devices import check_loads_from_rank_0
+from tests.converted_scripts.test_failures import results_among
+from tests.converted_scripts.test_forms import check_forms
 from tests.gpu import EMULATED
 from tests.kit.agents import script
-from tests.world.conftest import start
-from tests.world.jobs import SCRIPT
-from tests.world.test_devices import check_loads_from_rank_0
-from tests.world.test_failures import results_among
-from tests.world.test_forms import check_forms
 
 __all__ = ["start"]
 

@@ -1,1 +1,1 @@
-"""Restartable functions on real ranks."""
+"""Tests of `es.restartable` functions on real ranks."""

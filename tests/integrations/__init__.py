@@ -1,0 +1,1 @@
+"""Tests of Everstep with trainers, data libraries, torchrun and torchft's API."""

@@ -9,7 +9,7 @@ DEADLINE_S = 120.0
 # A test run has one fork server, so it has one list of what that imports.
 forks = multiprocessing.get_context("forkserver")
 forks.set_forkserver_preload(
-    ["tests.kit.preloaded", "tests.loops.habits", "tests.every_line.forked_run"]
+    ["tests.kit.preloaded", "tests.loops.habits", "tests.faults_by_line.forked_run"]
 )
 
 # Starting a process reads the exit codes of all others, which is not safe in two threads at once.

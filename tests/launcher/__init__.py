@@ -1,1 +1,1 @@
-"""The launcher, with real processes."""
+"""Tests of `everstep run`, with real processes."""

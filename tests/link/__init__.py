@@ -1,0 +1,1 @@
+"""Tests of the connections from workers, agents and commands to the lighthouse."""

@@ -1,1 +1,1 @@
-"""The manual and the examples are true, and `everstep help` prints the manual."""
+"""Tests that the manual and the examples are correct, and that `everstep help` prints the manual."""

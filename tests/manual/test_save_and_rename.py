@@ -5,8 +5,8 @@ import textwrap
 
 import torch
 
+from tests.converted_scripts.conftest import start  # noqa: F401
 from tests.kit.agents import ROOT, script
-from tests.world.conftest import start  # noqa: F401
 
 PAGES = ("docs/guides/convert.md", "docs/reference/converted-scripts.md")
 # The barrier forces the worst order, in which all ranks have written before the first one renames.

@@ -1,1 +1,1 @@
-"""In-memory checkpoints."""
+"""Tests of in-memory checkpoints."""

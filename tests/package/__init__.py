@@ -1,1 +1,1 @@
-"""What holds for all of the package: its import, its log and its errors."""
+"""Tests of what the whole package shares: importing, logging and error reporting."""

@@ -14,7 +14,7 @@ from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 from everstep.recovery.packing import pack
 from everstep.recovery.seeker import Bookmark, Seeker
 from everstep.train.data.own_loader import OwnLoader
-from tests.generated.loaders import ShuffledStream
+from tests.generated_scripts.loaders import ShuffledStream
 
 Pair = collections.namedtuple("Pair", "number array")
 

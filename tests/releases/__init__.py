@@ -1,0 +1,1 @@
+"""Tests of compatibility with earlier releases, and the records of those releases."""

@@ -1,0 +1,1 @@
+"""Tests that take a rendezvous of real processes through failures."""

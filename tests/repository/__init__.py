@@ -1,1 +1,1 @@
-"""The repository as a whole: its layers, its distributions, its benchmarks and `make test`."""
+"""Tests of the repository itself: import rules, distributions, benchmarks and the release check."""

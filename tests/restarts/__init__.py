@@ -1,0 +1,1 @@
+"""Tests of jobs without replica groups that restart on several nodes or on a spare."""

@@ -1,1 +1,1 @@
-"""How arguments, variables and typed text become checked settings."""
+"""Tests of how arguments, options and environment variables become validated settings."""

@@ -1,1 +1,1 @@
-"""What the tests stand on: waiting, real processes, leak checks, the architecture rules. No mocks."""
+"""Test infrastructure that is not about training: processes, waiting, servers and leak checks."""

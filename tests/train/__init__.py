@@ -1,0 +1,1 @@
+"""Tests of src/everstep/train/: gradients, optimizers, data and checkpoints in a native loop."""

@@ -9,7 +9,7 @@ import torch
 from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from everstep.errors import ConfigError
 from everstep.train.data.own_loader import OwnLoader
-from tests.generated.loaders import ShuffledStream
+from tests.generated_scripts.loaders import ShuffledStream
 
 SAMPLES = 3 * STATE_EVERY_BATCHES
 LATE = STATE_EVERY_BATCHES + 5

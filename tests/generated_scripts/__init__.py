@@ -1,0 +1,1 @@
+"""Tests that generate training scripts from a seed, and compare runs with and without faults."""

@@ -1,1 +1,0 @@
-"""Scripts that keep torchrun's world, by `es.init_process_group()`."""
