@@ -12,7 +12,7 @@ import time
 import torch
 
 from everstep.memory.buffers import Buffer
-from everstep.memory.state_files import LiveState, read_state
+from everstep.memory.state_files import StateView, read_state
 
 REPEATS = 5
 
@@ -42,7 +42,7 @@ def main():
     args = parser.parse_args()
     elements = (args.mib << 18) // args.tensors
     tensors = [torch.rand(elements, device="cuda") for _ in range(args.tensors)]
-    live = LiveState({"tensors": tensors}, b"", set())
+    live = StateView({"tensors": tensors}, b"", set())
     own, slice_ = Buffer(), Buffer()
     own.resize(live.sizes.own(()))
 

@@ -15,11 +15,11 @@ import time
 from pathlib import Path
 
 from everstep.core.memory.messages import UseDirectory
-from everstep.core.memory.parts import CheckpointId, Part
+from everstep.core.memory.parts import CheckpointId, PartId
 from everstep.memory.buffers import Buffer
 from everstep.storage.directory import CheckpointRecord
+from everstep.storage.directory_writer import DirectoryWriter
 from everstep.storage.node_write import NodeWrite
-from everstep.storage.writer import Writer
 
 CHECKPOINT = CheckpointId(1, 1, "0" * 8, 1)
 
@@ -39,7 +39,9 @@ def plain(folder, buffers):
 
 
 def everstep(folder, buffers):
-    writer = Writer(UseDirectory(path=folder, job="0", every_s=1, holds_claim=False), "0", id)
+    writer = DirectoryWriter(
+        UseDirectory(path=folder, job="0", every_s=1, holds_claim=False), "0", id
+    )
     write = NodeWrite(
         directory=writer.directory,
         checkpoint=CHECKPOINT,
@@ -65,7 +67,7 @@ def main():
     parser.add_argument("--folder", help="a folder on the storage to measure")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    buffers = {Part(CHECKPOINT, 0, slices): Buffer() for slices in (0, 1)}
+    buffers = {PartId(CHECKPOINT, 0, slices): Buffer() for slices in (0, 1)}
     for buffer in buffers.values():
         buffer.resize(args.mib << 19)
         buffer.data[:] = os.urandom(1 << 19) * args.mib

@@ -21,7 +21,7 @@ from torch.distributed.fsdp import fully_shard
 import everstep as es
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.recovery.sharded import local_of
 from everstep.settings.worker_environment import memory_keeper
 
@@ -107,7 +107,7 @@ def with_memory():
     is_first_attempt = not (args.folder / "killed").exists()
     tensors = [local_of(it) for it in bulk.parameters()] if is_first_attempt else []
     copies = [torch.zeros_like(it, device="cpu") for it in tensors]
-    agent = Agent(memory_keeper(), "")
+    agent = AgentClient(memory_keeper(), "")
     left_at = 0.0
     for step in es.MemoryCheckpointer(objects, every_steps=EVERY_STEPS).steps(LAST_SAVE + 2):
         if is_first_attempt and step and step % EVERY_STEPS == 0:
@@ -162,7 +162,10 @@ def only_steps():
         train(step).item()
         note("stepped_at", time.monotonic())
         if memory_keeper() and step % 200 == 0:
-            note("saved", Agent(memory_keeper(), "").ask(GetHoldings(), Holdings).oldest_valid.step)
+            note(
+                "saved",
+                AgentClient(memory_keeper(), "").ask(GetHoldings(), Holdings).oldest_valid.step,
+            )
 
 
 {"memory": with_memory, "disk": with_disk, "steps": only_steps}[args.task]()

@@ -8,19 +8,25 @@ import pytest
 from everstep.core.memory import interval
 from everstep.core.memory.choice import (
     NONE_LEFT,
-    Action,
     Bounds,
-    Completion,
+    ResumeAction,
     Situation,
+    StageCompletion,
     Stored,
     choose,
 )
-from everstep.core.memory.history import FailureKind, Phase, Place, WorkerFailure, kind_of_exception
+from everstep.core.memory.history import (
+    FailureKind,
+    ScriptLocation,
+    StagePhase,
+    WorkerFailure,
+    kind_of_exception,
+)
 from everstep.core.memory.interval import SaveCost
 from everstep.core.memory.inventory import Inventory
 from everstep.core.memory.messages import (
-    Begin,
-    Commit,
+    BeginGeneration,
+    CommitCheckpoint,
     Discard,
     EndAttempt,
     Keep,
@@ -31,7 +37,7 @@ from everstep.core.memory.parts import (
     CheckpointId,
     CheckpointKind,
     Contents,
-    Part,
+    PartId,
     replicated_node,
     shared_parts,
 )
@@ -68,11 +74,13 @@ class Cluster:
         held = {part for it in self.holdings() for part in it.parts}
         own, begins, replicas, retains = [], [], [], []
         for node, ranks in enumerate(self.ranks[: len(self.agents)]):
-            begins.append((node, Begin(choice)))
+            begins.append((node, BeginGeneration(choice)))
             if checkpoint := choice.checkpoint:
-                parts = [Part(checkpoint, rank) for rank in ranks] + shared_parts(checkpoint, held)
+                parts = [PartId(checkpoint, rank) for rank in ranks] + shared_parts(
+                    checkpoint, held
+                )
                 partner = self.ranks[replicated_node(node, len(self.ranks))]
-                copies = [Part(checkpoint, rank) for rank in partner]
+                copies = [PartId(checkpoint, rank) for rank in partner]
                 assert held.issuperset(parts + copies)
                 own += [(node, Keep(part, CONTENTS)) for part in parts]
                 replicas += [(node, Keep(part, CONTENTS)) for part in copies]
@@ -83,7 +91,9 @@ class Cluster:
 
     def fail(self, kind, step=12, phase="TRAINING", node=0, **details):
         """Return whether the failure uses up no restart."""
-        failure = WorkerFailure(FailureKind[kind], Place("", Phase[phase], step), **details)
+        failure = WorkerFailure(
+            FailureKind[kind], ScriptLocation("", StagePhase[phase], step), **details
+        )
         return self.agents[node].note_failure(failure)
 
     def apply(self, update):
@@ -94,12 +104,12 @@ class Cluster:
         checkpoint = CheckpointId(self.choice.generation, step, "", self.world_size)
         own, replicas, commits = [], [], []
         for node, ranks in enumerate(self.ranks):
-            slices = [Part(checkpoint, index, len(ranks)) for index in range(len(ranks))]
-            parts = [*slices, *(Part(checkpoint, rank) for rank in ranks)]
+            slices = [PartId(checkpoint, index, len(ranks)) for index in range(len(ranks))]
+            parts = [*slices, *(PartId(checkpoint, rank) for rank in ranks)]
             own += [(node, Keep(part, CONTENTS)) for part in parts]
             partner = self.ranks[replicated_node(node, len(self.ranks))]
-            replicas += [(node, Keep(Part(checkpoint, rank), CONTENTS)) for rank in partner]
-            commits.append((node, Commit(checkpoint)))
+            replicas += [(node, Keep(PartId(checkpoint, rank), CONTENTS)) for rank in partner]
+            commits.append((node, CommitCheckpoint(checkpoint)))
         yield from self._apply(
             own, *([commits, replicas] if commits_early else [replicas, commits])
         )
@@ -108,7 +118,7 @@ class Cluster:
         for updates in phases:
             for node, update in self.random.sample(updates, len(updates)):
                 self.agents[node].apply("", update)
-                if isinstance(update, Commit):
+                if isinstance(update, CommitCheckpoint):
                     self.committed = update.checkpoint.step
                 yield
 
@@ -217,7 +227,7 @@ def thrice(events):
 
 OLD, NEW = (CheckpointId(1, step, "", 4) for step in (3, 6))
 FINAL = CheckpointId(1, 100, "", 4, CheckpointKind.FINAL)
-FINISHED = Completion(generation=1, stop=100, has_job_finished=True)
+FINISHED = StageCompletion(generation=1, stop=100, has_job_finished=True)
 EMPTY = {"bounds": Bounds(100, 100)}
 
 
@@ -276,7 +286,7 @@ RULES = [
     ("next-job", stored(NEW, FINAL, completion=FINISHED), "REFUSE", "has finished"),
     ("next-job", stored(NEW, FINAL, completion=FINISHED) | {"bounds": Bounds(0, 101)}, "LOAD", 100),
     ("next-job", stored(FINAL, CheckpointId(3, 105, "", 4), completion=FINISHED), "LOAD", 105),
-    ("next-job", stored(completion=Completion(generation=1)) | EMPTY, "SKIP", "later"),
+    ("next-job", stored(completion=StageCompletion(generation=1)) | EMPTY, "SKIP", "later"),
     ("discard", stored(), "START", "discarded"),
     ("restart raise", stored() | {"bounds": None}, "RESUME", 10),
     (thrice("kill"), stored(), "RESUME", 10),
@@ -293,7 +303,7 @@ def test_when_a_checkpoint_is_used(events, situation, action, detail):
         EVENTS[event](cluster)
     choice = cluster.choose(situation.get("stored"))
 
-    assert choice.action is Action[action]
+    assert choice.action is ResumeAction[action]
     assert choice.checkpoint.step == detail if isinstance(detail, int) else detail in choice.reason
 
 
@@ -339,7 +349,7 @@ def test_a_stage_with_a_directory_decides_for_itself_when_the_first_gives_up(
         EVENTS[event](cluster)
     situation = Situation(world_size=4, bounds=Bounds(start, 100), directory="/shared")
 
-    assert cluster.choice.action is Action.START
+    assert cluster.choice.action is ResumeAction.START
     assert (
         choose(cluster.holdings("main"), situation, stored()["stored"]).checkpoint == NEW
     ) == is_kept
@@ -352,7 +362,7 @@ def test_a_second_stage_does_not_make_a_failed_collective_free_again():
         run(cluster.restart())
         second = choose(cluster.holdings("finetune"), Situation(world_size=4), Stored())
         for agent in cluster.agents:
-            agent.apply("finetune", Begin(second))
+            agent.apply("finetune", BeginGeneration(second))
         free.append(cluster.fail("COMMUNICATION", step))
     assert free == [True, False, False]
 

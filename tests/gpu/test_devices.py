@@ -132,7 +132,7 @@ def test_a_checkpoint_from_another_gpu_resumes_on_this_one(tmp_path):
 
 def test_an_in_memory_checkpoint_from_another_gpu_resumes_on_this_one():
     files = Buffer(), Buffer()
-    state_files.LiveState({"state": trained_state("cuda:0")}, b"", set()).copy(*files, 0, 1)
+    state_files.StateView({"state": trained_state("cuda:0")}, b"", set()).copy(*files, 0, 1)
     current = {"state": initial_state("cuda:1")}
     read = state_files.read_state([it.data for it in files], current, ["state"])
     assert described(read["state"]) == described(trained_state("cuda:1"))

@@ -7,7 +7,7 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 from everstep.memory.buffers import Buffer
-from everstep.memory.state_files import LiveState
+from everstep.memory.state_files import StateView
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.memory.states import load, saved
@@ -27,7 +27,7 @@ def buffers():
 
 def waits_of_a_correct_copy(buffers):
     tensors = [torch.zeros(1000, device="cuda") for _ in range(TENSORS)]
-    live = LiveState({"tensors": tensors}, b"", set())
+    live = StateView({"tensors": tensors}, b"", set())
     torch.cuda._sleep(200_000_000)
     for tensor in tensors:
         tensor.fill_(7)

@@ -15,12 +15,12 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from everstep.memory.agent import Agent
-from everstep.memory.loaders.bookmark import END, Bookmark
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.iterators import IteratorOptions, IteratorPosition, Iterators
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
+from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import get_states, global_generators, set_states
 from everstep.recovery.batch_checksum import checksum_of
@@ -48,7 +48,7 @@ class Script:
         # The last batch is incomplete.
         self.loader = self.kind.make(samples * dist.get_world_size() - 1)
         objects = {"data": self.loader.dataset if self.kind.passes_dataset else {}}
-        self.readers = Readers(Objects(objects), Agent(memory_keeper(), name))
+        self.readers = Readers(Objects(objects), AgentClient(memory_keeper(), name))
         self.readers.context.any_rank = any_rank
         self.saves = []
 
@@ -74,7 +74,7 @@ class Script:
     def enumerate(self, position=None, generators=None):
         first_epoch, resumed = 0, None
         if position:
-            first_epoch, resumed = msgspec.msgpack.decode(position, type=tuple[int, Bookmark])
+            first_epoch, resumed = msgspec.msgpack.decode(position, type=tuple[int, ReaderBookmark])
         for epoch in itertools.count(first_epoch):
             self.set_epoch(epoch)
             reader = self.readers.reader_of(self.loader)

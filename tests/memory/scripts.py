@@ -4,7 +4,7 @@ import itertools
 import time
 
 from everstep.core.memory.messages import EndAttempt
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.settings.worker_environment import memory_keeper
 
 
@@ -38,4 +38,4 @@ def wait_for_save(memory):
 
 def end_attempt(name):
     """Tell the agent that a forked attempt is over, as `es.restartable` does after a call."""
-    Agent(memory_keeper(), name).tell(EndAttempt())
+    AgentClient(memory_keeper(), name).tell(EndAttempt())

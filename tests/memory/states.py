@@ -2,13 +2,13 @@
 
 from everstep.memory.buffers import Buffer
 from everstep.memory.objects import Objects
-from everstep.memory.state_files import LiveState, read_state
+from everstep.memory.state_files import StateView, read_state
 
 
 def saved(objects, slices=0):
     """Return a rank's own file, and the slices. With any of those, the large tensors are shared."""
     state = Objects(objects).state(())
-    live = LiveState(state, b"", LiveState(state, b"", set()).large_keys() if slices else set())
+    live = StateView(state, b"", StateView(state, b"", set()).large_keys() if slices else set())
     own, slice_ = Buffer(), Buffer()
     files = []
     for index in range(slices or 1):

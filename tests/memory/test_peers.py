@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import torch.distributed as dist
 
 from everstep.core.memory.interval import SaveCost
-from everstep.core.memory.messages import Node
-from everstep.memory.agent import Agent
+from everstep.core.memory.messages import NodeInfo
+from everstep.memory.agent_client import AgentClient
+from everstep.memory.memory_schedule import MemorySchedule
 from everstep.memory.peers import Peers, Unreachable
-from everstep.memory.schedule import Schedule
 from tests.support.waiting import wait_until
 
 
@@ -19,8 +19,8 @@ def on_ranks(tokens, function):
     store = dist.HashStore()
 
     def rank_main(rank):
-        node = Node(id=str(rank // 8), host="127.0.0.1", token=tokens[rank], is_restart=False)
-        with contextlib.closing(Peers(Agent("", ""), node, rank, len(tokens))) as peers:
+        node = NodeInfo(id=str(rank // 8), host="127.0.0.1", token=tokens[rank], is_restart=False)
+        with contextlib.closing(Peers(AgentClient("", ""), node, rank, len(tokens))) as peers:
             try:
                 peers.connect(store)
             except Unreachable as error:
@@ -47,7 +47,7 @@ def test_a_rank_without_the_token_is_refused_and_all_ranks_learn_of_it():
 
 def test_ranks_at_different_steps_agree_on_one_and_a_stop_replaces_a_distant_save():
     def next_saves(peers):
-        schedule = Schedule(every_steps=1000)
+        schedule = MemorySchedule(every_steps=1000)
         schedule.note_save(1000, is_copied=True)
         schedule.note_cost(1000, SaveCost(0.1))
         schedule.agree_on_save(peers)

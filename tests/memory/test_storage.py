@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 import everstep as es
-from everstep.core.memory.parts import CheckpointId, Part
+from everstep.core.memory.parts import CheckpointId, PartId
 from everstep.memory.buffers import Buffer
 from everstep.storage.directory import CheckpointRecord, Directory, full_name
 from everstep.storage.files import DamagedFile, map_part
@@ -19,7 +19,7 @@ def write(folder, rank, **fields):
     with contextlib.closing(Buffer()) as buffer:
         buffer.resize(5)
         buffer.data[:] = b"state"
-        parts = (Part(CHECKPOINT, rank), Part(CHECKPOINT, 0, 1))
+        parts = (PartId(CHECKPOINT, rank), PartId(CHECKPOINT, 0, 1))
         return NodeWrite(
             directory=Directory(folder),
             checkpoint=CHECKPOINT,
@@ -67,7 +67,7 @@ def test_a_checkpoint_that_is_published_after_its_rejection_is_set_aside_too(tmp
 def test_a_changed_file_is_named(tmp_path, change, error, message):
     write(tmp_path, 0)
     write(tmp_path, 1)
-    name = full_name(Part(CHECKPOINT, 0))
+    name = full_name(PartId(CHECKPOINT, 0))
     (tmp_path / name).write_bytes(change((tmp_path / name).read_bytes()))
 
     with pytest.raises(error, match=f"{name} {message}"):

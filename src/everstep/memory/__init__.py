@@ -11,8 +11,8 @@ rest of a rank's state is its own part, of which another node holds a *replica*.
 Read the files in this order:
 
     checkpointer.py     the public class
-    training.py         follows the script's loops, and saves or restores between iterations
-    session.py          one training on one rank; the loops and the trainers' adapters use it
+    outermost_loop.py   follows the script's loops, and saves or restores between iterations
+    memory_session.py   one training on one rank; the loops and the trainers' adapters use it
     saver.py            the background thread, which agrees with the others on when to save or stop
     committer.py        copies, verifies, replicates and commits one checkpoint
     resume.py           agrees on a checkpoint after a restart, and fetches the missing parts
@@ -41,7 +41,7 @@ These deal with the script:
 These deal with the nodes:
 
     connect.py          finds the agent and the other ranks
-    schedule.py         the step of the next save
+    memory_schedule.py  the step of the next save
     host_memory.py      whether the nodes have room
     state_files.py      copies tensors into a checkpoint's files, and back
     buffers.py          the files themselves
@@ -49,7 +49,7 @@ These deal with the nodes:
     pinning.py          lets a GPU write to them directly
     peers.py            the connections between ranks
     transfer.py         sends a part over one
-    agent.py            the connection to the agent
+    agent_client.py     the connection to the agent
 
 The rules that need no I/O are in core/memory/, and the directory is in storage/.
 """

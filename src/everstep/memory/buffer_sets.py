@@ -9,9 +9,9 @@ import collections
 import dataclasses
 import time
 
-from everstep.core.memory.messages import Abort, GetWriterState, WriterState
+from everstep.core.memory.messages import AbortCheckpoint, GetWriterState, WriterState
 from everstep.core.memory.parts import CheckpointId
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer
 from everstep.net.memory_file import free_memory_bytes
 
@@ -45,7 +45,7 @@ class BufferSet:
 class BufferSets:
     """The training thread fills `next` while a save is due. All else is for the background."""
 
-    def __init__(self, agent: Agent, local_size: int, *, has_directory: bool) -> None:
+    def __init__(self, agent: AgentClient, local_size: int, *, has_directory: bool) -> None:
         self._agent = agent
         self._local_size = local_size
         self._has_directory = has_directory
@@ -75,7 +75,7 @@ class BufferSets:
                 self._agent.warn(_DELAYED)
                 return False
             else:
-                self._agent.tell(Abort(self.next.checkpoint))
+                self._agent.tell(AbortCheckpoint(self.next.checkpoint))
         self._delayed_since = None
         return True
 

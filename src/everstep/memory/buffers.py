@@ -71,13 +71,13 @@ class Buffer:
         self.data = self._mapping = memoryview(b"")
 
 
-class KeptFile(NamedTuple):
+class HeldFile(NamedTuple):
     """A file that the agent holds. Use it in a `with` block, which closes the descriptor."""
 
     descriptor: int
     contents: Contents
 
-    def __enter__(self) -> "KeptFile":
+    def __enter__(self) -> "HeldFile":
         return self
 
     def __exit__(self, *_: object) -> None:

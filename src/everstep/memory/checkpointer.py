@@ -11,19 +11,19 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.memory.choice import Bounds
-from everstep.core.memory.messages import Discard, Node
+from everstep.core.memory.messages import Discard, NodeInfo
 from everstep.errors import ConfigError
 from everstep.inspection.script_variables import calling_module
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.connect import find_node, refuse_manager
 from everstep.memory.export import read_stored
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.iterators import IteratorOptions, Iterators
+from everstep.memory.memory_session import MemorySession
 from everstep.memory.objects import Objects
 from everstep.memory.options import WRITE_EVERY_S, Options, local_path
-from everstep.memory.session import Session
-from everstep.memory.training import Training
+from everstep.memory.outermost_loop import OutermostLoop
 from everstep.running_function import at_early_end
 from everstep.settings.worker_environment import memory_keeper
 
@@ -93,9 +93,9 @@ class MemoryCheckpointer:
         self._is_over = False
         self._has_dropped = False
         # These stay None if the loops only count.
-        self._session: Session | None = None
-        self._training: Training | None = None
-        agent = Agent(memory_keeper(), self._options.name)
+        self._session: MemorySession | None = None
+        self._training: OutermostLoop | None = None
+        agent = AgentClient(memory_keeper(), self._options.name)
         self._iterators = Iterators(Readers(self._objects, agent))
 
     def restore(self) -> bool:
@@ -120,10 +120,10 @@ class MemoryCheckpointer:
         If the training continues, later steps are saved as usual.
         """
         self._has_discarded = True
-        agent = Agent(memory_keeper(), self._options.name)
+        agent = AgentClient(memory_keeper(), self._options.name)
         if self._session is not None:
             self._session.discard()
-        elif isinstance(find_node(agent), Node):
+        elif isinstance(find_node(agent), NodeInfo):
             agent.tell(Discard())
 
     @staticmethod
@@ -232,7 +232,7 @@ class MemoryCheckpointer:
 
     def _loop(
         self,
-        saving: Callable[[Training], Iterator[T]],
+        saving: Callable[[OutermostLoop], Iterator[T]],
         plain: Callable[[], Iterable[T]],
         module: str,
         bounds: Bounds,
@@ -243,7 +243,7 @@ class MemoryCheckpointer:
             session = self._open(bounds)
             self._has_begun = True
             if session is not None and session.begin(self._objects, bounds):
-                self._training = Training(session, self._iterators, module)
+                self._training = OutermostLoop(session, self._iterators, module)
             else:
                 self._iterators.stop_saving()
         training = self._training
@@ -272,10 +272,12 @@ class MemoryCheckpointer:
             session.discard()
             session.saver.drop(_SECOND_LOOP)
 
-    def _open(self, bounds: Bounds | None) -> Session | None:
+    def _open(self, bounds: Bounds | None) -> MemorySession | None:
         if not self._has_opened:
             at_early_end(self._reset)
-            self._session = Session.open(self._options, bounds, has_discarded=self._has_discarded)
+            self._session = MemorySession.open(
+                self._options, bounds, has_discarded=self._has_discarded
+            )
             self._has_opened = True
         return self._session
 

@@ -21,9 +21,9 @@ import torch
 
 from everstep.core.memory.choice import Choice
 from everstep.core.memory.interval import SaveCost
-from everstep.core.memory.messages import Abort, Commit, Drop, Keep
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
-from everstep.memory.agent import Agent
+from everstep.core.memory.messages import AbortCheckpoint, CommitCheckpoint, Drop, Keep
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffer_sets import OWN, SLICE, BufferSets
 from everstep.memory.buffers import checksum
 from everstep.memory.ddp_check import DdpChecksums, ddp_warnings, merge_checksums
@@ -31,7 +31,7 @@ from everstep.memory.health import HealthCheck
 from everstep.memory.host_memory import allowing_growth, why_too_small
 from everstep.memory.peers import Peers
 from everstep.memory.script_saves import wait_for_script_saves
-from everstep.memory.state_files import LiveState, Sizes
+from everstep.memory.state_files import Sizes, StateView
 from everstep.memory.transfer import contents_with_chunks
 
 # After this many failed saves in a row, the checkpoint is dropped. The script's own may be newer.
@@ -57,7 +57,7 @@ class SaveRequest:
     began_at: float
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class CopyReport(msgspec.Struct, frozen=True, kw_only=True):
     """What one rank has copied, or what several have."""
 
     # The step, the number of steps in this epoch, and the kind. It is None if the ranks differ.
@@ -71,8 +71,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     defect: str = ""
     ddp: DdpChecksums = {}
 
-    def merge(self, other: "Report") -> "Report":
-        return Report(
+    def merge(self, other: "CopyReport") -> "CopyReport":
+        return CopyReport(
             place=self.place if self.place == other.place else None,
             is_copied=self.is_copied and other.is_copied,
             checksums=dict(self.checksums.items() & other.checksums.items()),
@@ -86,7 +86,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 class Copy:
     """What the training thread hands to the background thread. It refers to no tensor."""
 
-    report: Report = dataclasses.field(default_factory=Report)
+    report: CopyReport = dataclasses.field(default_factory=CopyReport)
     checkpoint: CheckpointId = dataclasses.field(default_factory=CheckpointId)
     sizes: Sizes | None = None
     # The checksums of these copies are left to the background thread.
@@ -99,7 +99,9 @@ class Copy:
 class Committer:
     """The training thread calls `copy` while a save is due, and the background thread all else."""
 
-    def __init__(self, agent: Agent, peers: Peers, choice: Choice, health: HealthCheck) -> None:
+    def __init__(
+        self, agent: AgentClient, peers: Peers, choice: Choice, health: HealthCheck
+    ) -> None:
         self._agent = agent
         self._peers = peers
         self._generation = choice.generation
@@ -120,7 +122,7 @@ class Committer:
     def copy(self, request: SaveRequest) -> Copy:
         """Copy the state, or only measure it if the nodes may have no room."""
         peers = self._peers
-        live = LiveState(request.state, request.position, self._shared)
+        live = StateView(request.state, request.position, self._shared)
         # Waiting for the script's own kernels is no cost of the save.
         waiting_since = time.monotonic()
         for device in live.gpus:
@@ -136,7 +138,7 @@ class Committer:
             buffers = self.buffers.next.by_key
             copies = live.copy(buffers[OWN], buffers[SLICE], peers.local_rank, peers.local_size)
         compared = live.large_keys() - self._differing
-        report = Report(
+        report = CopyReport(
             place=(request.step, request.steps_in_epoch, request.kind),
             is_copied=fits,
             checksums=live.checksums(compared - copies.keys()),
@@ -174,7 +176,7 @@ class Committer:
         cpu_before_s = time.thread_time()
         own = copy.report
         own.checksums.update({key: checksum(data) for key, data in copy.unhashed.items()})
-        report = self._peers.all_reduce(own, Report.merge)
+        report = self._peers.all_reduce(own, CopyReport.merge)
         if report.place is None:
             self._abort(copy.checkpoint, _UNEVEN)
             return SaveCost(copy.pause_s)
@@ -201,7 +203,9 @@ class Committer:
         if problem:
             self._abort(copy.checkpoint, problem)
         else:
-            self._agent.tell(Commit(copy.checkpoint, time.monotonic() - copy.began_at, is_written))
+            self._agent.tell(
+                CommitCheckpoint(copy.checkpoint, time.monotonic() - copy.began_at, is_written)
+            )
             self.buffers.commit(copy.checkpoint)
             self.committed = copy.checkpoint
             self._failures = 0
@@ -213,9 +217,9 @@ class Committer:
         peers = self._peers
         own = self.buffers.next.by_key[OWN]
         contents = contents_with_chunks(own) if peers.partner_ranks else own.contents()
-        self._agent.tell(Keep(Part(checkpoint, peers.rank), contents), own.descriptor)
+        self._agent.tell(Keep(PartId(checkpoint, peers.rank), contents), own.descriptor)
         slice_ = self.buffers.next.by_key[SLICE]
-        part = Part(checkpoint, peers.local_rank, peers.local_size)
+        part = PartId(checkpoint, peers.local_rank, peers.local_size)
         self._agent.tell(Keep(part, slice_.contents()), slice_.descriptor)
         peers.barrier()
 
@@ -226,16 +230,18 @@ class Committer:
         try:
             for rank in peers.partner_ranks[peers.local_rank :: peers.local_size]:
                 # A file that this node holds may be damaged, so a retry does without them.
-                similar = [Part(self.committed, rank), Part(checkpoint, peers.rank)]
+                similar = [PartId(self.committed, rank), PartId(checkpoint, peers.rank)]
                 buffer = self.buffers.next.by_key[rank]
-                peers.fetch(Part(checkpoint, rank), rank, buffer, () if self._failures else similar)
+                peers.fetch(
+                    PartId(checkpoint, rank), rank, buffer, () if self._failures else similar
+                )
         except OSError as error:
             problem = f"rank {peers.rank} cannot fetch a replica ({error})"
         return peers.all_reduce(problem, max)
 
     def _abort(self, checkpoint: CheckpointId, problem: str) -> None:
         """Afterwards the agent holds none of the next buffers."""
-        self._agent.tell(Abort(checkpoint))
+        self._agent.tell(AbortCheckpoint(checkpoint))
         self._failures += 1
         if self._failures == FAILURES_MAX:
             self._agent.tell(Drop(checkpoint))

@@ -8,11 +8,11 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from everstep.collectives.torch_private.script_groups import default_store
 from everstep.core.memory.history import Holdings
-from everstep.core.memory.messages import VERSION, Drop, GetHoldings, GetNode, Log, Node
+from everstep.core.memory.messages import VERSION, Drop, GetHoldings, GetNode, LogOnce, NodeInfo
 from everstep.core.memory.parts import CheckpointId
 from everstep.errors import ConfigError, PeerLost
 from everstep.logs import announce
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.options import Options
 from everstep.memory.peers import Peers, Unreachable
 from everstep.monitor.steps_file import is_manager_running
@@ -45,20 +45,20 @@ def refuse_manager() -> None:
         raise ConfigError(_HAS_MANAGER)
 
 
-def find_node(agent: Agent) -> Node | str:
+def find_node(agent: AgentClient) -> NodeInfo | str:
     """Return what the agent says of its node, or else why this process cannot use an agent."""
     if not memory_keeper():
         if agent_folder():
             return "the job has replica groups, or an agent of an earlier release"
         return "the script does not run under `everstep run`"
     try:
-        node = agent.ask(GetNode(), Node)
+        node = agent.ask(GetNode(), NodeInfo)
     except OSError as error:
         return f"this worker cannot reach its agent ({error})"
     return node if node.version == VERSION else "the running agent is of another release"
 
 
-def connect(agent: Agent, options: Options) -> tuple[Node, Peers] | None:
+def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | None:
     """Meet the other ranks. Return None, after saying why, if nothing can be saved."""
     refuse_manager()
     has_group = dist.is_available() and dist.is_initialized()
@@ -74,7 +74,7 @@ def connect(agent: Agent, options: Options) -> tuple[Node, Peers] | None:
         raise ConfigError(_NO_PROCESS_GROUP)
 
     peers = Peers(agent, node, rank, size)
-    timer = threading.Timer(EXPLAIN_WAIT_AFTER_S, agent.tell, [Log(_WAITING)])
+    timer = threading.Timer(EXPLAIN_WAIT_AFTER_S, agent.tell, [LogOnce(_WAITING)])
     timer.daemon = True
     timer.start()
     try:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
 from everstep.errors import ConfigError, PeerLost, first_line
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.options import Options
 
 
@@ -19,9 +19,9 @@ def failing_with_peers() -> Iterator[None]:
         raise PeerLost(f"another rank failed while the training began ({error})") from error
 
 
-def directory_error(agent: Agent, options: Options, why: str) -> ConfigError:
+def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigError:
     """Return an error after which the agent does not restart the job."""
-    agent.tell(messages.Refused())
+    agent.tell(messages.ConfigErrorRaised())
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
 
 
@@ -32,6 +32,6 @@ def _kind_of(error: BaseException) -> FailureKind:
     return kind_of_exception("".join(traceback.format_exception(error)))
 
 
-def report_failed_attempt(agent: Agent, rank: int, error: BaseException) -> None:
+def report_failed_attempt(agent: AgentClient, rank: int, error: BaseException) -> None:
     cause = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
     agent.tell(messages.EndAttempt(rank, _kind_of(error), cause))

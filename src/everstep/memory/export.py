@@ -6,7 +6,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from everstep.core.memory.parts import Part
+from everstep.core.memory.parts import PartId
 from everstep.errors import ConfigError
 from everstep.logs import announce
 from everstep.memory.merge import merge_ranks
@@ -27,14 +27,14 @@ def read_stored(
     _, checkpoint = parsed
     announce(log, "reading step %s from %s", f"{checkpoint.step:,}", folder)
 
-    def file_of(part: Part) -> memoryview:
+    def file_of(part: PartId) -> memoryview:
         return map_part(folder / names.file_name(part), names.full_name(part))
 
     try:
         slices = read_record(folder / names.RECORD, names.CheckpointRecord).slices
-        shared = [file_of(Part(checkpoint, index, slices)) for index in range(slices)]
+        shared = [file_of(PartId(checkpoint, index, slices)) for index in range(slices)]
         return merge_ranks(
-            lambda each: [file_of(Part(checkpoint, each)), *shared],
+            lambda each: [file_of(PartId(checkpoint, each)), *shared],
             checkpoint.world_size,
             names=objects,
             rank=rank,

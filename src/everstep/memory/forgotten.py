@@ -125,7 +125,7 @@ def _ids_within(roots: Iterable[object]) -> set[int]:
 
 def _own_part(state: Any) -> object:
     """Leave out an optimizer's parameters. Their module must still be passed, for its buffers."""
-    return state.content["state_dict"] if isinstance(state.tag, tags.Optimizer) else state
+    return state.content["state_dict"] if isinstance(state.tag, tags.OptimizerTag) else state
 
 
 def _may_save(given: object, scheduler: LRScheduler) -> bool:

@@ -3,7 +3,7 @@
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
 from everstep.core.memory.parts import replicated_node
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.peers import Peers
 from everstep.net.memory_file import free_memory_bytes
 
@@ -20,7 +20,7 @@ def allowing_growth(size: int) -> int:
     return int(size * (1 + GROWTH_SHARE)) + GROWTH_BYTES
 
 
-def why_too_small(agent: Agent, peers: Peers, own_bytes: int, shared_bytes: int) -> str:
+def why_too_small(agent: AgentClient, peers: Peers, own_bytes: int, shared_bytes: int) -> str:
     """Say how much memory a node lacks, or return "". All ranks call this, and get the same."""
     by_node = peers.all_reduce({peers.node: own_bytes}, _add, dict[int, int])
     partner = replicated_node(peers.node, len(by_node))

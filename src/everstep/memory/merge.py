@@ -103,10 +103,10 @@ def _merge_dict(merged: Any, new: Any, path: str, rule_of: Callable[[Any], _Rule
 
 def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule) -> Any:
     tag = new.tag
-    if isinstance(tag, tags.Engine):
+    if isinstance(tag, tags.EngineTag):
         module = new.content["module"]
         weights = {f"module.{key}": it for key, it in module.content.items()}
-        tag = tags.Module(tuple(f"module.{key}" for key in module.tag.parameters))
+        tag = tags.ModuleTag(tuple(f"module.{key}" for key in module.tag.parameters))
         new = Tagged(tag, weights)
     if merged is _ABSENT:
         merged = Tagged(tag, _ABSENT)
@@ -120,14 +120,14 @@ def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule) -> Any:
         shard = _Exporter().decode(new.content, path=path)
         content = Assembly(tag.shape, shard.dtype, path) if content is _ABSENT else content
         content.add(tag, shard, must_agree=rule is not _Rule.FIRST)
-    elif isinstance(tag, tags.Optimizer):
+    elif isinstance(tag, tags.OptimizerTag):
         content = _MergedOptimizer(path) if content is _ABSENT else content
         content.add(tag, new.content)
-    elif isinstance(tag, tags.Module) and type(new.content) in DICTS:
+    elif isinstance(tag, tags.ModuleTag) and type(new.content) in DICTS:
         rules = dict.fromkeys(tag.parameters, _Rule.EQUAL)
         content = _merge_dict(content, new.content, path, lambda it: rules.get(it, _Rule.UNION))
     else:
-        content = _merge(content, new.content, path, _Rule.FIRST if tag == tags.Data() else rule)
+        content = _merge(content, new.content, path, _Rule.FIRST if tag == tags.DataTag() else rule)
     return Tagged(merged.tag, content)
 
 
@@ -141,7 +141,7 @@ class _MergedOptimizer:
         self._groups: list[dict[str, tags.Parameter]] = []
         self._has_stages = False
 
-    def add(self, tag: tags.Optimizer, content: dict[str, Any]) -> None:
+    def add(self, tag: tags.OptimizerTag, content: dict[str, Any]) -> None:
         if tag.is_flat:
             raise cannot_merge(self._path, "its state belongs to FSDP1's flat shards")
         state = _optimizer_state(tag, content)
@@ -189,7 +189,7 @@ def _indices_in(state: dict[str, Any]) -> list[object]:
     return [index for group in state["param_groups"] for index in group["params"]]
 
 
-def _optimizer_state(tag: tags.Optimizer, content: dict[str, Any]) -> Any:
+def _optimizer_state(tag: tags.OptimizerTag, content: dict[str, Any]) -> Any:
     """Return one rank's state dict. That of a ZeroRedundancyOptimizer gets the standard form."""
     state = content["state_dict"]
     if tag.shard is not None:
@@ -213,11 +213,11 @@ class _Exporter(Decoder):
     def decode_tagged(self, saved: Tagged, current: Any, path: str) -> Any:
         if isinstance(saved.content, Assembly | _MergedOptimizer):
             return self.decode(saved.content.result(), path=path)
-        if isinstance(saved.tag, tags.Optimizer):
+        if isinstance(saved.tag, tags.OptimizerTag):
             return self.decode(_optimizer_state(saved.tag, saved.content), path=path)
         if isinstance(saved.tag, tags.OfObject | ShardTag):
             return self.decode(saved.content, path=path)
-        if isinstance(saved.tag, tags.Instance) and saved.content:
+        if isinstance(saved.tag, tags.InstanceTag) and saved.content:
             # Another rank may have given the same number to another object.
             self._instances.pop(saved.tag.number, None)
         return super().decode_tagged(saved, current, path)

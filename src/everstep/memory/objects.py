@@ -39,7 +39,7 @@ class Objects:
 
     def state(self, without: Collection[object]) -> dict[str, object]:
         """Return the state of all other objects, except for the generators, for state_files.py."""
-        state: dict[str, object] = dict.fromkeys(self.by_name, Tagged(tags.Elsewhere(), None))
+        state: dict[str, object] = dict.fromkeys(self.by_name, Tagged(tags.ElsewhereTag(), None))
         # The modules come first. After an evaluation, FSDP has other parameters than the optimizer
         # until it is asked for its state.
         for name, it in (self.modules | self.by_name).items():

@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 import msgspec
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from everstep.core.memory.messages import Node
-from everstep.core.memory.parts import Part, replicated_node
-from everstep.memory.agent import Agent
+from everstep.core.memory.messages import NodeInfo
+from everstep.core.memory.parts import PartId, replicated_node
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer
 from everstep.memory.transfer import receive_part, send_part
 from everstep.net.call import Call, complete, wait_for
@@ -57,7 +57,7 @@ class _Peer(msgspec.Struct, frozen=True, order=True, array_like=True):
 class Peers:
     """One rank's connections. One thread at a time may use them. Methods raise OSError."""
 
-    def __init__(self, agent: Agent, node: Node, rank: int, world_size: int) -> None:
+    def __init__(self, agent: AgentClient, node: NodeInfo, rank: int, world_size: int) -> None:
         self._agent = agent
         self._node = node
         self.rank = rank
@@ -154,7 +154,9 @@ class Peers:
             child.sendall(frame(value))
         return value
 
-    def fetch(self, part: Part, rank: int, buffer: Buffer, similar: Iterable[Part] = ()) -> None:
+    def fetch(
+        self, part: PartId, rank: int, buffer: Buffer, similar: Iterable[PartId] = ()
+    ) -> None:
         """Copy a part from the node of this rank to our own. Any thread may call this."""
         with self._call(self._peers[rank].address, _FETCH) as sock:
             receive_part(sock, self._agent, part, buffer, similar, self.local_size)

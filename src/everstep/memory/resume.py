@@ -5,12 +5,12 @@ import threading
 
 from msgspec.structs import replace
 
-from everstep.core.memory.choice import Action, Choice, Situation, Stored, choose
+from everstep.core.memory.choice import Choice, ResumeAction, Situation, Stored, choose
 from everstep.core.memory.history import Holdings
-from everstep.core.memory.messages import Begin, GetHoldings, Retain
-from everstep.core.memory.parts import CheckpointId, Part, shared_parts
+from everstep.core.memory.messages import BeginGeneration, GetHoldings, Retain
+from everstep.core.memory.parts import CheckpointId, PartId, shared_parts
 from everstep.memory import stored
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer, checksum
 from everstep.memory.options import Options
 from everstep.memory.peers import Peers
@@ -21,8 +21,8 @@ SOURCES_MAX = 3
 
 
 def begin(
-    agent: Agent, peers: Peers, options: Options, situation: Situation
-) -> tuple[Choice, list[Part]]:
+    agent: AgentClient, peers: Peers, options: Options, situation: Situation
+) -> tuple[Choice, list[PartId]]:
     """Return how the training begins, and this rank's part followed by the shared state's slices.
 
     All ranks call this. If a rank dies or a connection fails, it raises OSError and nothing is lost.
@@ -35,7 +35,7 @@ def begin(
     choice = choose(holdings, situation, Stored())
 
     parts = []
-    if choice.action is Action.RESUME:
+    if choice.action is ResumeAction.RESUME:
         assert choice.checkpoint is not None
         parts = _parts_of_node(choice.checkpoint, peers, holdings)
         share = parts[peers.local_rank :: peers.local_size]
@@ -44,14 +44,14 @@ def begin(
             situation = replace(situation, damage=damage)
             choice = choose(holdings, situation, Stored())
             parts = []
-    if situation.directory and choice.action is not Action.REFUSE:
+    if situation.directory and choice.action is not ResumeAction.REFUSE:
         start = stored.DirectoryStart(agent, peers, options, situation, choice)
         choice = start.claim()
-        if choice.action is Action.START:
+        if choice.action is ResumeAction.START:
             choice, parts = start.load(holdings)
 
-    if is_first and choice.action is not Action.REFUSE:
-        agent.tell(Begin(choice, tuple(peers.local_ranks)))
+    if is_first and choice.action is not ResumeAction.REFUSE:
+        agent.tell(BeginGeneration(choice, tuple(peers.local_ranks)))
     peers.barrier()
     return choice, [part for part in parts if part.slices or part.index == peers.rank]
 
@@ -59,10 +59,12 @@ def begin(
 class Replicas:
     """Replicates the resumed checkpoint again, while the script goes on."""
 
-    def __init__(self, agent: Agent, peers: Peers, choice: Choice, parts: list[Part]) -> None:
+    def __init__(
+        self, agent: AgentClient, peers: Peers, choice: Choice, parts: list[PartId]
+    ) -> None:
         self._agent = agent
         self._peers = peers
-        self._checkpoint = choice.checkpoint if choice.action is Action.RESUME else None
+        self._checkpoint = choice.checkpoint if choice.action is ResumeAction.RESUME else None
         self._parts = parts
         self._thread = threading.Thread(target=self._fetch, name="everstep-memory", daemon=True)
         self._problem = ""
@@ -77,7 +79,9 @@ class Replicas:
         if problem := peers.all_reduce(self._problem, max):
             self._agent.warn(f"a replica is missing until the next in-memory checkpoint: {problem}")
         elif self._checkpoint is not None and peers.local_rank == 0:
-            needed = [Part(self._checkpoint, it) for it in peers.local_ranks + peers.partner_ranks]
+            needed = [
+                PartId(self._checkpoint, it) for it in peers.local_ranks + peers.partner_ranks
+            ]
             self._agent.tell(Retain(frozenset(needed + self._parts)))
 
     def _fetch(self) -> None:
@@ -86,9 +90,9 @@ class Replicas:
             return
         try:
             for rank in peers.partner_ranks[peers.local_rank :: peers.local_size]:
-                if not _is_intact(Part(self._checkpoint, rank), self._agent):
+                if not _is_intact(PartId(self._checkpoint, rank), self._agent):
                     with contextlib.closing(Buffer()) as buffer:
-                        peers.fetch(Part(self._checkpoint, rank), rank, buffer)
+                        peers.fetch(PartId(self._checkpoint, rank), rank, buffer)
         except OSError as error:
             self._problem = f"rank {peers.rank} cannot fetch it ({error})"
 
@@ -103,20 +107,22 @@ def _merge(one: Situation, other: Situation) -> Situation:
     )
 
 
-def _parts_of_node(checkpoint: CheckpointId, peers: Peers, holdings: list[Holdings]) -> list[Part]:
+def _parts_of_node(
+    checkpoint: CheckpointId, peers: Peers, holdings: list[Holdings]
+) -> list[PartId]:
     shared = shared_parts(checkpoint, holdings[peers.node].parts)
     if not shared:
         shared = shared_parts(checkpoint, {part for node in holdings for part in node.parts})
-    return [*(Part(checkpoint, rank) for rank in peers.local_ranks), *shared]
+    return [*(PartId(checkpoint, rank) for rank in peers.local_ranks), *shared]
 
 
-def _is_intact(part: Part, agent: Agent) -> bool:
+def _is_intact(part: PartId, agent: AgentClient) -> bool:
     with contextlib.suppress(FileNotFoundError), agent.open(part) as file:
         return checksum(file.map()) == file.contents.checksum
     return False
 
 
-def _obtain(part: Part, agent: Agent, peers: Peers, holdings: list[Holdings]) -> str:
+def _obtain(part: PartId, agent: AgentClient, peers: Peers, holdings: list[Holdings]) -> str:
     """Make sure that this node has an intact copy of the part. Return "", or why there is none."""
     if _is_intact(part, agent):
         return ""

@@ -16,17 +16,24 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.core.memory.choice import Action, Choice
+from everstep.core.memory.choice import Choice, ResumeAction
 from everstep.core.memory.interval import SaveCost
-from everstep.core.memory.messages import Discard, Drop, GetWriterState, Log, Stopped, WriterState
+from everstep.core.memory.messages import (
+    Discard,
+    Drop,
+    GetWriterState,
+    LogOnce,
+    Stopped,
+    WriterState,
+)
 from everstep.core.memory.parts import CheckpointId, CheckpointKind
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.committer import Committer, Copy, SaveRequest, SavingEnded
 from everstep.memory.health import HealthCheck
+from everstep.memory.memory_schedule import MemorySchedule
 from everstep.memory.options import Options
 from everstep.memory.peers import Peers
-from everstep.memory.schedule import Schedule
-from everstep.memory.step_check import Comparison
+from everstep.memory.step_check import StepComparison
 from everstep.monitor.progress_file import ProgressFile
 
 # The ranks poll at this interval, and with a directory at the second, to notice a stop soon.
@@ -64,7 +71,7 @@ class _Poll(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return _Poll(**{name: max(getattr(self, name), getattr(other, name)) for name in fields})
 
 
-def _merge(one: list[Comparison], other: list[Comparison]) -> list[Comparison]:
+def _merge(one: list[StepComparison], other: list[StepComparison]) -> list[StepComparison]:
     return [one[0].merge(other[0])] if one and other else one + other
 
 
@@ -73,7 +80,7 @@ class Saver:
 
     def __init__(
         self,
-        agent: Agent,
+        agent: AgentClient,
         peers: Peers,
         choice: Choice,
         options: Options,
@@ -89,16 +96,16 @@ class Saver:
         self._directory = options.directory
         self._progress = progress
         self._committer = Committer(agent, peers, choice, health)
-        self.schedule = Schedule(
+        self.schedule = MemorySchedule(
             options.every_steps,
             resumed_at=choice.checkpoint.step if choice.checkpoint else 0,
-            reached=choice.reached if choice.action is Action.RESUME else 0,
+            reached=choice.reached if choice.action is ResumeAction.RESUME else 0,
         )
         self._thread: threading.Thread | None = None
         # The training thread sets these, and then the event.
         self._changed = threading.Event()
         self._copy: Copy | None = None
-        self._comparisons: list[Comparison] | None = None
+        self._comparisons: list[StepComparison] | None = None
         self._last_request: SaveRequest | None = None
         self._end_reason: str | None = None
         self._discarded_before = CheckpointId()
@@ -159,7 +166,7 @@ class Saver:
             self.save(request)
             is_wanted = self._turns.get()
 
-    def report(self, comparison: Comparison | None) -> None:
+    def report(self, comparison: StepComparison | None) -> None:
         """Log how the repeated steps have gone, if they were compared, in one line for all ranks."""
         self._comparisons = [] if comparison is None else [comparison]
         self._changed.set()
@@ -271,7 +278,9 @@ class Saver:
             self._shared_discard = poll.discarded_before
             self._agent.tell(Discard(poll.discarded_before))
         if self._owes_comparison and not poll.lacks_comparison:
-            for merged in self._peers.all_reduce(self._comparisons or [], _merge, list[Comparison]):
+            for merged in self._peers.all_reduce(
+                self._comparisons or [], _merge, list[StepComparison]
+            ):
                 self._agent.tell(merged.line())
             self._owes_comparison = False
         return poll
@@ -295,7 +304,7 @@ class Saver:
             cost = cost._replace(step_s=self.schedule.step_s)
             cost = self._peers.all_reduce(cost, SaveCost.merge)
             if text := self.schedule.note_cost(copy.checkpoint.step, cost):
-                self._agent.tell(Log(text))
+                self._agent.tell(LogOnce(text))
 
     def _save_last(self) -> None:
         assert self._last_request is not None

@@ -10,7 +10,7 @@ import threading
 import time
 import traceback
 
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.peers import Peers
 
 POLL_S = 0.1
@@ -28,7 +28,7 @@ _SLOW = (
 )
 
 
-def wait_for_script_saves(agent: Agent, peers: Peers, training_thread: int) -> None:
+def wait_for_script_saves(agent: AgentClient, peers: Peers, training_thread: int) -> None:
     """Return when the saves that are pending on any rank have ended. All ranks call this."""
     warn_at = time.monotonic() + WARN_AFTER_S
     pending = _pending_saves(training_thread)

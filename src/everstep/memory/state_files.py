@@ -71,7 +71,7 @@ class Sizes(NamedTuple):
         return max((place.span.stop for place in places if place.file == 1 + index), default=0)
 
 
-class LiveState:
+class StateView:
     """A view of a rank's tensors. It is valid until the training continues."""
 
     def __init__(self, state: Mapping[str, object], position: bytes, shared: set[int]) -> None:
@@ -191,7 +191,9 @@ class HostReader:
     def read(self, files: Sequence[memoryview]) -> dict[str, Any]:
         stored = _Stored(files)
         keys = _keys_of(stored.manifest)
-        names = [name for name, tag in stored.tags.items() if tag not in (None, tags.Elsewhere())]
+        names = [
+            name for name, tag in stored.tags.items() if tag not in (None, tags.ElsewhereTag())
+        ]
         self.seen.update(names)
 
         def read_region(number: int) -> torch.Tensor:
@@ -255,11 +257,11 @@ def _names_to_read(
     saved: Mapping[str, Any], own: Mapping[str, Any], on_difference: OnDifference
 ) -> list[str]:
     """Compare the tags of the objects. What the caller has saved beside them has none."""
-    skipped = {name for side in (saved, own) for name in side if side[name] == tags.Elsewhere()}
+    skipped = {name for side in (saved, own) for name in side if side[name] == tags.ElsewhereTag()}
 
     def kinds_of(side: Mapping[str, Any]) -> dict[str, str]:
         return {
-            repr(name): "" if name in skipped else f"of kind {type(tag).__name__}"
+            repr(name): "" if name in skipped else f"of kind {tags.kind_of(tag)}"
             for name, tag in side.items()
             if tag is not None
         }
@@ -268,7 +270,7 @@ def _names_to_read(
     common = [name for name in saved if name in own and name not in skipped]
     for name in common:
         # Only these two have the same content, which is a state dict.
-        if {type(saved[name]), type(own[name])} != {tags.Module, tags.Stateful}:
+        if {type(saved[name]), type(own[name])} != {tags.ModuleTag, tags.StatefulTag}:
             require_equal(kinds_of({name: saved[name]}), kinds_of({name: own[name]}))
     return [name for name, tag in saved.items() if tag is None or name in common]
 

@@ -12,10 +12,10 @@ from collections.abc import Callable
 import msgspec
 from torch.optim import Optimizer
 
-from everstep.core.memory.messages import GetStepRecord, Log, PutStepRecord
-from everstep.core.memory.parts import Part
+from everstep.core.memory.messages import GetStepRecord, LogOnce, PutStepRecord
+from everstep.core.memory.parts import PartId
 from everstep.errors import RecoveryFailed
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.norms import GRADIENTS, WEIGHTS, Norms, StepNorms, deviation
 from everstep.memory.optimizer_steps import OptimizerSteps
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
@@ -46,7 +46,7 @@ class _Record(msgspec.Struct):
     norms: list[Norms] = []
 
 
-class Comparison(msgspec.Struct, kw_only=True):
+class StepComparison(msgspec.Struct, kw_only=True):
     """The outcome on one rank, or on several."""
 
     step: int
@@ -58,10 +58,10 @@ class Comparison(msgspec.Struct, kw_only=True):
     # The largest deviation of the norms that are not equal, and its step.
     deviations: dict[str, tuple[float, int]] = {}
 
-    def merge(self, other: "Comparison") -> "Comparison":
+    def merge(self, other: "StepComparison") -> "StepComparison":
         subjects = self.compared | other.compared
         differences = (other.differences | self.differences).items()
-        return Comparison(
+        return StepComparison(
             step=self.step,
             ranks=self.ranks + other.ranks,
             compared={it: self.compared.get(it, 0) + other.compared.get(it, 0) for it in subjects},
@@ -69,7 +69,7 @@ class Comparison(msgspec.Struct, kw_only=True):
             deviations=dict(sorted([*self.deviations.items(), *other.deviations.items()])),
         )
 
-    def line(self) -> Log:
+    def line(self) -> LogOnce:
         step = f"step {self.step:,}"
         deviations = [
             f"{subject} deviate by {100 * size:.3g} % in step {at:,}"
@@ -78,7 +78,7 @@ class Comparison(msgspec.Struct, kw_only=True):
         is_large = any(size > DEVIATIONS_MAX[it] for it, (size, _) in self.deviations.items())
         if self.differences or is_large:
             differences = "; ".join([*self.differences.values(), *deviations])
-            return Log(
+            return LogOnce(
                 f"the repeated {step} differs from its first execution: {differences}. The result "
                 "may be wrong. Pass the missing state to es.MemoryCheckpointer "
                 "(`everstep help memory-objects`)",
@@ -91,18 +91,23 @@ class Comparison(msgspec.Struct, kw_only=True):
         )
         unknown = " or ".join(subject for subject, count in self.compared.items() if not count)
         if not same:
-            return Log(f"could not compare {step} with its first execution, which was not recorded")
+            return LogOnce(
+                f"could not compare {step} with its first execution, which was not recorded"
+            )
         text = f"the repeated {step} matches its first execution in {same}"
         if deviations:
             text += f"; {' and '.join(deviations)}, which may be rounding"
-        return Log(f"{text}; could not compare {unknown}" if unknown else text)
+        return LogOnce(f"{text}; could not compare {unknown}" if unknown else text)
 
 
 class StepChecks:
     """Records the steps after each save, and checks those after a resume. Others cost nothing."""
 
     def __init__(
-        self, agent: Agent, optimizers: OptimizerSteps, report: Callable[[Comparison], None]
+        self,
+        agent: AgentClient,
+        optimizers: OptimizerSteps,
+        report: Callable[[StepComparison], None],
     ) -> None:
         self._agent = agent
         self._optimizers = optimizers
@@ -112,10 +117,10 @@ class StepChecks:
         self._norms = StepNorms()
         self._cost_s = 0.0
 
-    def record(self, part: Part) -> None:
+    def record(self, part: PartId) -> None:
         self._checks.append(FirstExecution(self._agent, part))
 
-    def compare(self, part: Part) -> "Repetition":
+    def compare(self, part: PartId) -> "Repetition":
         """Begin the comparison, which is reported once. The caller adds what the checkpoint has."""
         repetition = Repetition(self._agent, part)
         self._checks.append(repetition)
@@ -162,7 +167,7 @@ class StepChecks:
 class FirstExecution:
     """Records the steps that follow a save."""
 
-    def __init__(self, agent: Agent, part: Part) -> None:
+    def __init__(self, agent: AgentClient, part: PartId) -> None:
         self._agent = agent
         self._part = part
         self._record = _Record()
@@ -193,7 +198,7 @@ class FirstExecution:
 class Repetition:
     """Checks the steps that follow a resume. Different learning rates raise RecoveryFailed."""
 
-    def __init__(self, agent: Agent, part: Part) -> None:
+    def __init__(self, agent: AgentClient, part: PartId) -> None:
         self._agent = agent
         self._part = part
         self._first = _Record()
@@ -204,7 +209,7 @@ class Repetition:
         self._error = ""
         step = part.checkpoint.step + 1
         subjects = (_RATES, _INTEGERS, _BATCH, GRADIENTS, WEIGHTS)
-        self.comparison = Comparison(step=step, compared=dict.fromkeys(subjects, 0))
+        self.comparison = StepComparison(step=step, compared=dict.fromkeys(subjects, 0))
         self.steps = 0
 
     @property

@@ -17,27 +17,27 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from everstep.core.memory.choice import Action, Choice, Situation, Stored, choose
+from everstep.core.memory.choice import Choice, ResumeAction, Situation, Stored, choose
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import (
-    Abort,
+    AbortCheckpoint,
     GetWriterState,
     Keep,
-    Log,
+    LogOnce,
     UseDirectory,
     WriterState,
 )
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
 from everstep.core.status.explanation import span
 from everstep.errors import ConfigError, RecoveryFailed
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer
 from everstep.memory.options import Options
 from everstep.memory.peers import Peers
 from everstep.settings.redaction import redacted_words
 from everstep.storage import directory as names
-from everstep.storage.claim import wait_until_free
 from everstep.storage.directory import CheckpointRecord, Directory
+from everstep.storage.directory_claim import wait_until_free
 from everstep.storage.files import DamagedFile, read_part, read_record
 
 # A node may see a new file this much later than the node that has made it.
@@ -53,7 +53,12 @@ class DirectoryStart:
     """All ranks call the public methods together, and get the same result or error."""
 
     def __init__(
-        self, agent: Agent, peers: Peers, options: Options, situation: Situation, choice: Choice
+        self,
+        agent: AgentClient,
+        peers: Peers,
+        options: Options,
+        situation: Situation,
+        choice: Choice,
     ) -> None:
         self._agent = agent
         self._peers = peers
@@ -84,19 +89,19 @@ class DirectoryStart:
         peers.barrier()
         return self._with_claim(self._choice)
 
-    def load(self, holdings: Sequence[Holdings]) -> tuple[Choice, list[Part]]:
+    def load(self, holdings: Sequence[Holdings]) -> tuple[Choice, list[PartId]]:
         """Choose again with what the directory has. Return the choice, and this node's parts."""
         # An agent may be writing the checkpoint that it has dropped from memory.
         while self._peers.all_reduce(
             bool(self._agent.ask(GetWriterState(), WriterState).writing), max
         ):
-            self._agent.tell(Log(f"waiting for a write to {self._path}"))
+            self._agent.tell(LogOnce(f"waiting for a write to {self._path}"))
             time.sleep(POLL_S)
         found = self._on_rank_0(self._scan, Stored)
-        parts: list[Part] = []
+        parts: list[PartId] = []
         while True:
             choice = self._with_claim(choose(holdings, self._situation, found))
-            if choice.action is not Action.LOAD:
+            if choice.action is not ResumeAction.LOAD:
                 break
             assert choice.checkpoint is not None
             try:
@@ -105,8 +110,8 @@ class DirectoryStart:
             except DamagedFile as error:
                 found = replace(found, damaged=(*found.damaged, (choice.checkpoint, str(error))))
                 self._agent.warn(f"a stored checkpoint is damaged, and is not used: {error}")
-        if choice.action is not Action.REFUSE:
-            for line in self._on_rank_0(lambda: self._set_aside(choice, found), list[Log]):
+        if choice.action is not ResumeAction.REFUSE:
+            for line in self._on_rank_0(lambda: self._set_aside(choice, found), list[LogOnce]):
                 self._agent.tell(line)
         return choice, parts
 
@@ -148,7 +153,7 @@ class DirectoryStart:
 
     def _scan(self) -> Stored:
         def report_wait(holder: str) -> None:
-            self._agent.tell(Log(f"waiting until {holder} has written its checkpoint"))
+            self._agent.tell(LogOnce(f"waiting until {holder} has written its checkpoint"))
 
         if holder := wait_until_free(self._directory.path, self._job, report_wait):
             raise ConfigError(
@@ -159,27 +164,27 @@ class DirectoryStart:
         except DamagedFile as error:
             raise ConfigError(f"{error}. Delete that file to resume the training") from None
 
-    def _read(self, choice: Choice, checkpoint: CheckpointId) -> tuple[Choice, list[Part]]:
+    def _read(self, choice: Choice, checkpoint: CheckpointId) -> tuple[Choice, list[PartId]]:
         peers = self._peers
         folder = self._directory.folder(checkpoint)
         read = functools.partial(read_record, folder / names.RECORD, CheckpointRecord)
         record = self._on_rank_0(read, CheckpointRecord)
         copy = replace(checkpoint, generation=choice.generation - 1, kind=CheckpointKind.LOADED)
-        parts = [Part(copy, rank) for rank in peers.local_ranks]
-        parts += [Part(copy, index, record.slices) for index in range(record.slices)]
+        parts = [PartId(copy, rank) for rank in peers.local_ranks]
+        parts += [PartId(copy, index, record.slices) for index in range(record.slices)]
         share = parts[peers.local_rank :: peers.local_size]
         from_storage = [it for it in share if not it.slices or peers.node < SHARED_READERS]
         try:
             self._on_all_ranks(lambda: self._read_parts(from_storage, checkpoint))
         except DamagedFile:
-            self._agent.tell(Abort(copy))
+            self._agent.tell(AbortCheckpoint(copy))
             raise
         self._spread([part for part in share if part.slices])
 
         age = span(peers.broadcast(time.time() - record.saved_at))
         text = f"resuming from the stored checkpoint of step {checkpoint.step:,} (saved {age} ago)"
         because = f", since {choice.reason}" if choice.reason else ""
-        self._agent.tell(Log(f"{text} in {folder}{because}"))
+        self._agent.tell(LogOnce(f"{text} in {folder}{because}"))
         if difference := _difference(record.arguments, self._arguments):
             self._agent.warn(f"the script's arguments differ from the stored job's: {difference}")
         history = replace(choice.history, first_start=record.first_start)
@@ -187,7 +192,7 @@ class DirectoryStart:
             history = replace(history, completed_generation=copy.generation)
         return replace(choice, checkpoint=copy, history=history), parts
 
-    def _read_parts(self, parts: list[Part], checkpoint: CheckpointId) -> None:
+    def _read_parts(self, parts: list[PartId], checkpoint: CheckpointId) -> None:
         def allocate(size: int) -> memoryview:
             buffer.resize(size)
             return buffer.data
@@ -198,7 +203,7 @@ class DirectoryStart:
                 contents = read_part(self._directory.path / name, name, allocate)
                 self._agent.tell(Keep(part, contents), buffer.descriptor)
 
-    def _spread(self, slices: list[Part]) -> None:
+    def _spread(self, slices: list[PartId]) -> None:
         """Pass the shared state on, doubling the number of nodes that have it each time."""
         peers = self._peers
         holders = SHARED_READERS
@@ -210,18 +215,18 @@ class DirectoryStart:
             peers.barrier()
             holders *= 2
 
-    def _set_aside(self, choice: Choice, found: Stored) -> list[Log]:
+    def _set_aside(self, choice: Choice, found: Stored) -> list[LogOnce]:
         """Rename what is damaged or rejected. Return what to log if nothing is left to resume."""
         for checkpoint, _ in found.damaged:
             self._directory.set_aside(checkpoint, names.DAMAGED)
         if choice.history.rejected_before.generation:
             self._directory.reject(choice.history.rejected_before, self._job)
-        if choice.action is not Action.START or choice.needs_own_resume:
+        if choice.action is not ResumeAction.START or choice.needs_own_resume:
             return []
         text = f"{self._path} has no checkpoint to resume from, so the script starts by itself"
         if unused := sorted(filter(names.parse_folder_name, os.listdir(self._path))):
-            return [Log(f"{text}. It does not use {', '.join(unused[-3:])}", is_warning=True)]
-        return [Log(text)]
+            return [LogOnce(f"{text}. It does not use {', '.join(unused[-3:])}", is_warning=True)]
+        return [LogOnce(text)]
 
     def _on_rank_0(self, function: Callable[[], T], result_type: Any) -> T:
         result = self._on_all_ranks(function if self._peers.rank == 0 else lambda: None)

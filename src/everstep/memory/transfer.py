@@ -14,8 +14,8 @@ from typing import TypeVar
 import msgspec
 
 from everstep.core.memory.messages import Keep
-from everstep.core.memory.parts import Contents, Part
-from everstep.memory.agent import Agent
+from everstep.core.memory.parts import Contents, PartId
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer, checksum
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.memory_file import free_memory_bytes
@@ -39,11 +39,11 @@ def contents_with_chunks(buffer: Buffer) -> Contents:
     return msgspec.structs.replace(buffer.contents(), chunks=chunks)
 
 
-def send_part(sock: socket.socket, agent: Agent) -> None:
+def send_part(sock: socket.socket, agent: AgentClient) -> None:
     # The receiver reports a transfer that has failed.
     with sock, contextlib.suppress(OSError):
         _limit_waits(sock)
-        with agent.open(_read(sock, Part)) as file:
+        with agent.open(_read(sock, PartId)) as file:
             sock.sendall(frame(file.contents))
             for start, end in _read(sock, list[tuple[int, int]]):
                 offset = start
@@ -53,10 +53,10 @@ def send_part(sock: socket.socket, agent: Agent) -> None:
 
 def receive_part(
     sock: socket.socket,
-    agent: Agent,
-    part: Part,
+    agent: AgentClient,
+    part: PartId,
     buffer: Buffer,
-    similar: Iterable[Part],
+    similar: Iterable[PartId],
     local_size: int,
 ) -> None:
     """Fetch and verify a part, and give it to the agent. That may hold the `similar` ones."""

@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Any, NamedTuple
 
-from everstep.core.memory.history import Phase
+from everstep.core.memory.history import StagePhase
 from everstep.net.memory_file import memory_file
 
 _LAYOUT = struct.Struct("<QB???Q5d")
@@ -18,7 +18,7 @@ _LAYOUT = struct.Struct("<QB???Q5d")
 class RankProgress(NamedTuple):
     # The number of optimizer steps that the loop has made.
     step: int = 0
-    phase: Phase = Phase.SETUP
+    phase: StagePhase = StagePhase.SETUP
     has_left_loop: bool = False
     # If its agent asks, the rank saves at a step boundary and exits.
     can_stop: bool = False
@@ -35,7 +35,7 @@ class RankProgress(NamedTuple):
     restore_s: float = 0.0
 
     def restore_s_until(self, now: float) -> float:
-        is_restoring = self.phase is Phase.RESUMING
+        is_restoring = self.phase is StagePhase.RESUMING
         return self.restore_s + (max(0.0, now - self.updated_at) if is_restoring else 0.0)
 
 
@@ -57,7 +57,7 @@ class ProgressFile:
             now = time.monotonic()
             before = self._progress
             times: dict[str, Any] = {"updated_at": now, "restore_s": before.restore_s_until(now)}
-            if before.phase is Phase.TRAINING and fields.get("step", 0) > before.step:
+            if before.phase is StagePhase.TRAINING and fields.get("step", 0) > before.step:
                 times["steps"] = before.steps + 1
                 times["first_step_at"] = before.first_step_at or now
                 times["last_step_at"] = now
@@ -74,4 +74,4 @@ class ProgressFile:
 
 def read_rank_progress(descriptor: int) -> RankProgress:
     step, phase, *others = _LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0))
-    return RankProgress(step, Phase(phase), *others)
+    return RankProgress(step, StagePhase(phase), *others)

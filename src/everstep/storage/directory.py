@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.core.memory.choice import Completion, Stored
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.core.memory.choice import StageCompletion, Stored
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
 from everstep.storage.files import read_record, sync_folder, write_record
 
 CHECKPOINTS_KEPT = 2
@@ -75,11 +75,11 @@ def parse_folder_name(name: str) -> tuple[str, CheckpointId] | None:
     return found["prefix"] or PUBLISHED, checkpoint
 
 
-def file_name(part: Part) -> str:
+def file_name(part: PartId) -> str:
     return f"shared-{part.index}-of-{part.slices}.bin" if part.slices else f"rank-{part.index}.bin"
 
 
-def full_name(part: Part) -> str:
+def full_name(part: PartId) -> str:
     """Return the path of a published part within the directory."""
     return f"{folder_name(part.checkpoint)}/{file_name(part)}"
 
@@ -102,9 +102,9 @@ class Directory:
 
     def scan(self) -> Stored:
         """Return what the directory has. Raises DamagedFile."""
-        completion = Completion()
+        completion = StageCompletion()
         if COMPLETION in os.listdir(self.path):
-            completion = read_record(self.path / COMPLETION, Completion)
+            completion = read_record(self.path / COMPLETION, StageCompletion)
         generations = [checkpoint.generation for _, checkpoint in self._folders()]
         return Stored(
             checkpoints=tuple(self.checkpoints()),
@@ -112,13 +112,13 @@ class Directory:
             generation=max([completion.generation, *generations]),
         )
 
-    def written_parts(self, checkpoint: CheckpointId) -> tuple[set[Part], set[Part]]:
+    def written_parts(self, checkpoint: CheckpointId) -> tuple[set[PartId], set[PartId]]:
         """Return the durable parts of an incomplete checkpoint, and those that are being written."""
-        durable: set[Part] = set()
-        begun: set[Part] = set()
+        durable: set[PartId] = set()
+        begun: set[PartId] = set()
         for found in map(_OWN_FILE.fullmatch, os.listdir(self.folder(checkpoint, INCOMPLETE))):
             if found is not None and found["index"]:
-                part = Part(checkpoint, int(found["index"]), int(found["slices"] or 0))
+                part = PartId(checkpoint, int(found["index"]), int(found["slices"] or 0))
                 (begun if found["temporary"] else durable).add(part)
         return durable, begun
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from everstep.core.memory.parts import CheckpointId, Contents, Part, is_complete, shared_parts
+from everstep.core.memory.parts import CheckpointId, Contents, PartId, is_complete, shared_parts
 from everstep.storage.directory import (
     INCOMPLETE,
     REJECTED,
@@ -48,7 +48,7 @@ class NodeWrite:
     checkpoint: CheckpointId
     record: CheckpointRecord
     # The parts that this node holds, each with a descriptor that belongs to this object.
-    files: dict[Part, tuple[int, Contents]]
+    files: dict[PartId, tuple[int, Contents]]
     ranks: Collection[int]
     is_canceled: bool = False
     # When the write last made progress, on the monotonic clock.
@@ -117,13 +117,13 @@ class NodeWrite:
                 time.sleep(POLL_S + POLL_PER_RANK_S * checkpoint.world_size)
         return True
 
-    def _missing(self, durable: set[Part]) -> set[Part]:
+    def _missing(self, durable: set[PartId]) -> set[PartId]:
         """Return the missing parts that this node is to write, itself or for its partner."""
-        has_rank_0 = Part(self.checkpoint, 0) in self.files
+        has_rank_0 = PartId(self.checkpoint, 0) in self.files
         owes_shared = has_rank_0 and not shared_parts(self.checkpoint, durable)
         return {part for part in self.files if owes_shared or not part.slices} - durable
 
-    def _write(self, parts: set[Part]) -> None:
+    def _write(self, parts: set[PartId]) -> None:
         folder = self.directory.folder(self.checkpoint, INCOMPLETE)
         paths = {part: temporary_name(folder / file_name(part)) for part in sorted(parts)}
         try:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from everstep.memory.session import Session
+from everstep.memory.memory_session import MemorySession
 
 
 class Attempt:
@@ -37,7 +37,7 @@ class Attempt:
                     print(done, file=starts)
         if self.get("plain"):
             return
-        saver = Session._latest().saver
+        saver = MemorySession._latest().saver
         # Waiting for each save keeps a busy machine from changing the step of a resume.
         while done >= self._first + 2 and not saver.schedule.is_idle and saver.is_running:
             time.sleep(0.001)

@@ -1,7 +1,7 @@
 """The part of a comparison that runs within the job. `sitecustomize` loads it into each process.
 
-It follows the Session of an in-memory checkpointer or, in a script without one, the optimizers.
-Rank 0 announces each fault, and every rank writes its final state down.
+It follows the MemorySession of an in-memory checkpointer or, in a script without one, the
+optimizers. Rank 0 announces each fault, and every rank writes its final state down.
 """
 
 import atexit
@@ -44,7 +44,7 @@ def install(folder: str) -> None:
     observer = Observer(Path(folder), orders)
     sys.addaudithook(observer.note_write)
     after_import("everstep.train.manager", observer.watch_manager)
-    after_import("everstep.memory.session", observer.watch_sessions)
+    after_import("everstep.memory.memory_session", observer.watch_sessions)
     after_import("torch.optim.optimizer", observer.watch_optimizers)
 
 
@@ -90,7 +90,7 @@ class Observer:
         module.Manager.__init__ = reporting
 
     def watch_sessions(self, module: ModuleType) -> None:
-        original = dict(vars(module.Session))
+        original = dict(vars(module.MemorySession))
 
         def begin(session: Any, *arguments: Any, **keywords: Any) -> Any:
             options = session.options
@@ -110,9 +110,9 @@ class Observer:
             if (before := self._variables_before.pop(session, None)) is not None:
                 self._end(_place_of(session), session.objects.by_name, before, session)
 
-        module.Session.begin = begin
-        module.Session.end_step = end_step
-        module.Session.finish = finish
+        module.MemorySession.begin = begin
+        module.MemorySession.end_step = end_step
+        module.MemorySession.finish = finish
 
     def watch_optimizers(self, module: ModuleType) -> None:
         module.register_optimizer_step_post_hook(self._after_optimizer_step)

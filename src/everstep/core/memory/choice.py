@@ -12,11 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.core.memory.history import (
-    AttemptRecord,
     FailureKind,
     Holdings,
     Repeats,
     StageHistory,
+    TrainingAttempt,
     WorkerFailure,
 )
 from everstep.core.memory.parts import CheckpointId, CheckpointKind, is_complete
@@ -41,7 +41,7 @@ _KEEP_WORLD_SIZE = (
 )
 
 
-class Action(enum.Enum):
+class ResumeAction(enum.Enum):
     """What the ranks do."""
 
     RESUME = "resume from memory"
@@ -82,7 +82,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     damage: str = ""
 
 
-class Completion(msgspec.Struct, frozen=True, kw_only=True):
+class StageCompletion(msgspec.Struct, frozen=True, kw_only=True):
     """The record, in the directory, that a stage's loop has ended. This is a stored format."""
 
     generation: int = 0
@@ -97,7 +97,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
     checkpoints: tuple[CheckpointId, ...] = ()
     # What is wrong with those that have turned out to be damaged.
     damaged: tuple[tuple[CheckpointId, str], ...] = ()
-    completion: Completion = Completion()
+    completion: StageCompletion = StageCompletion()
     # This is the highest of any checkpoint there, even if it is incomplete or set aside.
     generation: int = 0
 
@@ -107,7 +107,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
     generation: int
     nodes: int
-    action: Action = Action.START
+    action: ResumeAction = ResumeAction.START
     checkpoint: CheckpointId | None = None
     # Why the training does not resume from memory. It is empty at the job's first start.
     reason: str = ""
@@ -128,7 +128,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     # may have caused it.
     excuses_communication: bool = True
     # An earlier job has finished this training, so only a larger `stop` may continue it.
-    finished: Completion | None = None
+    finished: StageCompletion | None = None
 
     @property
     def is_stage_complete(self) -> bool:
@@ -162,15 +162,17 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
 
     if any(node.is_in_use for node in holdings):
         if situation.directory:
-            return replace(choice, action=Action.REFUSE, reason=NAME_USED_TWICE)
+            return replace(choice, action=ResumeAction.REFUSE, reason=NAME_USED_TWICE)
         history = replace(history, why_disabled=NAME_USED_TWICE)
     if history.directory not in ("", situation.directory) and situation.directory:
         return replace(
-            choice, action=Action.REFUSE, reason=_OTHER_DIRECTORY.format(history.directory)
+            choice, action=ResumeAction.REFUSE, reason=_OTHER_DIRECTORY.format(history.directory)
         )
     # A job with a directory still resumes from there, and then saves nothing.
     if history.why_disabled and not situation.directory:
-        return replace(choice, action=Action.DISABLE, reason=history.why_disabled, history=history)
+        return replace(
+            choice, action=ResumeAction.DISABLE, reason=history.why_disabled, history=history
+        )
     if situation.has_discarded:
         return _rejecting(choice, DISCARDED)
     if attempt.is_failure_counted and attempt.repeats.count >= attempt.repeats.limit:
@@ -187,12 +189,12 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         return _rejecting(choice, _RAISED.format(attempt.failure.cause), in_all_stages=True)
 
     choice = _from_memory(choice, holdings, situation)
-    if choice.action is Action.START and situation.directory:
+    if choice.action is ResumeAction.START and situation.directory:
         choice = _from_directory(choice, stored, situation)
     if bounds is not None and (why := why_finished(choice, bounds)):
-        return replace(choice, action=Action.REFUSE, reason=why)
+        return replace(choice, action=ResumeAction.REFUSE, reason=why)
     if bounds is not None and bounds.is_empty and choice.is_stage_complete:
-        return replace(choice, action=Action.SKIP, reason=STAGE_IS_COMPLETE)
+        return replace(choice, action=ResumeAction.SKIP, reason=STAGE_IS_COMPLETE)
     return choice
 
 
@@ -207,7 +209,7 @@ def why_finished(choice: Choice, bounds: Bounds) -> str:
     return f"this training has finished. Pass another directory for a new training{extend}"
 
 
-def _previous_attempt(holdings: Sequence[Holdings]) -> AttemptRecord:
+def _previous_attempt(holdings: Sequence[Holdings]) -> TrainingAttempt:
     """Return the record of the node whose failure has probably caused those of the others."""
     generation = max(node.attempt.generation for node in holdings)
     records = [node.attempt for node in holdings if node.attempt.generation == generation]
@@ -236,7 +238,7 @@ def _from_memory(choice: Choice, holdings: Sequence[Holdings], situation: Situat
     if situation.damage:
         return replace(choice, reason=situation.damage)
     if complete := [key for key, parts in by_checkpoint.items() if is_complete(key, parts)]:
-        return replace(choice, action=Action.RESUME, checkpoint=max(complete))
+        return replace(choice, action=ResumeAction.RESUME, checkpoint=max(complete))
     if rejected_before > replaced_before:
         return replace(choice, reason=DISCARDED)
     has_trained = bool(by_checkpoint) or any(node.reached for node in holdings)
@@ -247,7 +249,7 @@ def _from_directory(choice: Choice, stored: Stored, situation: Situation) -> Cho
     rejected_before = choice.history.rejected_before
     completion = stored.completion
     if CheckpointId(completion.generation + 1) <= rejected_before:
-        completion = Completion()
+        completion = StageCompletion()
     finished_generation = completion.generation if completion.has_job_finished else 0
     candidates = {
         it
@@ -264,18 +266,18 @@ def _from_directory(choice: Choice, stored: Stored, situation: Situation) -> Cho
     if intact := candidates - damaged.keys():
         if max(intact).world_size != situation.world_size:
             return _with_other_world_size(choice, max(intact), situation)
-        return replace(choice, action=Action.LOAD, checkpoint=max(intact))
+        return replace(choice, action=ResumeAction.LOAD, checkpoint=max(intact))
     if damaged:
         why = (
             f"no intact checkpoint is left: {'; '.join(damaged.values())}. Restore these files "
             "from a backup, or pass another directory to train from the start"
         )
-        return replace(choice, action=Action.REFUSE, reason=why)
+        return replace(choice, action=ResumeAction.REFUSE, reason=why)
     return choice
 
 
 def _with_other_world_size(choice: Choice, saved: CheckpointId, situation: Situation) -> Choice:
     why = _OTHER_WORLD_SIZE.format(saved.world_size, situation.world_size)
     if situation.directory:
-        return replace(choice, action=Action.REFUSE, reason=_KEEP_WORLD_SIZE.format(why))
+        return replace(choice, action=ResumeAction.REFUSE, reason=_KEEP_WORLD_SIZE.format(why))
     return replace(choice, reason=why)

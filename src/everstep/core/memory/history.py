@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.core.error_kinds import has_child_died, is_communication_error, is_hardware_fault
-from everstep.core.memory.parts import CheckpointId, Part
+from everstep.core.memory.parts import CheckpointId, PartId
 
 # The first failure at one place, and two more after resuming.
 SAME_FAILURES_MAX = 3
@@ -18,7 +18,7 @@ SAME_FAILURES_MAX = 3
 SCATTERED_KILLS_MAX = 6
 
 
-class Phase(enum.IntEnum):
+class StagePhase(enum.IntEnum):
     """How far a rank has come in one training stage."""
 
     # The script's own code runs, before the loop.
@@ -29,11 +29,11 @@ class Phase(enum.IntEnum):
     TRAINING = 2
 
 
-class Place(msgspec.Struct, frozen=True, order=True, array_like=True):
+class ScriptLocation(msgspec.Struct, frozen=True, order=True, array_like=True):
     """Where a rank is in the script."""
 
     name: str = ""
-    phase: Phase = Phase.SETUP
+    phase: StagePhase = StagePhase.SETUP
     step: int = 0
 
 
@@ -62,7 +62,7 @@ class WorkerFailure(msgspec.Struct, frozen=True, order=True):
     """Of the failures of one attempt, the greatest is taken for the cause."""
 
     kind: FailureKind = FailureKind.NONE
-    place: Place = Place()
+    place: ScriptLocation = ScriptLocation()
     # The exception shows a bug or a wrong value, rather than an outage.
     is_permanent: bool = False
     cause: str = ""
@@ -72,7 +72,7 @@ class WorkerFailure(msgspec.Struct, frozen=True, order=True):
 class Repeats(msgspec.Struct, frozen=True):
     """The latest attempts have failed this often in a row at one place."""
 
-    place: Place = Place()
+    place: ScriptLocation = ScriptLocation()
     count: int = 0
     limit: int = SAME_FAILURES_MAX
     # This is the rank of the latest failure, and the highest step of any in this stage.
@@ -80,7 +80,7 @@ class Repeats(msgspec.Struct, frozen=True):
     furthest_step: int = 0
 
 
-class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
+class TrainingAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """What an agent knows of the latest attempt in which its workers began a training."""
 
     generation: int = 0
@@ -96,9 +96,9 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the failure may come back at the same place, if the job resumes."""
         failure = self.failure
         if failure.kind is FailureKind.RAISED:
-            return failure.place.phase is not Phase.SETUP or failure.is_permanent
+            return failure.place.phase is not StagePhase.SETUP or failure.is_permanent
         is_internal = failure.kind in (FailureKind.COMMUNICATION, FailureKind.KILLED)
-        return is_internal and failure.place.phase is Phase.TRAINING
+        return is_internal and failure.place.phase is StagePhase.TRAINING
 
     @property
     def has_raised_after_resume(self) -> bool:
@@ -148,12 +148,12 @@ class StageHistory(msgspec.Struct, frozen=True, kw_only=True):
 class Holdings(msgspec.Struct, frozen=True, kw_only=True):
     """What one agent has for the training stage of one name."""
 
-    parts: frozenset[Part] = frozenset()
+    parts: frozenset[PartId] = frozenset()
     total_bytes: int = 0
     # Checkpoints before this one were replaced or dropped, although another node may have them.
     oldest_valid: CheckpointId = CheckpointId()
     history: StageHistory = StageHistory()
-    attempt: AttemptRecord = AttemptRecord()
+    attempt: TrainingAttempt = TrainingAttempt()
     # The node's latest workers have completed this many steps.
     reached: int = 0
     # The current attempt has begun a training of this name already.

@@ -6,18 +6,18 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from everstep.core.memory.choice import Action, Bounds, Choice
+from everstep.core.memory.choice import Bounds, Choice, ResumeAction
 from everstep.core.memory.history import (
-    AttemptRecord,
     FailureKind,
     Holdings,
     StageHistory,
+    TrainingAttempt,
     WorkerFailure,
 )
 from everstep.core.memory.messages import (
-    Abort,
-    Begin,
-    Commit,
+    AbortCheckpoint,
+    BeginGeneration,
+    CommitCheckpoint,
     Discard,
     Drop,
     EndAttempt,
@@ -28,7 +28,7 @@ from everstep.core.memory.messages import (
     Update,
     UseDirectory,
 )
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Contents, Part
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, Contents, PartId
 
 # The checkpoints are freed after this many kills for lack of host memory without a commit in
 # between. The second number applies if the kernel does not confirm the cause, as when a scheduler
@@ -46,15 +46,17 @@ NO_HOST_MEMORY = (
 
 
 @dataclasses.dataclass
-class Stage:
+class StageInventory:
     """The checkpoints of one name."""
 
-    parts: dict[Part, Contents] = dataclasses.field(default_factory=dict)
-    step_records: dict[Part, bytes] = dataclasses.field(default_factory=dict)
+    parts: dict[PartId, Contents] = dataclasses.field(default_factory=dict)
+    step_records: dict[PartId, bytes] = dataclasses.field(default_factory=dict)
     oldest_valid: CheckpointId = dataclasses.field(default_factory=CheckpointId)
     history: StageHistory = dataclasses.field(default_factory=StageHistory)
     # How the latest training of this name has begun.
-    begin: Begin = dataclasses.field(default_factory=lambda: Begin(Choice(generation=0, nodes=0)))
+    begin: BeginGeneration = dataclasses.field(
+        default_factory=lambda: BeginGeneration(Choice(generation=0, nodes=0))
+    )
     bounds: Bounds | None = None
     # That training belongs to the current attempt.
     is_in_use: bool = False
@@ -68,7 +70,7 @@ class Stage:
         held = {part.checkpoint for part in self.parts if part.checkpoint.kind is kind}
         return sorted((it for it in held if it >= self.history.rejected_before), reverse=True)
 
-    def retain(self, is_needed: Callable[[Part], bool]) -> None:
+    def retain(self, is_needed: Callable[[PartId], bool]) -> None:
         self.parts = {part: it for part, it in self.parts.items() if is_needed(part)}
         self.step_records = {part: it for part, it in self.step_records.items() if is_needed(part)}
 
@@ -86,10 +88,10 @@ class Inventory:
     """The agent closes the file of each part that is no longer listed here."""
 
     def __init__(self) -> None:
-        self.stages: dict[str, Stage] = collections.defaultdict(Stage)
+        self.stages: dict[str, StageInventory] = collections.defaultdict(StageInventory)
         # The name of the stage that has begun, or has entered its loop, most recently.
         self.current = ""
-        self._attempt = AttemptRecord()
+        self._attempt = TrainingAttempt()
         # Only the first choice of an attempt knows how the previous attempt has ended.
         self._first_choice: Choice | None = None
         self._has_attempt_ended = False
@@ -123,7 +125,7 @@ class Inventory:
         match update:
             case UseDirectory(path=path, job=job):
                 stage.history = replace(stage.history, directory=path, job=job)
-            case Begin():
+            case BeginGeneration():
                 self.current = name
                 self._begin_attempt(update.choice)
                 self._begin_stage(stage, update)
@@ -141,9 +143,11 @@ class Inventory:
                 stage.step_records[part] = record
             case Retain(parts):
                 stage.retain(parts.__contains__)
-            case Abort(checkpoint):
+            case AbortCheckpoint(checkpoint):
                 stage.retain(lambda part: part.checkpoint != checkpoint)
-            case Commit(checkpoint) | Drop(checkpoint) if checkpoint.kind is CheckpointKind.REGULAR:
+            case CommitCheckpoint(checkpoint) | Drop(checkpoint) if (
+                checkpoint.kind is CheckpointKind.REGULAR
+            ):
                 stage.drop_before(checkpoint)
                 self._attempt = replace(self._attempt, has_committed=True)
                 self._confirmed_kills = 0
@@ -157,16 +161,16 @@ class Inventory:
         if not self.has_begun:
             self._first_choice = choice
             self._has_attempt_ended = False
-            self._attempt = AttemptRecord(earlier_repeats=choice.repeats)
+            self._attempt = TrainingAttempt(earlier_repeats=choice.repeats)
         self._attempt = replace(self._attempt, generation=choice.generation, nodes=choice.nodes)
-        if choice.action in (Action.RESUME, Action.LOAD):
+        if choice.action in (ResumeAction.RESUME, ResumeAction.LOAD):
             self._attempt = replace(self._attempt, has_resumed=True, has_committed=False)
 
-    def _begin_stage(self, stage: Stage, begin: Begin) -> None:
+    def _begin_stage(self, stage: StageInventory, begin: BeginGeneration) -> None:
         choice = begin.choice
         stage.is_in_use = True
         stage.history = stage.history.merge(choice.history)
-        if choice.action is Action.SKIP:
+        if choice.action is ResumeAction.SKIP:
             return
         stage.begin = begin
         stage.bounds = None

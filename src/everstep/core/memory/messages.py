@@ -2,18 +2,19 @@
 
 A running agent may start workers of a later release, so give each new field a default. If an agent
 must understand a change, increase VERSION. Workers do not use an agent of another version.
+A message's tag is sent to the agent, so it must stay the same when its class is renamed.
 """
 
 import msgspec
 
 from everstep.core.memory.choice import Bounds, Choice
 from everstep.core.memory.history import FailureKind
-from everstep.core.memory.parts import CheckpointId, Contents, Part
+from everstep.core.memory.parts import CheckpointId, Contents, PartId
 
 VERSION = 2
 
 
-class Node(msgspec.Struct, frozen=True, kw_only=True):
+class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a worker needs to know of its node."""
 
     id: str
@@ -40,7 +41,7 @@ class WriterState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GetNode(msgspec.Struct, frozen=True, tag=True):
-    """The answer is a Node."""
+    """The answer is a NodeInfo."""
 
 
 class GetHoldings(msgspec.Struct, frozen=True, tag=True):
@@ -54,13 +55,13 @@ class GetWriterState(msgspec.Struct, frozen=True, tag=True):
 class Open(msgspec.Struct, frozen=True, tag=True):
     """The answer is the part's Contents with its file attached, or None."""
 
-    part: Part
+    part: PartId
 
 
 class GetStepRecord(msgspec.Struct, frozen=True, tag=True):
     """The answer is the record of PutStepRecord, or no bytes."""
 
-    part: Part
+    part: PartId
 
 
 # ---- the course of a training
@@ -78,14 +79,14 @@ class UseDirectory(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     arguments: tuple[str, ...] = ()
 
 
-class Begin(msgspec.Struct, frozen=True, tag=True):
+class BeginGeneration(msgspec.Struct, frozen=True, tag="Begin"):
     """A generation begins, in which this node runs these ranks."""
 
     choice: Choice
     ranks: tuple[int, ...] = ()
 
 
-class Track(msgspec.Struct, frozen=True, tag=True):
+class TrackProgress(msgspec.Struct, frozen=True, tag="Track"):
     """The attached file shows the progress of this rank (monitor/progress_file.py)."""
 
     rank: int
@@ -103,7 +104,7 @@ class Stopped(msgspec.Struct, frozen=True, tag=True):
     step: int
 
 
-class Refused(msgspec.Struct, frozen=True, tag=True):
+class ConfigErrorRaised(msgspec.Struct, frozen=True, tag="Refused"):
     """The worker raises a ConfigError, which a restart would raise again."""
 
 
@@ -115,7 +116,7 @@ class EndAttempt(msgspec.Struct, frozen=True, tag=True):
     cause: str = ""
 
 
-class Log(msgspec.Struct, frozen=True, tag=True):
+class LogOnce(msgspec.Struct, frozen=True, tag="Log"):
     """Log this line once, however many workers send it. A warning also goes to the status."""
 
     text: str
@@ -128,17 +129,17 @@ class Log(msgspec.Struct, frozen=True, tag=True):
 class Keep(msgspec.Struct, frozen=True, tag=True):
     """Keep the attached file. It is complete, and does not change while the agent has it."""
 
-    part: Part
+    part: PartId
     contents: Contents
 
 
 class Retain(msgspec.Struct, frozen=True, tag=True):
     """The resumed checkpoint is replicated again, so this node needs only these parts."""
 
-    parts: frozenset[Part]
+    parts: frozenset[PartId]
 
 
-class Commit(msgspec.Struct, frozen=True, tag=True):
+class CommitCheckpoint(msgspec.Struct, frozen=True, tag="Commit"):
     """This checkpoint is complete on all ranks and replicated, so drop the older ones."""
 
     checkpoint: CheckpointId
@@ -147,7 +148,7 @@ class Commit(msgspec.Struct, frozen=True, tag=True):
     is_written: bool = False
 
 
-class Abort(msgspec.Struct, frozen=True, tag=True):
+class AbortCheckpoint(msgspec.Struct, frozen=True, tag="Abort"):
     """Drop the parts of this checkpoint, and stop writing it."""
 
     checkpoint: CheckpointId
@@ -168,16 +169,34 @@ class Discard(msgspec.Struct, frozen=True, tag=True):
 class PutStepRecord(msgspec.Struct, frozen=True, tag=True):
     """Keep what a rank has noted of the step that follows a checkpoint."""
 
-    part: Part
+    part: PartId
     record: bytes
 
 
 Query = GetNode | GetHoldings | GetWriterState | Open | GetStepRecord
-_TrainingUpdate = UseDirectory | Begin | Track | EnterLoop | Stopped | Refused | EndAttempt | Log
-Update = _TrainingUpdate | Keep | Retain | Commit | Abort | Drop | Discard | PutStepRecord
+_TrainingUpdate = (
+    UseDirectory
+    | BeginGeneration
+    | TrackProgress
+    | EnterLoop
+    | Stopped
+    | ConfigErrorRaised
+    | EndAttempt
+    | LogOnce
+)
+Update = (
+    _TrainingUpdate
+    | Keep
+    | Retain
+    | CommitCheckpoint
+    | AbortCheckpoint
+    | Drop
+    | Discard
+    | PutStepRecord
+)
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class CheckpointerRequest(msgspec.Struct, frozen=True, array_like=True):
     """A message from the checkpointer of this name."""
 
     name: str

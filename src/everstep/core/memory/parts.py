@@ -30,7 +30,7 @@ class CheckpointId(msgspec.Struct, frozen=True, order=True, array_like=True):
     kind: CheckpointKind = CheckpointKind.REGULAR
 
 
-class Part(msgspec.Struct, frozen=True, order=True, array_like=True):
+class PartId(msgspec.Struct, frozen=True, order=True, array_like=True):
     """Names one file of a checkpoint."""
 
     checkpoint: CheckpointId
@@ -57,15 +57,15 @@ def replicated_node(node: int, nodes: int) -> int | None:
     return (node + nodes // 2) % nodes if nodes > 1 else None
 
 
-def is_complete(checkpoint: CheckpointId, parts: Collection[Part]) -> bool:
-    has_all_ranks = all(Part(checkpoint, rank) in parts for rank in range(checkpoint.world_size))
+def is_complete(checkpoint: CheckpointId, parts: Collection[PartId]) -> bool:
+    has_all_ranks = all(PartId(checkpoint, rank) in parts for rank in range(checkpoint.world_size))
     return has_all_ranks and bool(shared_parts(checkpoint, parts))
 
 
-def shared_parts(checkpoint: CheckpointId, parts: Collection[Part]) -> list[Part]:
+def shared_parts(checkpoint: CheckpointId, parts: Collection[PartId]) -> list[PartId]:
     """Return a full set of slices, if there is one. Each node has one slice per rank."""
     for slices in sorted({part.slices for part in parts} - {0}):
-        wanted = [Part(checkpoint, index, slices) for index in range(slices)]
+        wanted = [PartId(checkpoint, index, slices) for index in range(slices)]
         if all(part in parts for part in wanted):
             return wanted
     return []

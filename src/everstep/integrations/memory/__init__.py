@@ -11,7 +11,7 @@ Every adapter works in the same way:
 
 Read the files in this order:
 
-    steps.py        drives the Session of everstep.memory from a trainer's steps
+    steps.py        drives the MemorySession of everstep.memory from a trainer's steps
     loader.py       takes the place of a training loader, so that its position is known
     attributes.py   warns about state in subclasses and callbacks that is not saved
     huggingface.py, lightning.py, torchtitan.py

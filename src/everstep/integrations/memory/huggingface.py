@@ -25,7 +25,7 @@ from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.versions import check_version, require
 from everstep.memory.contents.adapters import has_state_dict
 from everstep.memory.contents.deepspeed import is_engine
-from everstep.memory.loaders.bookmark import END
+from everstep.memory.loaders.reader_bookmark import END
 from everstep.memory.options import WRITE_EVERY_S
 
 Original = Callable[..., Any]

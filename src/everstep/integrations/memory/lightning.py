@@ -21,8 +21,8 @@ from everstep.integrations.memory.steps import Arguments, TrainerSteps, by_class
 from everstep.integrations.overrides import override_methods
 from everstep.integrations.versions import check_version, require
 from everstep.memory.contents.deepspeed import is_engine
-from everstep.memory.loaders.bookmark import END
 from everstep.memory.loaders.context import ScriptStart
+from everstep.memory.loaders.reader_bookmark import END
 from everstep.memory.options import WRITE_EVERY_S
 
 Original = Callable[..., Any]

@@ -4,9 +4,9 @@ import collections
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from everstep.memory.loaders.bookmark import END
+from everstep.memory.loaders.position_tracker import PositionTracker, ReaderPosition
 from everstep.memory.loaders.reader import LoaderReader
-from everstep.memory.loaders.tracker import Position, Tracker
+from everstep.memory.loaders.reader_bookmark import END
 
 
 class TrackedLoader:
@@ -46,7 +46,7 @@ class Pass:
     def __init__(self, reader: LoaderReader, read_ahead: int) -> None:
         self.reader = reader
         self._read_ahead = read_ahead
-        self._tracker = Tracker(reader, look_back=read_ahead)
+        self._tracker = PositionTracker(reader, look_back=read_ahead)
         self._is_open = False
         # After a seek, these are the batches that the trainer had read ahead.
         self._waiting: collections.deque[Any] = collections.deque()
@@ -55,11 +55,11 @@ class Pass:
         self.reader.open()
         self._is_open = True
 
-    def position(self) -> Position:
+    def position(self) -> ReaderPosition:
         """Return the position of the first batch that has not been trained on."""
         return self._tracker.position(self.reader.index - self._read_ahead)
 
-    def seek(self, position: Position) -> None:
+    def seek(self, position: ReaderPosition) -> None:
         self._waiting.extend(self._tracker.seek(position))
         self._is_open = True
 

@@ -1,4 +1,4 @@
-"""Drives a Session from the steps of a trainer. This is what all the adapters have in common."""
+"""Drives a MemorySession from the steps of a trainer. This is what all the adapters have in common."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,14 +10,14 @@ from everstep.core.memory.choice import Bounds
 from everstep.errors import ConfigError
 from everstep.integrations.memory.attributes import UnsavedAttributes
 from everstep.integrations.memory.loader import Pass, TrackedLoader, untracked
-from everstep.memory.loaders.bookmark import END, Leftovers
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.factory import Readers
-from everstep.memory.loaders.tracker import Position
+from everstep.memory.loaders.position_tracker import ReaderPosition
+from everstep.memory.loaders.reader_bookmark import END, Leftovers
+from everstep.memory.memory_session import MemorySession
 from everstep.memory.objects import Objects
 from everstep.memory.options import Options
 from everstep.memory.random_state import States, get_states, set_states
-from everstep.memory.session import Session
 from everstep.recovery.batch_checksum import checksum_of
 from everstep.recovery.packing import pack, unpack
 
@@ -57,7 +57,7 @@ class TrainerPosition(msgspec.Struct, frozen=True, kw_only=True):
 
     trainer_step: int
     # There is one for each training loader, or none if the training has ended with its epoch.
-    passes: list[Position]
+    passes: list[ReaderPosition]
     inputs: dict[str, _Inputs]
     # This is an encoded struct of the adapter.
     details: bytes
@@ -70,7 +70,7 @@ class TrainerPosition(msgspec.Struct, frozen=True, kw_only=True):
 class TrainerSteps:
     """One training on one rank. Create it with `open`, and make the same calls on all ranks."""
 
-    def __init__(self, session: Session, arguments: Arguments) -> None:
+    def __init__(self, session: MemorySession, arguments: Arguments) -> None:
         self.memory = session
         self._arguments = arguments
         # A trainer may open its loader before it has created its own objects.
@@ -94,7 +94,7 @@ class TrainerSteps:
     @classmethod
     def open(cls, arguments: Arguments) -> "TrainerSteps | None":
         """Meet the other ranks, and choose a checkpoint. Return None if nothing is to be saved."""
-        session = Session.open(arguments.options)
+        session = MemorySession.open(arguments.options)
         if session is None:
             return None
         steps = cls(session, arguments)
@@ -239,7 +239,7 @@ class TrainerSteps:
         session.resume(self._sources(passes), checksum_of([batch]))
         return batch
 
-    def _position(self, passes: list[Position], *, is_final: bool = False) -> bytes:
+    def _position(self, passes: list[ReaderPosition], *, is_final: bool = False) -> bytes:
         position = TrainerPosition(
             trainer_step=self._trainer_step,
             passes=passes,

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from everstep.core.memory.history import Phase
+from everstep.core.memory.history import StagePhase
 from everstep.core.node_news import AttemptNews, NodeNews
 from everstep.launcher.workers.memory_keeper import MemoryKeeper
 from everstep.monitor.progress_file import RankProgress
@@ -77,7 +77,7 @@ class AttemptTimer:
         self._note_count(CountedSteps(steps, stepped[0].first_step_at or last_at, last_at), step)
         self._change(
             has_checkpointer=True,
-            is_restoring=latest.phase is Phase.RESUMING,
+            is_restoring=latest.phase is StagePhase.RESUMING,
             restore_s=stepped[0].restore_s_until(time.monotonic()),
             repeated=self._memory.log.repeated_steps,
         )

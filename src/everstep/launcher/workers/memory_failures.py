@@ -3,11 +3,16 @@
 import signal
 
 from everstep.core.error_kinds import ErrorKind, has_child_died
-from everstep.core.memory.history import FailureKind, Place, WorkerFailure, kind_of_exception
+from everstep.core.memory.history import (
+    FailureKind,
+    ScriptLocation,
+    WorkerFailure,
+    kind_of_exception,
+)
 from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure
 
 
-def classify(failure: Failure, place: Place, *, writes_errors: bool) -> WorkerFailure:
+def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) -> WorkerFailure:
     """Under `--no-python`, a worker writes no file about its exception."""
     return WorkerFailure(
         kind=_kind_of(failure, writes_errors=writes_errors),

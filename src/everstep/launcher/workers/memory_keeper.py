@@ -16,9 +16,9 @@ from threading import Lock
 import msgspec
 
 from everstep.core.memory import messages
-from everstep.core.memory.history import FailureKind, Place, WorkerFailure
+from everstep.core.memory.history import FailureKind, ScriptLocation, WorkerFailure
 from everstep.core.memory.inventory import NO_HOST_MEMORY, Inventory
-from everstep.core.memory.parts import Part
+from everstep.core.memory.parts import PartId
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.workers.memory_failures import classify, may_lack_host_memory
@@ -44,13 +44,15 @@ class MemoryKeeper:
         self._settings = settings
         self._on_stopped = on_stopped
         self._id = secrets.token_hex(8)
-        self._server = LocalServer(f"everstep-{self._id}", messages.Request, self._handle)
+        self._server = LocalServer(
+            f"everstep-{self._id}", messages.CheckpointerRequest, self._handle
+        )
         self.log = MemoryLog()
         # The lock guards the remaining fields.
         self._lock = Lock()
         self._inventory = Inventory()
         # These are the descriptors of the parts, and of each stage's progress files by rank.
-        self._files: dict[tuple[str, Part], int] = {}
+        self._files: dict[tuple[str, PartId], int] = {}
         self._progress_files: dict[str, dict[int, int]] = {}
         self._writes = MemoryWrites(self._id, self._inventory, self._files, self.log)
         self._find_host: Callable[[], str] = socket.getfqdn
@@ -101,7 +103,7 @@ class MemoryKeeper:
                     self._writes.write_held()
                     self._inventory.disable()
                     text = f"this node frees its in-memory checkpoints: {NO_HOST_MEMORY}"
-                    self.log.note("", messages.Log(text, is_warning=True))
+                    self.log.note("", messages.LogOnce(text, is_warning=True))
             classified = classify(failure, self._place(failure.rank), writes_errors=writes_errors)
             return self._inventory.note_failure(classified)
 
@@ -190,7 +192,9 @@ class MemoryKeeper:
         for descriptor in dropped:
             os.close(descriptor)
 
-    def _handle(self, request: messages.Request, received: int | None) -> tuple[object, int | None]:
+    def _handle(
+        self, request: messages.CheckpointerRequest, received: int | None
+    ) -> tuple[object, int | None]:
         name = request.name
         with self._changing():
             stage = self._inventory.stages[name]
@@ -212,9 +216,9 @@ class MemoryKeeper:
                     self._update(name, update, received)
         return None, None
 
-    def _describe_node(self) -> messages.Node:
+    def _describe_node(self) -> messages.NodeInfo:
         settings = self._settings
-        return messages.Node(
+        return messages.NodeInfo(
             id=self._id,
             host=self._find_host(),
             token=settings.token or b"",
@@ -230,11 +234,11 @@ class MemoryKeeper:
                 if (name, part) in self._files:
                     os.close(self._files[name, part])
                 self._files[name, part] = received
-            case messages.Begin(choice):
+            case messages.BeginGeneration(choice):
                 if choice.needs_own_resume:
                     self._writes.write_committed(name)
                 self._close_progress_files(name)
-            case messages.Track(rank) if received is not None:
+            case messages.TrackProgress(rank) if received is not None:
                 self._progress_files.setdefault(name, {})[rank] = received
             case messages.EnterLoop():
                 self._complete_earlier_stages()
@@ -242,7 +246,7 @@ class MemoryKeeper:
                 self._writes.write_committed(name)
             case messages.EndAttempt(rank, kind, cause):
                 self._inventory.note_failure(WorkerFailure(kind, self._place(rank), cause=cause))
-            case messages.Refused():
+            case messages.ConfigErrorRaised():
                 self.has_refused = True
             case messages.Stopped(step) if not self.has_stopped:
                 self.has_stopped = True
@@ -264,12 +268,12 @@ class MemoryKeeper:
         files = self._progress_files.get(name, {})
         return {rank: read_rank_progress(descriptor) for rank, descriptor in files.items()}
 
-    def _place(self, rank: int) -> Place:
+    def _place(self, rank: int) -> ScriptLocation:
         name = self._inventory.current
         by_rank = self._progress(name)
         # Under `mp.spawn`, the agent's ranks are not those of the script.
         progress = by_rank.get(rank) or min(by_rank.values(), default=RankProgress())
-        return Place(name, progress.phase, progress.step)
+        return ScriptLocation(name, progress.phase, progress.step)
 
     def _close_progress_files(self, name: str) -> None:
         for descriptor in self._progress_files.pop(name, {}).values():

@@ -6,15 +6,15 @@ import time
 
 import msgspec
 
-from everstep.core.memory.choice import Action, Choice
+from everstep.core.memory.choice import Choice, ResumeAction
 from everstep.core.memory.messages import (
-    Begin,
-    Commit,
+    BeginGeneration,
+    CommitCheckpoint,
     Discard,
     Drop,
     EndAttempt,
     EnterLoop,
-    Log,
+    LogOnce,
     Update,
 )
 from everstep.core.node_news import MemoryNews, NodeNews
@@ -76,24 +76,24 @@ class MemoryLog:
     def note(self, name: str, update: Update) -> None:
         with self._lock:
             match update:
-                case Log():
+                case LogOnce():
                     self._log(name, update)
-                case Begin(choice) if choice.action is Action.SKIP:
-                    self._log(name, Log(f"nothing is restored, since {choice.reason}"))
-                case Begin(choice):
+                case BeginGeneration(choice) if choice.action is ResumeAction.SKIP:
+                    self._log(name, LogOnce(f"nothing is restored, since {choice.reason}"))
+                case BeginGeneration(choice):
                     self._announce(name, choice)
                 case EnterLoop(bounds) if bounds.steps_before is not None and self._reached.get(
                     name
                 ):
                     repeated = max(0, self._reached.pop(name) - bounds.steps_before)
                     self.repeated_steps = (self.repeated_steps or 0) + repeated
-                case Commit(checkpoint, age_s):
+                case CommitCheckpoint(checkpoint, age_s):
                     self._saved_at[name] = time.monotonic() - age_s
                     self._change_news(name, step=checkpoint.step)
                 case Drop():
                     self._change_news(name, step=None)
                 case Discard():
-                    self._log(name, Log("the checkpoints so far are discarded"))
+                    self._log(name, LogOnce("the checkpoints so far are discarded"))
                     self._change_news(name, step=None)
                 case EndAttempt():
                     self._logged.clear()
@@ -108,22 +108,24 @@ class MemoryLog:
         self._news = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
         self._change_news(name, step=step, resumed_at=step, repeated=repeated)
         match choice.action:
-            case Action.RESUME:
+            case ResumeAction.RESUME:
                 steps = "1 step is" if repeated == 1 else f"{repeated:,} steps are"
                 text = f"resuming from the in-memory checkpoint of step {step:,}; {steps} repeated"
                 age_s = self.age_s(name)
-                self._log(name, Log(text if age_s is None else f"{text} (saved {span(age_s)} ago)"))
-            case Action.LOAD:
+                self._log(
+                    name, LogOnce(text if age_s is None else f"{text} (saved {span(age_s)} ago)")
+                )
+            case ResumeAction.LOAD:
                 # The workers log this resume, since they have read the checkpoint's record.
                 self._saved_at.pop(name, None)
-            case Action.DISABLE:
+            case ResumeAction.DISABLE:
                 text = f"training continues without in-memory checkpoints: {choice.reason}"
-                self._log(name, Log(text, is_warning=True))
-            case Action.START if choice.reason:
+                self._log(name, LogOnce(text, is_warning=True))
+            case ResumeAction.START if choice.reason:
                 text = "the script resumes from its own checkpoint, if any, and not from memory"
-                self._log(name, Log(f"{text}: {choice.reason}", is_warning=True))
+                self._log(name, LogOnce(f"{text}: {choice.reason}", is_warning=True))
 
-    def _log(self, name: str, line: Log) -> None:
+    def _log(self, name: str, line: LogOnce) -> None:
         text = f"{name}: {line.text}" if name else line.text
         if text in self._logged:
             return

@@ -5,14 +5,22 @@ import os
 import time
 from collections.abc import Mapping
 
-from everstep.core.memory.choice import Completion
+from everstep.core.memory.choice import StageCompletion
 from everstep.core.memory.inventory import Inventory
-from everstep.core.memory.messages import Abort, Commit, Discard, Log, Stopped, Update, UseDirectory
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.core.memory.messages import (
+    AbortCheckpoint,
+    CommitCheckpoint,
+    Discard,
+    LogOnce,
+    Stopped,
+    Update,
+    UseDirectory,
+)
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
 from everstep.launcher.workers.memory_log import MemoryLog
 from everstep.storage.directory import CheckpointRecord
+from everstep.storage.directory_writer import DirectoryWriter
 from everstep.storage.node_write import NodeWrite
-from everstep.storage.writer import Writer
 
 _HAD_FINISHED = (
     "restore() has loaded a training that an earlier job has finished, and no loop has extended it. "
@@ -28,19 +36,25 @@ class MemoryWrites:
     """The MemoryKeeper calls these methods with its lock held."""
 
     def __init__(
-        self, node: str, inventory: Inventory, files: Mapping[tuple[str, Part], int], log: MemoryLog
+        self,
+        node: str,
+        inventory: Inventory,
+        files: Mapping[tuple[str, PartId], int],
+        log: MemoryLog,
     ) -> None:
         self._node = node
         self._stages = inventory.stages
         self._files = files
         self._log = log
         # Each stage with a directory has a writer.
-        self.writers: dict[str, Writer] = {}
+        self.writers: dict[str, DirectoryWriter] = {}
 
     def note(self, name: str, update: Update) -> None:
         """Follow an update that the inventory has applied."""
         if isinstance(update, UseDirectory) and name not in self.writers:
-            self.writers[name] = Writer(update, self._node, functools.partial(self._log.note, name))
+            self.writers[name] = DirectoryWriter(
+                update, self._node, functools.partial(self._log.note, name)
+            )
             self.writers[name].on_published = lambda at: self._log.note_stored(time.time() - at)
         match update:
             case UseDirectory(holds_claim=True):
@@ -48,9 +62,9 @@ class MemoryWrites:
             case Stopped():
                 # The grace time is for the fresh checkpoint.
                 self.writers[name].cancel(lambda it: it < self._stages[name].oldest_valid)
-            case Commit(checkpoint, is_written=True):
+            case CommitCheckpoint(checkpoint, is_written=True):
                 self._write(name, checkpoint)
-            case Abort(checkpoint) if name in self.writers:
+            case AbortCheckpoint(checkpoint) if name in self.writers:
                 self.writers[name].cancel(lambda it: it == checkpoint)
             case Discard() if name in self.writers:
                 self._reject(name)
@@ -77,7 +91,7 @@ class MemoryWrites:
         else:
             self.write_committed(name)
         if 0 in stage.begin.ranks:
-            completion = Completion(
+            completion = StageCompletion(
                 generation=stage.begin.choice.generation,
                 stop=stage.bounds.stop,
                 has_job_finished=has_job_finished,
@@ -89,7 +103,7 @@ class MemoryWrites:
         stage = self._stages[name]
         has_used_finished = stage.begin.choice.finished is not None and stage.bounds is None
         if has_job_finished and stage.is_in_use and has_used_finished:
-            self._log.note(name, Log(_HAD_FINISHED, is_warning=True))
+            self._log.note(name, LogOnce(_HAD_FINISHED, is_warning=True))
             return False
         held = stage.checkpoints(CheckpointKind.REGULAR)
         if has_job_finished:
@@ -103,17 +117,17 @@ class MemoryWrites:
                     f"this node discards its in-memory checkpoint of step {held[-1].step:,}. With "
                     "es.MemoryCheckpointer(..., directory=...), the next job would continue there"
                 )
-                self._log.note(name, Log(text, is_warning=True))
+                self._log.note(name, LogOnce(text, is_warning=True))
             return True
         stored = [it for it in writer.published if it >= held[-1] and it.kind is held[-1].kind]
         if not stored:
             text = f"the checkpoint of step {held[-1].step:,} is NOT complete in {writer.settings.path}"
-            self._log.note(name, Log(text, is_warning=True))
+            self._log.note(name, LogOnce(text, is_warning=True))
         elif not has_job_finished:
             text = f"saved step {max(stored).step:,}; the same command resumes from there"
-            self._log.note(name, Log(text))
+            self._log.note(name, LogOnce(text))
         elif held[-1].kind is CheckpointKind.REGULAR:
-            self._log.note(name, Log(_NOT_FINAL.format(max(stored).step), is_warning=True))
+            self._log.note(name, LogOnce(_NOT_FINAL.format(max(stored).step), is_warning=True))
         return bool(stored) and not (has_job_finished and writer.has_failed)
 
     def _reject(self, name: str) -> None:

@@ -28,7 +28,7 @@ class StatefulAdapter:
         self.stateful = stateful
 
     def state(self) -> Tagged:
-        return Tagged(tags.Stateful(), self.stateful.state_dict())
+        return Tagged(tags.StatefulTag(), self.stateful.state_dict())
 
     def load(self, saved: Tagged, _path: str) -> None:
         self.stateful.load_state_dict(saved.content)
@@ -41,7 +41,9 @@ class DataAdapter:
         self._data = data
 
     def state(self) -> Tagged:
-        return Tagged(tags.Data(), dict(self._data) if isinstance(self._data, dict) else self._data)
+        return Tagged(
+            tags.DataTag(), dict(self._data) if isinstance(self._data, dict) else self._data
+        )
 
     def load(self, saved: Tagged, path: str) -> None:
         if refill(self._data, saved.content) is not self._data:

@@ -15,7 +15,7 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.in_place import is_same_tensor
 from everstep.recovery.layout import as_bytes
 
-ShardTag = tags.DTensor | tags.FlatShard
+ShardTag = tags.DTensorTag | tags.FlatShardTag
 # These are a shard's indices along one dimension of the whole tensor.
 _Ranges = tuple[range, ...]
 
@@ -49,7 +49,7 @@ class Assembly:
         if not shard.numel():
             return
         place: tuple[_Ranges, ...]
-        if isinstance(tag, tags.FlatShard):
+        if isinstance(tag, tags.FlatShardTag):
             whole = self._whole.view(-1)
             place = ((range(tag.start, tag.start + shard.numel()),),)
         else:
@@ -76,7 +76,7 @@ class Assembly:
             raise cannot_merge(self._path, f"the ranks have saved {counts} elements")
         return self._whole
 
-    def _place_of(self, tag: tags.DTensor) -> tuple[_Ranges, ...]:
+    def _place_of(self, tag: tags.DTensorTag) -> tuple[_Ranges, ...]:
         place: list[_Ranges] = [(range(size),) for size in tag.shape]
         coordinate = tag.mesh.coordinate or ()
         for placement, ranks, index in zip(tag.placements, tag.mesh.shape, coordinate, strict=True):

@@ -61,25 +61,25 @@ class Decoder:
     def decode_tagged(self, saved: Tagged, current: Any, path: str) -> Any:
         content = saved.content
         match tag := saved.tag:
-            case tags.DTensor():
+            case tags.DTensorTag():
                 local = local_of(current) if isinstance(current, torch.Tensor) else None
                 return self._dtensors.build(tag, self.decode(content, local, path), path)
-            case tags.Subclass():
+            case tags.SubclassTag():
                 return self._subclass(tag, content, current, path)
-            case tags.Sparse():
+            case tags.SparseTag():
                 return _sparse(tag, content)
-            case tags.Instance():
+            case tags.InstanceTag():
                 return self._instance(tag, content, current, path)
-            case tags.Constant():
+            case tags.ConstantTag():
                 return self._constant(tag, self.decode(content, current, path), current, path)
-            case tags.DefaultDict():
+            case tags.DefaultDictTag():
                 factory = getattr(current, "default_factory", None) or self._class(
                     tag.factory, None
                 )
                 return collections.defaultdict(factory, self.decode(content, current, path))
-            case tags.Generator():
+            case tags.GeneratorTag():
                 return self._generator(content, current, path)
-            case tags.Reference():
+            case tags.ReferenceTag():
                 return self._reference(tag, current, path)
         # The other tags are for the adapters.
         current = current.content if type(current) is Tagged else None
@@ -99,7 +99,7 @@ class Decoder:
         found = self._find(name) if name else None
         return found if isinstance(found, type) else None
 
-    def _subclass(self, tag: tags.Subclass, content: Any, current: Any, path: str) -> object:
+    def _subclass(self, tag: tags.SubclassTag, content: Any, current: Any, path: str) -> object:
         kind = self._class(tag.class_name, current)
         if kind is None or not issubclass(kind, torch.Tensor):
             module, _, name = tag.class_name.partition(":")
@@ -113,7 +113,7 @@ class Decoder:
         shape = torch.Size(tag.shape)
         return kind.__tensor_unflatten__(content["tensors"], content["context"], shape, tag.strides)
 
-    def _constant(self, tag: tags.Constant, description: Any, current: Any, path: str) -> object:
+    def _constant(self, tag: tags.ConstantTag, description: Any, current: Any, path: str) -> object:
         kind = self._class(tag.class_name, current)
         conversion = classes.conversion_of(kind) if kind is not None else None
         if conversion is None:
@@ -130,13 +130,13 @@ class Decoder:
         random_state.set_state(current, state)
         return current
 
-    def _reference(self, tag: tags.Reference, current: object, path: str) -> object:
+    def _reference(self, tag: tags.ReferenceTag, current: object, path: str) -> object:
         if isinstance(current, classes.WITHOUT_STATE) and classes.name_of(current) == tag.name:
             return current
         # Looking a function up by name would let a file choose what the script calls.
         return self.unavailable(path, tag.name, OMITTED)
 
-    def _instance(self, tag: tags.Instance, content: Any, current: Any, path: str) -> object:
+    def _instance(self, tag: tags.InstanceTag, content: Any, current: Any, path: str) -> object:
         if tag.number in self._instances:
             return self._instances[tag.number]
         kind = self._class(tag.class_name, current)
@@ -187,7 +187,7 @@ def _constructed(kind: Any, items: object) -> object:
         return None
 
 
-def _sparse(tag: tags.Sparse, parts: list[torch.Tensor]) -> torch.Tensor:
+def _sparse(tag: tags.SparseTag, parts: list[torch.Tensor]) -> torch.Tensor:
     if tag.layout == "csr":
         rows, columns, values = parts
         return torch.sparse_csr_tensor(rows, columns, values, tag.shape, check_invariants=True)

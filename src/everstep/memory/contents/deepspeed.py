@@ -49,7 +49,7 @@ class EngineAdapter:
             "counters": {name: getattr(engine, name) for name in _COUNTERS},
             "parts": {name: part.state_dict() for name, part in parts_of(engine).items()},
         }
-        return Tagged(tags.Engine(int(engine.zero_optimization_stage())), content)
+        return Tagged(tags.EngineTag(int(engine.zero_optimization_stage())), content)
 
     def load(self, saved: Tagged, path: str) -> None:
         """Under ZeRO-3 this is a collective."""

@@ -24,10 +24,10 @@ _KINDS = {
 _described: MutableMapping[Any, dict[int | None, tags.Mesh]] = WeakIdKeyDictionary()
 
 
-def describe(tensor: Any) -> tags.DTensor:
+def describe(tensor: Any) -> tags.DTensorTag:
     placements = tuple(map(_describe_placement, tensor.placements))
     mesh = _describe_mesh(tensor.device_mesh)
-    return tags.DTensor(mesh, placements, tuple(tensor.shape), tuple(tensor.stride()))
+    return tags.DTensorTag(mesh, placements, tuple(tensor.shape), tuple(tensor.stride()))
 
 
 class Builder:
@@ -35,12 +35,12 @@ class Builder:
 
     def __init__(self, existing: Iterable[Any]) -> None:
         self._meshes: dict[tags.Mesh, Any] = {}
-        self._placements: dict[tags.Placement, Any] = {}
+        self._placements: dict[tags.MeshPlacement, Any] = {}
         for tensor in existing:
             self._meshes.setdefault(_describe_mesh(tensor.device_mesh), tensor.device_mesh)
             self._placements |= {_describe_placement(it): it for it in tensor.placements}
 
-    def build(self, tag: tags.DTensor, local: torch.Tensor, path: str) -> torch.Tensor:
+    def build(self, tag: tags.DTensorTag, local: torch.Tensor, path: str) -> torch.Tensor:
         """Return the DTensor. Its local tensor stays on its device, which may not be the mesh's."""
         if tag.mesh not in self._meshes:
             here = " and ".join(map(_text_of, self._meshes)) or "no mesh"
@@ -51,7 +51,7 @@ class Builder:
         placements = tuple(self._placement(it, path) for it in tag.placements)
         return dtensor_around(local, self._meshes[tag.mesh], placements, tag.shape, tag.strides)
 
-    def _placement(self, tag: tags.Placement, path: str) -> object:
+    def _placement(self, tag: tags.MeshPlacement, path: str) -> object:
         # A script without DTensors should not pay for this import.
         from torch.distributed.tensor import Partial, Replicate, Shard
 
@@ -59,11 +59,11 @@ class Builder:
             return self._placements[tag]
         # An optimizer's state may be placed unlike any parameter.
         match tag:
-            case tags.Placement(kind="replicate"):
+            case tags.MeshPlacement(kind="replicate"):
                 return Replicate()
-            case tags.Placement(kind="partial"):
+            case tags.MeshPlacement(kind="partial"):
                 return Partial(tag.reduce_op)
-            case tags.Placement(kind="shard", split_factor=None):
+            case tags.MeshPlacement(kind="shard", split_factor=None):
                 return Shard(tag.dim)
         raise StateMismatch(f"{path} has {tag} in the checkpoint, unlike any tensor of the script")
 
@@ -87,9 +87,9 @@ def _describe_mesh(mesh: Any) -> tags.Mesh:
     return by_rank[rank]
 
 
-def _describe_placement(placement: object) -> tags.Placement:
+def _describe_placement(placement: object) -> tags.MeshPlacement:
     name = type(placement).__name__
-    return tags.Placement(
+    return tags.MeshPlacement(
         kind=_KINDS.get(name, name),
         dim=getattr(placement, "dim", 0),
         split_factor=getattr(placement, "split_factor", None),

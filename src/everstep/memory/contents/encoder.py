@@ -65,7 +65,7 @@ class Encoder:
             return self._container(value, path, depth + 1)
         if issubclass(kind, classes.WITHOUT_STATE):
             self.required_paths.append(path)
-            return Tagged(tags.Reference(classes.name_of(value)), None)
+            return Tagged(tags.ReferenceTag(classes.name_of(value)), None)
         if issubclass(kind, torch.Tensor):
             return self._tensor(value, path, depth)
         return self._other(value, path, depth)
@@ -92,7 +92,7 @@ class Encoder:
         if parts := sparse_parts(tensor):
             layout = "coo" if tensor.is_sparse else "csr"
             is_coalesced = tensor.is_sparse and tensor.is_coalesced()
-            return Tagged(tags.Sparse(layout, tuple(tensor.shape), is_coalesced), parts)
+            return Tagged(tags.SparseTag(layout, tuple(tensor.shape), is_coalesced), parts)
         return tensor
 
     def _subclass(self, tensor: Any, path: str, depth: int) -> object:
@@ -105,27 +105,27 @@ class Encoder:
                 f"{path} is a {type(tensor).__name__}, which cannot be saved. Give that class "
                 "__tensor_flatten__() and __tensor_unflatten__()"
             )
-        tag = tags.Subclass(classes.name_of(type(tensor)), tuple(tensor.shape), tensor.stride())
+        tag = tags.SubclassTag(classes.name_of(type(tensor)), tuple(tensor.shape), tensor.stride())
         return Tagged(tag, self.encode(content, path, depth))
 
     def _other(self, value: Any, path: str, depth: int) -> Tagged:
         kind = type(value)
         if kind is collections.defaultdict:
             factory = classes.name_of(value.default_factory) if value.default_factory else ""
-            return Tagged(tags.DefaultDict(factory), self.encode(dict(value), path, depth))
+            return Tagged(tags.DefaultDictTag(factory), self.encode(dict(value), path, depth))
         if random_state.is_generator(value) or has_state_dict(value):
             self.required_paths.append(path)
         if random_state.is_generator(value):
-            return Tagged(tags.Generator(), random_state.get_state(value))
+            return Tagged(tags.GeneratorTag(), random_state.get_state(value))
         if conversion := classes.conversion_of(kind):
             description = self.encode(conversion.describe(value), path, depth)
-            return Tagged(tags.Constant(classes.name_of(kind)), description)
+            return Tagged(tags.ConstantTag(classes.name_of(kind)), description)
 
         # The loop restores these itself, and loading them again would change the next epoch.
         if issubclass(kind, DataLoader | Dataset | Sampler) and has_state_dict(value):
             raise ConfigError(_NESTED_LOADER.format(path, kind.__name__))
         number, _ = self._numbers.setdefault(id(value), (len(self._numbers), value))
-        tag = tags.Instance(classes.name_of(kind), number)
+        tag = tags.InstanceTag(classes.name_of(kind), number)
         if number in self._enclosing or (has_state_dict(value) and not self._calls_state_dict):
             return Tagged(tag, {})
         self._enclosing.add(number)

@@ -33,7 +33,7 @@ class ModuleAdapter:
     def state(self) -> Tagged:
         state = self._module.state_dict()
         names = tuple(without_wrappers(name) for name, _ in self._module.named_parameters())
-        return Tagged(tags.Module(names), state)
+        return Tagged(tags.ModuleTag(names), state)
 
     def load(self, saved: Tagged, path: str) -> None:
         try:
@@ -54,7 +54,7 @@ class FlatModuleAdapter:
         others: dict[str, object] = {}
         for prefix, layer in self._layers():
             for name, piece in pieces.get(layer, {}).items():
-                tag = tags.FlatShard(piece.shape, piece.start)
+                tag = tags.FlatShardTag(piece.shape, piece.start)
                 parameters[join(prefix, name)] = Tagged(tag, piece.elements)
             for name, parameter in own_parameters(layer).items():
                 if parameter is not None and not is_flattened(parameter):
@@ -64,7 +64,7 @@ class FlatModuleAdapter:
                     others[join(prefix, name)] = buffer
             if _has_extra_state(layer):
                 others[join(prefix, EXTRA_STATE)] = layer.get_extra_state()
-        return Tagged(tags.Module(tuple(parameters)), parameters | others)
+        return Tagged(tags.ModuleTag(tuple(parameters)), parameters | others)
 
     def load(self, saved: Tagged, path: str) -> None:
         own = self.state().content
@@ -101,7 +101,7 @@ def _held_of(parameter: Any) -> object:
     start = min(dist.get_rank(parameter.ds_process_group) * part.numel(), parameter.ds_numel)
     # The last parts end with padding.
     elements = part[: parameter.ds_numel - start]
-    return Tagged(tags.FlatShard(tuple(parameter.ds_shape), start), elements)
+    return Tagged(tags.FlatShardTag(tuple(parameter.ds_shape), start), elements)
 
 
 def _elements_of(value: Any) -> Any:

@@ -51,7 +51,7 @@ class OptimizerAdapter:
             state = optimizer.state_dict()
         groups = self._groups()
         is_flat = any(map(is_flattened, parameters))
-        tag = tags.Optimizer(type(unwrapped(optimizer)).__name__, groups, shard, is_flat)
+        tag = tags.OptimizerTag(type(unwrapped(optimizer)).__name__, groups, shard, is_flat)
         return Tagged(tag, {"state_dict": state, "parameters": self._unnamed(groups)})
 
     def load(self, saved: Tagged, path: str) -> None:

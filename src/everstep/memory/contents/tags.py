@@ -19,7 +19,7 @@ class _Tag(msgspec.Struct, frozen=True, omit_defaults=True):
 # ---- the script's objects
 
 
-class Module(_Tag, frozen=True, tag="module"):
+class ModuleTag(_Tag, frozen=True, tag="module"):
     """The content is a module's state dict."""
 
     # These keys are parameters. The others, such as BatchNorm's statistics, may differ by rank.
@@ -34,7 +34,7 @@ class Parameter(_Tag, frozen=True):
     requires_grad: bool = True
 
 
-class Optimizer(_Tag, frozen=True, tag="optimizer"):
+class OptimizerTag(_Tag, frozen=True, tag="optimizer"):
     """The content has "state_dict", and the "parameters" without a name, by index."""
 
     class_name: str
@@ -45,21 +45,21 @@ class Optimizer(_Tag, frozen=True, tag="optimizer"):
     is_flat: bool = False
 
 
-class Engine(_Tag, frozen=True, tag="deepspeed"):
+class EngineTag(_Tag, frozen=True, tag="deepspeed"):
     """The content has "module", "optimizer", "counters", and the engine's other "parts"."""
 
     stage: int
 
 
-class Stateful(_Tag, frozen=True, tag="stateful"):
+class StatefulTag(_Tag, frozen=True, tag="stateful"):
     """The content is what `state_dict()` has returned."""
 
 
-class Data(_Tag, frozen=True, tag="data"):
+class DataTag(_Tag, frozen=True, tag="data"):
     """The content is a dict or another object that has no `state_dict()`."""
 
 
-class Elsewhere(_Tag, frozen=True, tag="elsewhere"):
+class ElsewhereTag(_Tag, frozen=True, tag="elsewhere"):
     """The object is saved with the loop's position, or within another object."""
 
 
@@ -75,7 +75,7 @@ class Mesh(_Tag, frozen=True):
     coordinate: Shape | None
 
 
-class Placement(_Tag, frozen=True):
+class MeshPlacement(_Tag, frozen=True):
     # This is "shard", "replicate", "partial", or the name of another class.
     kind: str
     dim: int = 0
@@ -84,23 +84,23 @@ class Placement(_Tag, frozen=True):
     reduce_op: str = ""
 
 
-class DTensor(_Tag, frozen=True, tag="dtensor"):
+class DTensorTag(_Tag, frozen=True, tag="dtensor"):
     """The content is the local tensor."""
 
     mesh: Mesh
-    placements: tuple[Placement, ...]
+    placements: tuple[MeshPlacement, ...]
     shape: Shape
     strides: Shape
 
 
-class FlatShard(_Tag, frozen=True, tag="flat_shard"):
+class FlatShardTag(_Tag, frozen=True, tag="flat_shard"):
     """The content has consecutive elements of a tensor of this shape, from `start` on."""
 
     shape: Shape
     start: int
 
 
-class Subclass(_Tag, frozen=True, tag="subclass"):
+class SubclassTag(_Tag, frozen=True, tag="subclass"):
     """The content has the "tensors" and the "context" that `__tensor_flatten__` names.
 
     For a class without that method, it has the "data" and the "attributes".
@@ -111,7 +111,7 @@ class Subclass(_Tag, frozen=True, tag="subclass"):
     strides: Shape
 
 
-class Sparse(_Tag, frozen=True, tag="sparse"):
+class SparseTag(_Tag, frozen=True, tag="sparse"):
     """The content is a list of the indices and the values."""
 
     layout: str
@@ -122,7 +122,7 @@ class Sparse(_Tag, frozen=True, tag="sparse"):
 # ---- other values
 
 
-class Instance(_Tag, frozen=True, tag="instance"):
+class InstanceTag(_Tag, frozen=True, tag="instance"):
     """The content has an object's "state", or its "attributes" and a container's "items".
 
     All occurrences of one object have the same number. One within itself has an empty content.
@@ -132,31 +132,31 @@ class Instance(_Tag, frozen=True, tag="instance"):
     number: int
 
 
-class Constant(_Tag, frozen=True, tag="constant"):
+class ConstantTag(_Tag, frozen=True, tag="constant"):
     """The content describes an immutable value, such as a dtype, a path or an enum's member."""
 
     class_name: str
 
 
-class Generator(_Tag, frozen=True, tag="generator"):
+class GeneratorTag(_Tag, frozen=True, tag="generator"):
     """The content is the state of a random number generator (random_state.py)."""
 
 
-class DefaultDict(_Tag, frozen=True, tag="defaultdict"):
+class DefaultDictTag(_Tag, frozen=True, tag="defaultdict"):
     """The content is a dict."""
 
     factory: str
 
 
-class Reference(_Tag, frozen=True, tag="reference"):
+class ReferenceTag(_Tag, frozen=True, tag="reference"):
     """A value without state, such as a function. The restarted script has its own."""
 
     name: str
 
 
-OfObject = Module | Optimizer | Engine | Stateful | Data | Elsewhere
-_OfTensor = DTensor | FlatShard | Subclass | Sparse
-_OfValue = Instance | Constant | Generator | DefaultDict | Reference
+OfObject = ModuleTag | OptimizerTag | EngineTag | StatefulTag | DataTag | ElsewhereTag
+_OfTensor = DTensorTag | FlatShardTag | SubclassTag | SparseTag
+_OfValue = InstanceTag | ConstantTag | GeneratorTag | DefaultDictTag | ReferenceTag
 _decoder = msgspec.msgpack.Decoder(OfObject | _OfTensor | _OfValue)
 
 
@@ -167,3 +167,8 @@ def read_tagged(tag: bytes, content: object) -> Tagged:
 def tag_of(value: object) -> Any:
     """Return the value's tag, or None if it has none."""
     return value.tag if type(value) is Tagged else None
+
+
+def kind_of(tag: object) -> str:
+    """Return what error messages call an object with this tag, such as "Module"."""
+    return type(tag).__name__.removesuffix("Tag")

@@ -5,23 +5,23 @@ A *reader* reads one *pass* through a loader. A *bookmark* is its position betwe
 
 Nothing here knows the script's loops, so the trainers' adapters use it too. Read in this order:
 
-    bookmark.py         what a checkpoint stores of a reader
-    factory.py          picks the reader for a loader
-    reader.py           the reader for any iterable, which reads forward. The others extend it:
-    map_reader.py       a map-style DataLoader skips indices
-    stateful_reader.py  a loader with `state_dict()` loads its state
+    reader_bookmark.py   what a checkpoint stores of a reader
+    factory.py           picks the reader for a loader
+    reader.py            the reader for any iterable, which reads forward. The others extend it:
+    map_reader.py        a map-style DataLoader skips indices
+    stateful_reader.py   a loader with `state_dict()` loads its state
     torchdata_reader.py a StatefulDataLoader whose state is only a count
-    prepared_reader.py  a loader from `accelerator.prepare()`
-    tracker.py          gives a reader's position when the save comes after the read
-    iterators.py        the iterators of `memory.iter()`
-    next_pass.py        what the last epoch leaves for a later job that adds epochs
+    prepared_reader.py   a loader from `accelerator.prepare()`
+    position_tracker.py  gives a reader's position when the save comes after the read
+    iterators.py         the iterators of `memory.iter()`
+    next_pass.py         what the last epoch leaves for a later job that adds epochs
 
 These serve them:
 
-    context.py          what the readers of one checkpointer share
-    range_reader.py     the reader for `memory.steps()`
-    parts.py            the generators and epoch counters of a loader's sampler and dataset
-    loader_copy.py      a DataLoader whose workers report their generators
-    libraries.py        recognizes the loaders and datasets of other libraries
-    progress.py         shows that reading forward advances
+    context.py           what the readers of one checkpointer share
+    range_reader.py      the reader for `memory.steps()`
+    parts.py             the generators and epoch counters of a loader's sampler and dataset
+    loader_copy.py       a DataLoader whose workers report their generators
+    libraries.py         recognizes the loaders and datasets of other libraries
+    progress.py          shows that reading forward advances
 """

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from everstep.errors import ConfigError
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.objects import Objects
 
 HELP = "`everstep help memory-loaders`"
@@ -48,7 +48,7 @@ class Context:
     """Whoever resumes sets `script_start` and `any_rank` before the first seek."""
 
     objects: Objects
-    agent: Agent
+    agent: AgentClient
     script_start: ScriptStart = ScriptStart.UNCHANGED
     # This waits for all ranks without a timeout, and returns whether any of them has passed True.
     any_rank: Callable[[bool], bool] = bool

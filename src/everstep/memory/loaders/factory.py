@@ -7,7 +7,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.collectives.torch_private.loaders import is_plain_map_loader
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
@@ -23,7 +23,7 @@ from everstep.recovery.seeker import is_stateful
 class Readers:
     """Makes the readers of one checkpointer, and keeps their persistent workers between passes."""
 
-    def __init__(self, objects: Objects, agent: Agent) -> None:
+    def __init__(self, objects: Objects, agent: AgentClient) -> None:
         self.context = Context(objects, agent)
         self._persistent: weakref.WeakKeyDictionary[Any, LoaderCopy] = weakref.WeakKeyDictionary()
 

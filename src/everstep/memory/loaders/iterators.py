@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 
 from everstep.errors import ConfigError
-from everstep.memory.loaders.bookmark import END
 from everstep.memory.loaders.context import HELP, Seek
 from everstep.memory.loaders.factory import Readers
-from everstep.memory.loaders.tracker import Position, Tracker
+from everstep.memory.loaders.position_tracker import PositionTracker, ReaderPosition
+from everstep.memory.loaders.reader_bookmark import END
 
 # One empty pass is normal if the script has loaded a state from the end of an epoch.
 EMPTY_PASSES_MAX = 2
@@ -46,7 +46,7 @@ class IteratorPosition(msgspec.Struct, frozen=True, kw_only=True):
     # This many passes were opened, also by the iterators that this one has replaced.
     passes: int
     # This is None if no pass is open.
-    within_pass: Position | None
+    within_pass: ReaderPosition | None
 
 
 class BatchIterator:
@@ -60,7 +60,7 @@ class BatchIterator:
         self.epoch = options.first_epoch
         self.passes = 0
         self.created_in = owner.iteration
-        self.tracker: Tracker | None = None
+        self.tracker: PositionTracker | None = None
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -90,7 +90,7 @@ class BatchIterator:
     def is_exhausted(self) -> bool:
         return self.tracker is None and not self._options.repeat
 
-    def open(self) -> Tracker:
+    def open(self) -> PositionTracker:
         self.tracker = self._new_tracker()
         self.passes += 1
         self.tracker.reader.open()
@@ -111,10 +111,10 @@ class BatchIterator:
             self.tracker = self.tracker or self._new_tracker()
             self.tracker.seek(position.within_pass)
 
-    def _new_tracker(self) -> Tracker:
+    def _new_tracker(self) -> PositionTracker:
         if self._options.set_epoch is not None:
             self._options.set_epoch(self.epoch)
-        return Tracker(self._owner.readers.reader_of(self.loader, self._options.mode))
+        return PositionTracker(self._owner.readers.reader_of(self.loader, self._options.mode))
 
 
 class Iterators:

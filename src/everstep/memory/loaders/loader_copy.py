@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 from torch.utils.data import DataLoader, get_worker_info
 
-from everstep.memory.loaders.bookmark import Inputs
+from everstep.memory.loaders.reader_bookmark import Inputs
 from everstep.memory.random_state import (
     States,
     generators_in,

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import xxhash
 
-from everstep.memory.loaders.bookmark import END, Bookmark, Inputs, Leftovers
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.loader_copy import LoaderCopy
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import END, Inputs, Leftovers, ReaderBookmark
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 
 # The indices of this many batches identify a position.
@@ -100,7 +100,7 @@ class MapReader(LoaderReader):
     def _why_slow(self) -> None:
         return None
 
-    def _seek(self, bookmark: Bookmark) -> None:
+    def _seek(self, bookmark: ReaderBookmark) -> None:
         details = bookmark.details_as(_Details)
         if details is None:
             super()._seek(bookmark)
@@ -130,7 +130,7 @@ class MapReader(LoaderReader):
             self.parts.set(bookmark.first)
         copy.finish_skip()
 
-    def _skip(self, indices: Iterator[Any], bookmark: Bookmark, length: int | None) -> Any:
+    def _skip(self, indices: Iterator[Any], bookmark: ReaderBookmark, length: int | None) -> Any:
         """Return the sampler's indices from the bookmark on. `length` is the loader's today."""
         indices, trial = itertools.tee(indices)
         count = self._count_to_skip(map(_hash, trial), bookmark, length)
@@ -138,7 +138,9 @@ class MapReader(LoaderReader):
         collections.deque(itertools.islice(indices, count), maxlen=0)
         return indices
 
-    def _count_to_skip(self, hashes: Iterator[int], bookmark: Bookmark, length: int | None) -> int:
+    def _count_to_skip(
+        self, hashes: Iterator[int], bookmark: ReaderBookmark, length: int | None
+    ) -> int:
         if self.mode is Seek.COUNT:
             return bookmark.index
         first = list(itertools.islice(hashes, 1))

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.memory.loaders.bookmark import Leftovers
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import Leftovers
 from everstep.memory.random_state import States
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from everstep.memory.loaders.bookmark import Inputs, Leftovers
 from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_dataset
+from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import generators_in, get_states, set_states
 from everstep.recovery.packing import pack, unpack

@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
 from everstep.memory.loaders.context import Context
 from everstep.memory.loaders.libraries import is_dispatcher
+from everstep.memory.loaders.position_tracker import PositionTracker, ReaderPosition
 from everstep.memory.loaders.reader import LoaderReader
-from everstep.memory.loaders.tracker import Position, Tracker
+from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.recovery.packing import pack, unpack
 
 
@@ -29,7 +29,7 @@ class _Details(msgspec.Struct, frozen=True, kw_only=True):
     # `skip_first_batches()` has made the pass begin after this many batches of a stream.
     skipped: int
     # This is the position of the base loader. Before the first read, it is between two passes.
-    base: Position | None
+    base: ReaderPosition | None
     leftovers: Leftovers | None
     # A dispatcher fills up its last batch with these packed samples from its first.
     padding: bytes
@@ -60,12 +60,12 @@ class PreparedReader(LoaderReader):
         self.parts = base.parts
         self.sources = (loader, *base.sources)
         self._reads_per_batch = _reads_per_batch(loader)
-        self._tracker = Tracker(base, look_back=self._reads_per_batch + 1)
+        self._tracker = PositionTracker(base, look_back=self._reads_per_batch + 1)
         self._skipped: int = loader.skip_batches
         self._padding = b""
         self._has_sought = False
         # This is set if the pass was resumed after its first read.
-        self._resumed_at: Position | None = None
+        self._resumed_at: ReaderPosition | None = None
         self._is_open = False
 
     def warn_if_slow(self) -> None:
@@ -149,7 +149,7 @@ class PreparedReader(LoaderReader):
             padding=self._padding,
         )
 
-    def _seek(self, bookmark: Bookmark) -> None:
+    def _seek(self, bookmark: ReaderBookmark) -> None:
         details = bookmark.details_as(_Details)
         if details is None:
             super()._seek(bookmark)
@@ -173,7 +173,7 @@ class PreparedReader(LoaderReader):
         else:
             self._next()
 
-    def _seek_base(self, position: Position) -> Iterator[Any]:
+    def _seek_base(self, position: ReaderPosition) -> Iterator[Any]:
         batches = self._tracker.seek(position)
         if is_dispatcher(self.loader):
             # If rank 0 reads forward, the others must not wait in a broadcast, which times out.
@@ -183,7 +183,7 @@ class PreparedReader(LoaderReader):
         return _batches_of(self._tracker, discarded + read_ahead)
 
 
-def _batches_of(tracker: Tracker, first: list[Any]) -> Iterator[Any]:
+def _batches_of(tracker: PositionTracker, first: list[Any]) -> Iterator[Any]:
     waiting = collections.deque(first)
     first.clear()
     while (batch := waiting.popleft() if waiting else tracker.read()) is not END:

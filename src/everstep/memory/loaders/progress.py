@@ -3,8 +3,8 @@
 import time
 from collections.abc import Iterator
 
-from everstep.core.memory.messages import Log
-from everstep.memory.agent import Agent
+from everstep.core.memory.messages import LogOnce
+from everstep.memory.agent_client import AgentClient
 from everstep.monitor.saves import REREAD_SECTION, not_a_hang
 
 # The first line about the progress comes after this time.
@@ -13,10 +13,10 @@ QUIET_S = 10.0
 PERCENT_STEP = 5
 
 
-def with_progress(count: int, agent: Agent, why: str) -> Iterator[int]:
+def with_progress(count: int, agent: AgentClient, why: str) -> Iterator[int]:
     """Count like `range(count)`. The caller reads one batch in each iteration."""
     if count > 0 and why:
-        agent.tell(Log(f"reading the epoch again up to the checkpoint, since {why}"))
+        agent.tell(LogOnce(f"reading the epoch again up to the checkpoint, since {why}"))
     quiet_until = time.monotonic() + QUIET_S
     shown = 0
     for done in range(count):
@@ -25,6 +25,6 @@ def with_progress(count: int, agent: Agent, why: str) -> Iterator[int]:
             percent -= percent % PERCENT_STEP
         if percent > shown and time.monotonic() > quiet_until:
             shown = percent
-            agent.tell(Log(f"{percent} % of the {count:,} batches have been read again"))
+            agent.tell(LogOnce(f"{percent} % of the {count:,} batches have been read again"))
         with not_a_hang(REREAD_SECTION):
             yield done

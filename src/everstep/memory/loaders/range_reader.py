@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from everstep.memory.loaders.bookmark import END, Bookmark
+from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 
 
 class RangeReader:
@@ -20,9 +20,9 @@ class RangeReader:
         self.index += 1
         return self.index - 1 if self.index <= self.stop else END
 
-    def bookmark(self) -> Bookmark:
-        return Bookmark(index=self.index, stop=self.stop)
+    def bookmark(self) -> ReaderBookmark:
+        return ReaderBookmark(index=self.index, stop=self.stop)
 
-    def resume(self, bookmark: Bookmark) -> Any:
+    def resume(self, bookmark: ReaderBookmark) -> Any:
         self.index = bookmark.index
         return self.read()

@@ -12,12 +12,12 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from everstep.collectives.torch_private.stateful_loader import has_begun_a_pass, is_torchdata_loader
-from everstep.core.memory.messages import Log
+from everstep.core.memory.messages import LogOnce
 from everstep.errors import RecoveryFailed
-from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
 from everstep.memory.loaders.context import HELP, Context, ScriptStart, Seek
 from everstep.memory.loaders.parts import Parts
 from everstep.memory.loaders.progress import with_progress
+from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 
 _NO_STATE = "the loader is not a map-style DataLoader, and has no state_dict() of plain data"
@@ -65,7 +65,7 @@ class LoaderReader:
         # This holds the next batch if a seek has had to look at it.
         self._peeked: list[Any] = []
         # This has the fields that all bookmarks of the pass share.
-        self._pass = Bookmark(index=0)
+        self._pass = ReaderBookmark(index=0)
         self.index = 0
         self.start = 0
 
@@ -75,7 +75,7 @@ class LoaderReader:
         return False
 
     def open(self) -> None:
-        self._pass = Bookmark(
+        self._pass = ReaderBookmark(
             index=0, length=self.parts.length(), opening=self.parts.get_at_opening()
         )
         self._batches = self._iterate()
@@ -86,7 +86,7 @@ class LoaderReader:
         self.index += 1
         return self._peeked.pop()
 
-    def bookmark(self) -> Bookmark:
+    def bookmark(self) -> ReaderBookmark:
         details = self._details()
         return msgspec.structs.replace(
             self._pass,
@@ -97,7 +97,7 @@ class LoaderReader:
             checksum=UNKNOWN,
         )
 
-    def seek(self, bookmark: Bookmark) -> None:
+    def seek(self, bookmark: ReaderBookmark) -> None:
         """Make the bookmark's batch the next one. This changes the global generators.
 
         Raises RecoveryFailed if only the script's own resume knows the right position.
@@ -113,7 +113,7 @@ class LoaderReader:
         self.index = bookmark.index
         self.start = bookmark.start
 
-    def resume(self, bookmark: Bookmark) -> Any:
+    def resume(self, bookmark: ReaderBookmark) -> Any:
         """Seek, and return the batch at the bookmark, or END."""
         self.seek(bookmark)
         return self.read()
@@ -164,7 +164,7 @@ class LoaderReader:
         is_in_memory = isinstance(self.loader, list | tuple | range | Tensor)
         return None if is_in_memory else (_NO_STATE, _USE_STATE)
 
-    def _seek(self, bookmark: Bookmark) -> None:
+    def _seek(self, bookmark: ReaderBookmark) -> None:
         if self.mode is Seek.NONE:
             self._keep_scripts_position(bookmark)
             return
@@ -193,10 +193,10 @@ class LoaderReader:
                 self._pass.first_checksum = checksum_of(self._peeked)
         return self._peeked[0]
 
-    def _is_at(self, bookmark: Bookmark) -> bool:
+    def _is_at(self, bookmark: ReaderBookmark) -> bool:
         return bookmark.checksum != UNKNOWN and checksum_of([self._peek()]) == bookmark.checksum
 
-    def _is_within_pass(self, bookmark: Bookmark) -> bool:
+    def _is_within_pass(self, bookmark: ReaderBookmark) -> bool:
         """Return whether the script has read the pass's first batches already, before its loop."""
         return 0 < self.index <= bookmark.index and (
             isinstance(self.loader, Iterator)
@@ -209,14 +209,14 @@ class LoaderReader:
         self._peeked.clear()
         self.index = 0
 
-    def _reopen(self, bookmark: Bookmark) -> None:
+    def _reopen(self, bookmark: ReaderBookmark) -> None:
         self._close()
         self.parts.set(bookmark.opening)
         self._batches = self._iterate()
         if (first := bookmark.first if bookmark.index else bookmark.current) is not None:
             self.parts.set(first)
 
-    def _begins_as_before(self, bookmark: Bookmark) -> bool:
+    def _begins_as_before(self, bookmark: ReaderBookmark) -> bool:
         """Return False if the first batch is known to differ."""
         if bookmark.expected_first == UNKNOWN:
             return True
@@ -231,7 +231,7 @@ class LoaderReader:
 
     # ---- a loader that the script may have positioned
 
-    def _keep_scripts_position(self, bookmark: Bookmark) -> None:
+    def _keep_scripts_position(self, bookmark: ReaderBookmark) -> None:
         if not self.index:
             self._batches = self._iterate()
             self.parts.set(bookmark.current)
@@ -239,11 +239,11 @@ class LoaderReader:
         if can_compare and not self._is_at(bookmark) and self._begins_as_before(bookmark):
             self._read_forward(bookmark.index, "the script has opened the loader at its beginning")
 
-    def _find(self, bookmark: Bookmark) -> None:
+    def _find(self, bookmark: ReaderBookmark) -> None:
         """Seek in a loader whose first batch differs: it is either positioned, or random."""
         agent = self._context.agent
         if self._is_at(bookmark):
-            agent.tell(Log("the script has opened its loader at the checkpoint's batch"))
+            agent.tell(LogOnce("the script has opened its loader at the checkpoint's batch"))
             return
         has_same_length = bookmark.length is not None and bookmark.length == self.parts.length()
         may_have_moved = not has_same_length and not self._is_random(bookmark)
@@ -259,7 +259,7 @@ class LoaderReader:
         count = self._count_without_proof(bookmark, may_have_moved=may_have_moved)
         self._read_forward(count, _NO_STATE)
 
-    def _count_without_proof(self, bookmark: Bookmark, *, may_have_moved: bool) -> int:
+    def _count_without_proof(self, bookmark: ReaderBookmark, *, may_have_moved: bool) -> int:
         """Return how many batches to skip if the bookmark's batch was not found, and say so."""
         agent = self._context.agent
         if not may_have_moved or self._context.script_start is ScriptStart.UNCHANGED:
@@ -271,14 +271,14 @@ class LoaderReader:
         agent.warn(_NOT_FOUND)
         raise RecoveryFailed(_NOT_FOUND)
 
-    def _refuse_shortened(self, bookmark: Bookmark, length: int | None) -> None:
+    def _refuse_shortened(self, bookmark: ReaderBookmark, length: int | None) -> None:
         """Raise RecoveryFailed if the script's own resume has left batches out of the loader."""
         is_shorter = length is not None and length < (bookmark.length or 0)
         has_resumed = self._context.script_start is ScriptStart.OWN_RESUME
         if is_shorter and has_resumed and self.mode is Seek.AUTO:
             self._count_without_proof(bookmark, may_have_moved=True)
 
-    def _is_random(self, bookmark: Bookmark) -> bool:
+    def _is_random(self, bookmark: ReaderBookmark) -> bool:
         """Return whether two openings give different batches, if that can be tried without harm.
 
         New workers have their own copies of the dataset, so they do not change the loader.

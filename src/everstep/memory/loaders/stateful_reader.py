@@ -9,12 +9,12 @@ from everstep.collectives.torch_private.stateful_loader import (
     has_stateless_iterator,
     is_torchdata_loader,
 )
-from everstep.core.memory.messages import Log
+from everstep.core.memory.messages import LogOnce
 from everstep.errors import ConfigError
-from everstep.memory.loaders.bookmark import END, Bookmark, Leftovers
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import has_shuffle_buffer, is_hugging_face_stream
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.recovery.batch_checksum import UNKNOWN
 from everstep.recovery.packing import pack, unpack
 from everstep.recovery.seeker import is_stateful
@@ -128,7 +128,7 @@ class StatefulReader(LoaderReader):
     def _state(self) -> bytes:
         return self._loaded or _packed_state(self._owner)
 
-    def _seek(self, bookmark: Bookmark) -> None:
+    def _seek(self, bookmark: ReaderBookmark) -> None:
         states = bookmark.details_as(_States)
         if states is None or not states.current or not states.at_start:
             super()._seek(bookmark)
@@ -152,12 +152,12 @@ class StatefulReader(LoaderReader):
         if outcome is Outcome.READ_FORWARD:
             self._read_forward(bookmark.index, _NOT_VERIFIED)
         elif outcome is Outcome.UNVERIFIED:
-            self._context.agent.tell(Log(_IS_RANDOM))
+            self._context.agent.tell(LogOnce(_IS_RANDOM))
 
     def _agree(self, is_right: bool) -> bool:
         return not self._context.any_rank(not is_right) if self.is_collective else is_right
 
-    def _load(self, state: bytes, bookmark: Bookmark) -> bool:
+    def _load(self, state: bytes, bookmark: ReaderBookmark) -> bool:
         """Open the loader with this state, and return whether it is at the bookmark's batch."""
         self._close()
         self.parts.set(bookmark.opening)
@@ -168,7 +168,7 @@ class StatefulReader(LoaderReader):
         self.parts.set(bookmark.current)
         return self._is_at(bookmark)
 
-    def _rewind(self, bookmark: Bookmark) -> bool:
+    def _rewind(self, bookmark: ReaderBookmark) -> bool:
         """Go to the start of the pass, and return whether the loader begins as it did before."""
         self._close()
         self._owner.load_state_dict(unpack(self._at_start))

@@ -12,10 +12,10 @@ import msgspec
 from torch.utils.data import IterableDataset
 
 from everstep.collectives.torch_private import stateful_loader
-from everstep.memory.loaders.bookmark import END, Bookmark
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.parts import samplers_of
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 from everstep.recovery.loader_batches import loader_like
 from everstep.recovery.packing import pack, unpack
@@ -81,7 +81,7 @@ class TorchdataReader(LoaderReader):
     def _why_slow(self) -> tuple[str, str] | None:
         return None if self._has_indices else _NO_STATE
 
-    def _seek(self, bookmark: Bookmark) -> None:
+    def _seek(self, bookmark: ReaderBookmark) -> None:
         opening = bookmark.details_as(_Opening) or self._opening
         if opening != self._opening or not self._is_within_pass(bookmark):
             self._opening = opening
@@ -108,7 +108,7 @@ class TorchdataReader(LoaderReader):
         elif self._opening.reuses_workers:
             iter(loader)
 
-    def _skip_indices(self, bookmark: Bookmark) -> bool:
+    def _skip_indices(self, bookmark: ReaderBookmark) -> bool:
         """Skip most of the way to the bookmark, or return False if that would change its batch."""
         gap = bookmark.index - self.index - stateful_loader.prefetched_count(self._batches)
         # Each batch must go to the same worker as before.

@@ -5,15 +5,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from everstep.core.memory.messages import Log, Open, Query, Request, Update
-from everstep.core.memory.parts import Contents, Part
-from everstep.memory.buffers import KeptFile
+from everstep.core.memory.messages import CheckpointerRequest, LogOnce, Open, Query, Update
+from everstep.core.memory.parts import Contents, PartId
+from everstep.memory.buffers import HeldFile
 from everstep.net.local_messages import receive_with_file, send_with_file
 
 T = TypeVar("T")
 
 
-class Agent:
+class AgentClient:
     """Sends the requests of one checkpointer. Any thread may use it. Methods raise OSError."""
 
     def __init__(self, address: str, name: str) -> None:
@@ -30,13 +30,13 @@ class Agent:
 
     def warn(self, text: str) -> None:
         """Have the agent log this, since many scripts silence their own ranks' logging."""
-        self.tell(Log(text, is_warning=True))
+        self.tell(LogOnce(text, is_warning=True))
 
-    def open(self, part: Part) -> KeptFile:
+    def open(self, part: PartId) -> HeldFile:
         contents, descriptor = self._request(Open(part), Contents | None)
         if descriptor is None:
             raise FileNotFoundError("the agent lacks a part of the checkpoint")
-        return KeptFile(descriptor, contents)
+        return HeldFile(descriptor, contents)
 
     def _request(
         self, message: Query | Update, answer_type: Any, descriptor: int | None = None
@@ -45,5 +45,5 @@ class Agent:
             # The script may have set a default timeout.
             sock.settimeout(None)
             sock.connect(f"\0{self._address}")
-            send_with_file(sock, Request(self.name, message), descriptor)
+            send_with_file(sock, CheckpointerRequest(self.name, message), descriptor)
             return receive_with_file(sock, msgspec.msgpack.Decoder(answer_type))

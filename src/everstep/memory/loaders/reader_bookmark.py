@@ -42,7 +42,7 @@ class Leftovers(msgspec.Struct, kw_only=True):
     worker_states: list[bytes] = []
 
 
-class Bookmark(msgspec.Struct, kw_only=True):
+class ReaderBookmark(msgspec.Struct, kw_only=True):
     """A reader's position, just before it reads an item."""
 
     # This is the next number of a range, or the count of reads in this pass.

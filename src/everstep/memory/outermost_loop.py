@@ -14,14 +14,14 @@ import msgspec
 
 from everstep.errors import ConfigError
 from everstep.inspection.script_variables import integer_variables
-from everstep.memory.loaders.bookmark import END, Bookmark
 from everstep.memory.loaders.context import ScriptStart, Seek, start_checksum
 from everstep.memory.loaders.iterators import IteratorPosition, Iterators
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
 from everstep.memory.loaders.range_reader import RangeReader
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
+from everstep.memory.memory_session import OTHER_LOOPS, MemorySession
 from everstep.memory.random_state import States, get_states, set_states
-from everstep.memory.session import OTHER_LOOPS, Session
 from everstep.memory.step_check import Integers
 from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
 from everstep.recovery.packing import pack, unpack
@@ -69,7 +69,7 @@ class _Position(msgspec.Struct, frozen=True, kw_only=True):
 
     epoch: _Epoch | None
     # This is None at the start of an epoch.
-    bookmark: Bookmark | None
+    bookmark: ReaderBookmark | None
     iterators: list[IteratorPosition] = []
     # This is set only after the last epoch.
     next_pass: NextPass | None = None
@@ -77,10 +77,10 @@ class _Position(msgspec.Struct, frozen=True, kw_only=True):
     start_checksum: int = UNKNOWN
 
 
-class Training:
+class OutermostLoop:
     """One outermost loop of the script, with the loops within it. The session has begun."""
 
-    def __init__(self, session: Session, iterators: Iterators, module: str) -> None:
+    def __init__(self, session: MemorySession, iterators: Iterators, module: str) -> None:
         self._session = session
         self._objects = session.objects
         self._agent = session.agent
@@ -222,7 +222,9 @@ class Training:
             self.is_in_iteration = False
         if self._epoch is None and session.options.directory:
             # Only a range can be extended, so the end of a loader needs no bookmark.
-            end = None if reader.stop is None else Bookmark(index=reader.stop, stop=reader.stop)
+            end = (
+                None if reader.stop is None else ReaderBookmark(index=reader.stop, stop=reader.stop)
+            )
             session.save_final(self._position(end), self._sources(reader))
 
     def _open(self, reader: Reader, number: int) -> None:
@@ -265,7 +267,7 @@ class Training:
 
     # ---- saving
 
-    def _position(self, bookmark: Bookmark | None) -> bytes:
+    def _position(self, bookmark: ReaderBookmark | None) -> bytes:
         position = _Position(
             epoch=self._epoch,
             bookmark=bookmark,
@@ -279,7 +281,9 @@ class Training:
         """Return the objects that the readers restore."""
         return (*(reader.sources if reader else ()), *self._iterators.sources)
 
-    def _save(self, reader: Reader | None, bookmark: Bookmark | None, item: object = None) -> None:
+    def _save(
+        self, reader: Reader | None, bookmark: ReaderBookmark | None, item: object = None
+    ) -> None:
         checksum = _checksum(reader, item)
         if bookmark is not None:
             bookmark.checksum = checksum

@@ -21,7 +21,7 @@ QUICK_SAVE_S = 1.0
 AGREEMENT_TIMEOUT_S = 5.0
 
 
-class Schedule:
+class MemorySchedule:
     """The training thread calls `is_due` and `note_save`, and the background thread the others."""
 
     def __init__(self, every_steps: int | None, *, resumed_at: int = 0, reached: int = 0) -> None:

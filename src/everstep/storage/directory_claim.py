@@ -33,7 +33,7 @@ class _Renewal(msgspec.Struct, frozen=True):
     is_leaving: bool
 
 
-class Claim:
+class DirectoryClaim:
     """One agent's claim, which a thread renews."""
 
     def __init__(self, directory: Path, job: str, node: str) -> None:

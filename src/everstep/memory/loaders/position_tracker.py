@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from everstep.memory.loaders.bookmark import END, Bookmark, Inputs
 from everstep.memory.loaders.reader import LoaderReader
+from everstep.memory.loaders.reader_bookmark import END, Inputs, ReaderBookmark
 from everstep.recovery.batch_checksum import checksum_of
 
 # Bookmarks with a checksum are spaced so that they add about this much to each read,
@@ -24,10 +24,10 @@ INTERVAL_MAX = 100
 COLLECTIVE_INTERVAL = 16
 
 
-class Position(msgspec.Struct, frozen=True, kw_only=True):
+class ReaderPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A bookmark with the reads that have followed it. This is a stored format."""
 
-    bookmark: Bookmark
+    bookmark: ReaderBookmark
     # The inputs before each of these reads, and after the last.
     reads: list[Inputs]
     current: Inputs
@@ -35,13 +35,13 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     index: int
 
 
-class Tracker:
+class PositionTracker:
     """Reads from a reader, and can name its position up to `look_back` reads ago."""
 
     def __init__(self, reader: LoaderReader, look_back: int = 0) -> None:
         self.reader = reader
         self._look_back = look_back
-        self._bookmarks: collections.deque[Bookmark] = collections.deque()
+        self._bookmarks: collections.deque[ReaderBookmark] = collections.deque()
         # The inputs before each read since the oldest bookmark.
         self._reads: list[Inputs] = []
         # The next bookmark is taken at this index.
@@ -73,17 +73,19 @@ class Tracker:
         self._keep(bookmark)
         return batch
 
-    def position(self, index: int | None = None) -> Position:
+    def position(self, index: int | None = None) -> ReaderPosition:
         """Return the position from which `seek` returns the batches from `index` on, or none."""
         index = self.reader.index if index is None else index
         current = self.reader.parts.get()
         if not self._bookmarks or (index == self.reader.index and not self.reader.needs_checksum):
-            return Position(bookmark=self.reader.bookmark(), reads=[], current=current, index=index)
+            return ReaderPosition(
+                bookmark=self.reader.bookmark(), reads=[], current=current, index=index
+            )
         bookmark = next(it for it in reversed(self._bookmarks) if it.index <= index)
         reads = self._reads[bookmark.index - self._bookmarks[0].index :]
-        return Position(bookmark=bookmark, reads=reads, current=current, index=index)
+        return ReaderPosition(bookmark=bookmark, reads=reads, current=current, index=index)
 
-    def seek(self, position: Position) -> list[Any]:
+    def seek(self, position: ReaderPosition) -> list[Any]:
         """Bring the reader to where it was, and return what it had read from `position.index` on."""
         reader = self.reader
         reader.seek(position.bookmark)
@@ -106,7 +108,7 @@ class Tracker:
             return COLLECTIVE_INTERVAL
         return min(max(int(cost_s / COST_PER_READ_S), INTERVAL_MIN), INTERVAL_MAX)
 
-    def _keep(self, bookmark: Bookmark) -> None:
+    def _keep(self, bookmark: ReaderBookmark) -> None:
         bookmarks = self._bookmarks
         bookmarks.append(bookmark)
         while len(bookmarks) > 1 and bookmarks[1].index <= self.reader.index - self._look_back:

@@ -10,11 +10,11 @@ import threading
 import time
 from collections.abc import Callable
 
-from everstep.core.memory.choice import Completion
-from everstep.core.memory.messages import Log, UseDirectory, WriterState
-from everstep.core.memory.parts import CheckpointId, Part
-from everstep.storage.claim import Claim
+from everstep.core.memory.choice import StageCompletion
+from everstep.core.memory.messages import LogOnce, UseDirectory, WriterState
+from everstep.core.memory.parts import CheckpointId, PartId
 from everstep.storage.directory import COMPLETION, INCOMPLETE, Directory
+from everstep.storage.directory_claim import DirectoryClaim
 from everstep.storage.files import write_record
 from everstep.storage.node_write import NodeWrite, WriteCanceled
 
@@ -30,18 +30,20 @@ SLOW_S = 600.0
 STALLED_S = 600.0
 
 # A CheckpointId asks to set aside the checkpoints before it.
-Task = NodeWrite | Completion | CheckpointId
+Task = NodeWrite | StageCompletion | CheckpointId
 
 
-class Writer:
+class DirectoryWriter:
     """Any thread may call the public methods, which do not block."""
 
-    def __init__(self, settings: UseDirectory, node: str, report: Callable[[Log], None]) -> None:
+    def __init__(
+        self, settings: UseDirectory, node: str, report: Callable[[LogOnce], None]
+    ) -> None:
         self.settings = settings
         self.directory = Directory(settings.path)
         self._node = node
         self._report = report
-        self.claim: Claim | None = None
+        self.claim: DirectoryClaim | None = None
         # These are the checkpoints that this node has seen published.
         self.published: set[CheckpointId] = set()
         # This is called with the Unix time at which a newly published checkpoint was saved.
@@ -58,7 +60,7 @@ class Writer:
 
     def hold_claim(self) -> None:
         if self.claim is None:
-            self.claim = Claim(self.directory.path, self.settings.job, self._node)
+            self.claim = DirectoryClaim(self.directory.path, self.settings.job, self._node)
             self.claim.start()
 
     def note_leaving(self) -> None:
@@ -98,7 +100,7 @@ class Writer:
             return [task for task in self._tasks if isinstance(task, NodeWrite)]
 
     def _warn(self, text: str) -> None:
-        self._report(Log(f"{text}. Check the storage", is_warning=True))
+        self._report(LogOnce(f"{text}. Check the storage", is_warning=True))
 
     # ---- the thread
 
@@ -107,7 +109,7 @@ class Writer:
             task = self._tasks[0]
             self._began_at = time.monotonic()
             # A job whose last checkpoint is missing has not finished, and may run again.
-            if not (isinstance(task, Completion) and self.has_failed):
+            if not (isinstance(task, StageCompletion) and self.has_failed):
                 self.has_failed = not self._keep_trying(task)
             if isinstance(task, NodeWrite):
                 task.close()
@@ -146,17 +148,17 @@ class Writer:
         match task:
             case NodeWrite(is_canceled=False):
                 return self._write(task)
-            case Completion():
+            case StageCompletion():
                 write_record(self.directory.path / COMPLETION, task)
             case CheckpointId():
                 for folder in self.directory.reject(task, self.settings.job):
-                    self._report(Log(f"a rejected checkpoint is set aside as {folder}"))
+                    self._report(LogOnce(f"a rejected checkpoint is set aside as {folder}"))
         return True
 
     def _write(self, write: NodeWrite) -> bool:
         checkpoint = write.checkpoint
         # Two nodes hold rank 0's part. They clean up, so that a thousand do not.
-        cleans_up = Part(checkpoint, 0) in write.files
+        cleans_up = PartId(checkpoint, 0) in write.files
         if self._is_full:
             self._is_full = False
             self.directory.delete_incomplete(checkpoint)
@@ -174,7 +176,7 @@ class Writer:
         if checkpoint in self.published:
             self.on_published(write.record.saved_at)
             folder = self.directory.folder(checkpoint)
-            self._report(Log(f"wrote {folder} in {time.monotonic() - self._began_at:.1f} s"))
+            self._report(LogOnce(f"wrote {folder} in {time.monotonic() - self._began_at:.1f} s"))
         if cleans_up:
             self.directory.delete_old()
         return True

@@ -1,8 +1,9 @@
 """The in-memory checkpoints of one training, on one rank. This file knows no loop and no loader.
 
-The script's loops (training.py) and the trainers' adapters drive a Session in the same way:
+The script's loops (outermost_loop.py) and the trainers' adapters drive a MemorySession in the same
+way:
 
-    session = Session.open(options, bounds)     # None if nothing can be saved
+    session = MemorySession.open(options, bounds)     # None if nothing can be saved
     session.restore(objects)                    # optional, for the script's own `restore()`
     session.begin(objects, bounds)
     if session.position is not None:            # the caller's own bytes, from `save`
@@ -34,17 +35,17 @@ from everstep.core.error_kinds import ErrorKind, judge_error
 from everstep.core.memory import messages
 from everstep.core.memory.choice import (
     STAGE_IS_COMPLETE,
-    Action,
     Bounds,
     Choice,
+    ResumeAction,
     Situation,
     why_finished,
 )
-from everstep.core.memory.history import Phase
-from everstep.core.memory.parts import CheckpointId, CheckpointKind, Part
+from everstep.core.memory.history import StagePhase
+from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
 from everstep.errors import ConfigError, RecoveryFailed, StateMismatch
 from everstep.memory import resume
-from everstep.memory.agent import Agent
+from everstep.memory.agent_client import AgentClient
 from everstep.memory.committer import SaveRequest
 from everstep.memory.connect import connect
 from everstep.memory.errors import directory_error, failing_with_peers, report_failed_attempt
@@ -101,11 +102,11 @@ class _Saved(msgspec.Struct, frozen=True, kw_only=True):
     batch_checksum: int = UNKNOWN
 
 
-class Session:
+class MemorySession:
     """Create this with `open`."""
 
     # This is the session that has most recently loaded or trained any objects.
-    _latest: "weakref.ref[Session] | None" = None
+    _latest: "weakref.ref[MemorySession] | None" = None
 
     # `restore` or `begin` sets these.
     objects: Objects
@@ -117,7 +118,12 @@ class Session:
     _checks: StepChecks
 
     def __init__(
-        self, options: Options, agent: Agent, peers: Peers, choice: Choice, parts: list[Part]
+        self,
+        options: Options,
+        agent: AgentClient,
+        peers: Peers,
+        choice: Choice,
+        parts: list[PartId],
     ) -> None:
         self.options = options
         self.agent = agent
@@ -150,12 +156,12 @@ class Session:
     @classmethod
     def open(
         cls, options: Options, bounds: Bounds | None = None, *, has_discarded: bool = False
-    ) -> "Session | None":
+    ) -> "MemorySession | None":
         """Meet the other ranks, and choose a checkpoint. Return None if nothing is to be saved.
 
         Pass no `bounds` if they depend on whether the script resumes by itself.
         """
-        agent = Agent(memory_keeper(), options.name)
+        agent = AgentClient(memory_keeper(), options.name)
         with failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
             if (connected := connect(agent, options)) is None:
                 return None
@@ -172,13 +178,13 @@ class Session:
             )
             try:
                 choice, parts = resume.begin(agent, peers, options, situation)
-                if choice.action is Action.REFUSE:
+                if choice.action is ResumeAction.REFUSE:
                     raise ConfigError(choice.reason)
             except ConfigError as error:
                 refusal = directory_error(agent, options, str(error))
                 peers.barrier()
                 raise refusal from None
-            if choice.action in (Action.SKIP, Action.DISABLE):
+            if choice.action in (ResumeAction.SKIP, ResumeAction.DISABLE):
                 return None
             if not (node.allows_restarts or options.directory or RUNNING):
                 agent.warn(_NO_RESTARTS)
@@ -190,7 +196,7 @@ class Session:
     def _start(self, met_at: float) -> None:
         self._progress.open(self._choice.reached if self._parts else 0, met_at)
         self._at_finish.callback(self._progress.close)
-        self.agent.tell(messages.Track(self.rank), self._progress.descriptor)
+        self.agent.tell(messages.TrackProgress(self.rank), self._progress.descriptor)
         at_early_end(self._on_early_end)
         self._replicas.start()
         if self.options.directory:
@@ -222,11 +228,11 @@ class Session:
         if self._saved is None:
             return False
         self._changes = None
-        self._progress.update(phase=Phase.RESUMING)
+        self._progress.update(phase=StagePhase.RESUMING)
         self.load()
         self._changes = ScriptChanges(objects)
         self._changes.note_restored(self._state())
-        self._progress.update(phase=Phase.SETUP)
+        self._progress.update(phase=StagePhase.SETUP)
         self.was_restored = True
         return True
 
@@ -236,7 +242,7 @@ class Session:
         if self.any_rank(self._has_discarded):
             self.discard()
             self._choice = msgspec.structs.replace(
-                self._choice, action=Action.START, checkpoint=None, finished=None
+                self._choice, action=ResumeAction.START, checkpoint=None, finished=None
             )
             self._saved = None
             self._changes = None
@@ -247,16 +253,16 @@ class Session:
             self.discard()
         if why := why_finished(self._choice, bounds):
             raise directory_error(self.agent, self.options, why)
-        are_objects_restored = Session._latest is not None and Session._latest() is self
+        are_objects_restored = MemorySession._latest is not None and MemorySession._latest() is self
         if bounds.is_empty and self._choice.is_stage_complete and not are_objects_restored:
-            self.agent.tell(messages.Log(f"nothing is restored, since {STAGE_IS_COMPLETE}"))
+            self.agent.tell(messages.LogOnce(f"nothing is restored, since {STAGE_IS_COMPLETE}"))
             self.finish()
             return False
 
         self.agent.tell(messages.EnterLoop(bounds))
-        self._progress.update(phase=Phase.RESUMING)
+        self._progress.update(phase=StagePhase.RESUMING)
         self._find_changes(are_objects_restored=are_objects_restored)
-        Session._latest = weakref.ref(self)
+        MemorySession._latest = weakref.ref(self)
         self._forgotten = ForgottenState(objects)
         self._health = HealthCheck(objects)
         self.saver = Saver(
@@ -281,7 +287,7 @@ class Session:
         if changes is None:
             return
         if not are_objects_restored:
-            self.agent.tell(messages.Log(_LOADS_AGAIN))
+            self.agent.tell(messages.LogOnce(_LOADS_AGAIN))
         elif self.any_rank(changes.find(self._state())):
             self.load()
             kept = changes.put_back()
@@ -297,13 +303,15 @@ class Session:
         handler = StopSignal(self.saver)
         catches_sigterm = bool(self.options.directory) and handler.install()
         self._at_finish.callback(handler.remove)
-        self._progress.update(step=self.step, phase=Phase.TRAINING, catches_sigterm=catches_sigterm)
+        self._progress.update(
+            step=self.step, phase=StagePhase.TRAINING, catches_sigterm=catches_sigterm
+        )
 
     # ---- resuming
 
     def load(self, without: Collection[object] = (), *, is_final: bool = False) -> None:
         """Load the objects, except for these, which the caller restores itself."""
-        Session._latest = weakref.ref(self)
+        MemorySession._latest = weakref.ref(self)
         # The files are mapped only briefly, or a loader's workers would keep them alive.
         files = []
         for part in self._parts:
@@ -439,12 +447,12 @@ class Session:
         except (ConfigError, OSError) as error:
             # At the first step nothing is lost yet. Later, the training is worth more.
             if not self._has_saved and isinstance(error, ConfigError):
-                self.agent.tell(messages.Refused())
+                self.agent.tell(messages.ConfigErrorRaised())
                 raise ConfigError(f"es.MemoryCheckpointer cannot save: {error}") from None
             self.saver.stop(str(error))
             return
         if checkpoint is not None:
-            self._checks.record(Part(checkpoint, self.rank))
+            self._checks.record(PartId(checkpoint, self.rank))
         if self.rank == 0:
             for warning in self._forgotten.warnings(state, without):
                 self.agent.warn(warning)
