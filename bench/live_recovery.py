@@ -19,7 +19,7 @@ the candidates take turns.
     first step   seconds from a process's start to the first step that it contributed to, with 1 MB of state, less those
                  of one that imports torch and ends (workers/first_step.py)
     returns      the others' longest step while a group returns, in usual ones, for states whose transfer takes so many
-                 steps: running along, with join="wait", and in torchft (workers/return_cost.py)
+                 steps: catching up, with join="wait", and in torchft (workers/return_cost.py)
 
 `--series N` measures nothing but one, one again and --donors, N times each, shuffled, and compares the means.
 

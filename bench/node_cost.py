@@ -80,7 +80,7 @@ CASES = {
     "diloco-8bit": Case(contenders=("everstep",), is_diloco=True, is_compressed=True),
     "checkpoint": Case(contenders=("everstep",), saves=True),
     "return": Case(contenders=("everstep",), join="wait"),
-    "return-along": Case(contenders=("everstep",), join="run_along"),
+    "return-catch-up": Case(contenders=("everstep",), join="run_along"),
 }
 
 

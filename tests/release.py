@@ -105,7 +105,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
         # The third starts new interpreters, for the bugs that forked ones would hide.
         Part("join-wait", _python(*PYTEST), {"EVERSTEP_JOIN": "wait"}),
         Part(
-            "join-along",
+            "join-catch-up",
             _python(*PYTEST, *_ignoring(WITHOUT_GROUPS)),
             {"EVERSTEP_JOIN": "run_along"},
         ),

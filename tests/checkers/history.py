@@ -236,7 +236,7 @@ def _counted(histories: list[History], found: list[str]) -> Iterable[tuple[int, 
         contributors = [
             member
             for member in members.get(entry["quorum"], ())
-            if not draws.get((member, step, entry["attempt"]), {}).get("runs_along")
+            if not draws.get((member, step, entry["attempt"]), {}).get("is_catching_up")
         ]
         if len(contributors) != entry["contributors"]:
             found.append(

@@ -44,7 +44,7 @@ UNUSED = (
     "everstep.engine.rescue",
     "everstep.inprocess",
     "everstep.engine.joining.catching_up",
-    "everstep.engine.step.running_along",
+    "everstep.engine.step.catch_up_hooks",
     "everstep.compat.guessed_loop",
 )
 WITHOUT_FEATURES = f"""

@@ -324,5 +324,7 @@ def _said(message: object) -> str:
 def vars_of(message: object) -> list[object]:
     names = getattr(message, "__struct_fields__", ())
     return [
-        getattr(message, name) for name in names if name not in ("detail", "reason", "runs_along")
+        getattr(message, name)
+        for name in names
+        if name not in ("detail", "reason", "allows_catch_up")
     ]

@@ -52,7 +52,7 @@ def readme_loop(manager, group, recipe, folder, dies_in_step=None, victim=""):
                 net.first.weight.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
             accumulate(model, batches, recipe.no_sync)
             result = optimizer.step()
-            # The batch of a group that runs along does not count.
+            # The batch of a group that is catching up does not count.
             if result.committed and not result.ran_along:
                 ids = [batch[2].tolist() for batch in batches]
                 print(json.dumps([step, ids, bool(is_main)]), file=notes)

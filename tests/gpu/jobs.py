@@ -94,8 +94,8 @@ class Job:
         wait_until(lambda: text in self.agent.stderr_path.read_text(), DEADLINE_S, every_s=0.1)
 
     @property
-    def has_run_along(self) -> bool:
-        return "runs along" in self.agent.stdout_path.read_text()
+    def was_learner(self) -> bool:
+        return "catching up" in self.agent.stdout_path.read_text()
 
     def order(self, group: int, rank: int, order: str) -> None:
         draft = self._folder / "order"

@@ -42,14 +42,14 @@ def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_pa
 
 
 @pytest.mark.parametrize(("model", "ranks"), [("buffers", 1), ("buffers", 2), ("fsdp", 2)])
-def test_a_group_that_returns_runs_along(
+def test_a_group_that_returns_catches_up(
     spawn: Spawner, tmp_path: Path, model: str, ranks: int
 ) -> None:
     with Job(spawn, tmp_path, model, groups=2, ranks=ranks, EVERSTEP_JOIN="run_along") as job:
         job.until_whole()
         job.kill(group=1)
         job.until_whole()
-    assert job.has_run_along
+    assert job.was_learner
 
 
 @pytest.mark.parametrize("join", ["wait", "run_along"])

@@ -187,8 +187,9 @@ def main() -> None:
                     "spoiled_kernels": fakegpu.spoiled_kernels(),
                     "waits": [wait.place for wait in waits],
                 }
-                # A group that runs along has neither the others' weights nor a part in their steps.
-                line = "runs along" if result.ran_along else json.dumps(report)
+                # A group that is catching up has neither the others' weights nor a part in their
+                # steps.
+                line = "catching up" if result.ran_along else json.dumps(report)
                 sys.stdout.write(line + "\n")
                 # A group that starts again needs the cores more than these steps do.
                 if result.participants < GROUPS:

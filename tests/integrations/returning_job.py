@@ -1,6 +1,6 @@
 """A trainer's script whose group 0 dies and returns several times: `returning_job.py TRAINER FOLDER`.
 
-It gives Everstep no argument, so the other group trains on, and the one that returns runs along.
+It gives Everstep no argument, so the other group trains on, and the one that returns catches up.
 Epochs, validations and checkpoints come every few steps, so that each return meets some of them.
 """
 

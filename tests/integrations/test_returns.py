@@ -18,7 +18,7 @@ DEADLINE_S = 500.0
 
 
 @pytest.mark.parametrize("trainer", returning_job.TRAINERS)
-def test_a_group_that_has_run_along_trains_validates_and_ends_as_the_other_does(
+def test_a_group_that_has_caught_up_trains_validates_and_ends_as_the_other_does(
     spawn: Spawner, tmp_path: Path, trainer: str
 ) -> None:
     if importlib.util.find_spec(trainer) is None:

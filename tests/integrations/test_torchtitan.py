@@ -291,7 +291,7 @@ def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_group_that_returns_runs_along_while_the_other_trains_on(
+def test_a_group_that_returns_catches_up_while_the_other_trains_on(
     spawn: Spawner, tmp_path: Path, ranks: int
 ) -> None:
     options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--max-restarts", "1"]

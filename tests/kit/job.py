@@ -338,7 +338,7 @@ def digests(members: list[Running]) -> Iterator[tuple[str, set[str]]]:
     found: dict[str, set[str]] = {}
     for member in members:
         for report in member.steps:
-            # The weights of a group that runs along may be some steps old.
+            # The weights of a group that is catching up may be some steps old.
             if report["committed"] and not report.get("ran_along"):
                 found.setdefault(report["lineage"], set()).add(report["digest"])
     yield from found.items()

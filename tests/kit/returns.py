@@ -26,7 +26,7 @@ class Life:
     seen: object = None
 
     @property
-    def steps_along(self):
+    def catch_up_steps(self):
         return [step for step, committed, _, ran_along in self.steps if committed and ran_along]
 
     def assert_lost_no_step(self):

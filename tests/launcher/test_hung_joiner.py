@@ -1,4 +1,4 @@
-"""`everstep stop` and a drain end, although a group that runs along hangs."""
+"""`everstep stop` and a drain end, although a group that is catching up hangs."""
 
 import re
 
@@ -20,7 +20,7 @@ __all__ = ["lighthouse"]
 pytestmark = pytest.mark.soak
 
 # After a restart, group 1 hangs in the given pass of its process. It spoils its weights in each step,
-# so it still runs along then.
+# so it is still catching up then.
 TRAIN = """
 import os, pathlib, sys, threading, time
 import torch

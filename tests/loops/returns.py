@@ -119,7 +119,7 @@ def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     """
     folder.mkdir()
     on = Processes(has_process_group=loop == "torchs_ddp_inside")
-    # These loops do not call `manager.steps()`. They run along as they do in automatic groups.
+    # These loops do not call `manager.steps()`. They catch up as they do in automatic groups.
     stayed, *returned = run_groups(2, _script, loop, dies_at, folder, on=on, join="run_along")
-    # A group has no result if the job ends while it still runs along.
+    # A group has no result if the job ends while it is still catching up.
     return stayed, returned[0] if returned else Life()

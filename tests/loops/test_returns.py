@@ -1,4 +1,4 @@
-"""Every loop goes through a kill and a return, with the default names. The group runs along."""
+"""Every loop goes through a kill and a return, with the default names. The group catches up."""
 
 import pytest
 import torch

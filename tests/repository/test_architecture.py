@@ -116,7 +116,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     ),
     (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "machine.position.call = 1"),
     (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
-    (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.along.mode = mode"),
+    (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.catch_up_hooks.mode = mode"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "train/a.py", "with runtime.changed: pass"),
     (

@@ -36,7 +36,7 @@ class Size:
     steps: int
     agents: bool = False
     outages: bool = False
-    runs_along: bool = False
+    allows_catch_up: bool = False
     has_gpus: bool = False
     has_long_steps: bool = False
     failover: bool = False
@@ -51,7 +51,7 @@ class Size:
             "groups": groups,
             "ranks": ranks,
             "replica_type": replica_type,
-            "runs_along": self.runs_along,
+            "allows_catch_up": self.allows_catch_up,
             "has_gpus": self.has_gpus,
             "has_gradients": self.has_gradients,
         }
@@ -95,7 +95,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     parser.add_argument(
         "--minutes", action="store_true", help="steps take up to 5 minutes, and transfers up to 30"
     )
-    parser.add_argument("--runs-along", action="store_true", help="groups that return run along")
+    parser.add_argument("--catch-up", action="store_true", help="groups that return catch up")
     parser.add_argument(
         "--gpus", action="store_true", help="an abort may spoil the reductions of other members"
     )
@@ -121,7 +121,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         args.steps,
         args.agents,
         args.outages,
-        args.runs_along,
+        args.catch_up,
         args.gpus,
         args.minutes,
         args.failover,
@@ -138,7 +138,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
 def _refuse_unused_options(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     """Exit with an error if an option is given that this kind of schedule would ignore."""
     of_seeds = {"seed", "seeds", "jobs", "trace"}
-    of_members = of_seeds | {"groups", "agents", "runs_along", "gpus", "gradients"}
+    of_members = of_seeds | {"groups", "agents", "catch_up", "gpus", "gradients"}
     if args.rendezvous and args.nodes >= SCALE_GROUPS_MIN:
         kind, used = f"--nodes {args.nodes}", {"rendezvous", "nodes"}
     elif args.rendezvous:
@@ -196,8 +196,8 @@ def _how_to_reproduce(world: World) -> str:
     else:
         kind = f"--steps {world.steps}"
     size = f"--groups {world.groups}{ranks} {kind}{agents}"
-    if world.runs_along:
-        size += " --runs-along"
+    if world.allows_catch_up:
+        size += " --catch-up"
     if world.has_gpus:
         size += " --gpus"
     if world.has_gradients:

@@ -1,7 +1,7 @@
 """What a learner's training thread does in the virtual world (engine/joining/catching_up.py).
 
 Its weights are wrong until some pieces have come, one in each step. Which bytes travel is not in
-this world: tests/engine/step/test_running_along.py has that.
+this world: tests/engine/step/test_catching_up.py has that.
 """
 
 import enum
@@ -20,7 +20,7 @@ PIECES_MAX = 3
 
 
 class Trouble(enum.Enum):
-    """What goes wrong for every group that runs along in a schedule."""
+    """What goes wrong for every group that is catching up in a schedule."""
 
     NONE = enum.auto()
     DONOR_RAISES = enum.auto()

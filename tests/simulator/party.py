@@ -58,10 +58,10 @@ class Party(abc.ABC):
 
         def ready() -> None:
             self._is_ready = True
-            late_s = self._world.delay_of_running_along(self.name)
-            self.feed(ReadyToJoin(runs_along=self._world.runs_along and not late_s))
+            late_s = self._world.delay_of_allowing_catch_up(self.name)
+            self.feed(ReadyToJoin(allows_catch_up=self._world.allows_catch_up and not late_s))
             if late_s:
-                self._world.after(late_s, lambda: self.feed(ReadyToJoin(runs_along=True)))
+                self._world.after(late_s, lambda: self.feed(ReadyToJoin(allows_catch_up=True)))
 
         self._world.after_delay("startup", ready)
 

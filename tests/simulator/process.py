@@ -112,8 +112,8 @@ class Process(Trainer):
 
     def _must_end(self, claim: Claim) -> bool:
         """It is to found a history with what a transfer that did not end has left of its weights."""
-        if claim.lineage is not None and self._runs_along:
-            raise Violation(f"P1 {self.name} claims {claim.lineage} while it runs along")
+        if claim.lineage is not None and self._is_catching_up:
+            raise Violation(f"P1 {self.name} claims {claim.lineage} while it catches up")
         return claim.lineage is not None and self.is_torn
 
     def _new_batch(self, *, is_evicted: bool = False) -> None:
@@ -145,7 +145,7 @@ class Process(Trainer):
             seconds = self._world.compute_s(replica.step) / script.units_of(replica.step)
             self.wait_for(("compute",), seconds, computed)
             return
-        if not self._runs_along:
+        if not self._is_catching_up:
             self._world.checkers.contributes(self.name, self.weights)
         self._reduce_next(quorum, self._batch, self._computed)
 

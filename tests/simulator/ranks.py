@@ -217,7 +217,7 @@ class RankParty(GroupRank):
             case Build(quorum, claim):
                 self._world.faults.reached("Build", self)
                 if claim.lineage is not None and self.is_torn:
-                    # It is to found a history with what it has got by running along.
+                    # It is to found a history with what it has fetched as a learner.
                     self._world.exited(self)
                     return False
                 self._issued_in = quorum.id

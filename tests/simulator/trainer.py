@@ -318,7 +318,7 @@ class Trainer(Party):
 
         # The reduction overwrites what an earlier one has left in the buffer.
         self._in_buffers.pop(unit, None)
-        brought = None if self._runs_along else batch
+        brought = None if self._is_catching_up else batch
         value = (self.replica.lineage, self.replica.attempt, unit, brought)
         on_gradients = note_in_buffer if self._is_of_gradients(unit) else None
         self._collect(quorum, f"reduce {unit}", value, done, on_gradients)
@@ -391,7 +391,7 @@ class Trainer(Party):
         )
 
     def _issue_vote(self, quorum: Quorum, cast: VoteCast) -> None:
-        self._differs = not self._runs_along and self._world.faults.wants_difference()
+        self._differs = not self._is_catching_up and self._world.faults.wants_difference()
         # On GPUs, a vote that may change the members asks for a full comparison (step/voter.py).
         asks_to_compare = self._world.has_gpus and cast.proposal != quorum.id
         value = (
@@ -402,7 +402,7 @@ class Trainer(Party):
             self._differs or asks_to_compare,
             self._turn,
             cast.stage,
-            self._runs_along,
+            self._is_catching_up,
         )
 
         def voted(values: Sequence[object]) -> None:
@@ -418,7 +418,7 @@ class Trainer(Party):
                 raise Violation(f"P2 a learner aborts a step of quorum {quorum.id}")
             said = tuple(vote[6] for vote in votes if vote[6] is not None)
             if len(said) not in (0, len(votes)):
-                raise Violation(f"P3 the members of {quorum.id} disagree on who runs along")
+                raise Violation(f"P3 the members of {quorum.id} disagree on who catches up")
             ended = VoteEnded(quorum.id, is_ok, min(proposals), max(proposals), are_equal, said)
             self._report(ended)
 
@@ -438,14 +438,14 @@ class Trainer(Party):
             self._report(Compared(quorum.id, fate if is_odd else Difference.NONE, "as drawn"))
 
         self._world.faults.reached("Compare", self)
-        self._issue(quorum, "compare", None if self._runs_along else differs, compared)
+        self._issue(quorum, "compare", None if self._is_catching_up else differs, compared)
 
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
-        if move.runs_along and self._world.trouble is Trouble.DONOR_RAISES:
+        if move.as_learner and self._world.trouble is Trouble.DONOR_RAISES:
             self._report(StepAside(move.quorum.id, Setback.NOT_SERVED, "the donor has raised"))
             return
-        self._is_entry = move.runs_along
+        self._is_entry = move.as_learner
         self._world.transfer_type(
             self, self._world, move, lambda weights: self._fetched_all(move, weights)
         ).start()
@@ -554,11 +554,11 @@ class Trainer(Party):
     # ---- a learner
 
     @property
-    def _runs_along(self) -> bool:
+    def _is_catching_up(self) -> bool:
         return self._catch_up is not None and bool(self.replica.is_learner)
 
     def _note_full_member(self) -> None:
-        """Between two steps: a rank that has run along, and holds the state now, must have it."""
+        """Between two steps: a rank that was a learner, and holds the state now, must have it."""
         replica = self.replica
         is_unbroken = replica.evictions == self._entered_after
         if self._catch_up is None or not replica.holds_state or not is_unbroken:
@@ -576,5 +576,5 @@ class Trainer(Party):
         elif self._world.trouble is Trouble.WEIGHTS_STAY_WRONG:
             self.weights = Weights(TORN, self.weights.step)
         too_few = len(units[0].batches) < self._world.lighthouse.config.min_replicas
-        if self._world.runs_along and too_few:
+        if self._world.allows_catch_up and too_few:
             raise Violation(f"P1 step {lineage.step} commits with fewer than min_replicas")

@@ -91,7 +91,7 @@ class World:
         process_type: type[Process] = Process,
         transfer_type: type[Transfer] = Transfer,
         lighthouse_node_type: type[LighthouseNode] = LighthouseNode,
-        runs_along: bool = False,
+        allows_catch_up: bool = False,
         allows_within_s: float = 0.0,
         trouble: Trouble = Trouble.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
@@ -122,7 +122,7 @@ class World:
         self.lighthouse_type = lighthouse_type
         self.process_type = process_type
         self.transfer_type = transfer_type
-        self.runs_along = runs_along
+        self.allows_catch_up = allows_catch_up
         # Reductions are kernels, whose abort may spoil the results of other members (network.py).
         self.has_gpus = has_gpus
         self.has_gradients = has_gradients
@@ -131,7 +131,7 @@ class World:
         self.has_relays = has_relays
         # These groups fail to build a process group with any other, though their hosts answer.
         self.cannot_build: set[str] = set()
-        # Each process allows running along only after it has joined, at most this much later.
+        # Each process allows catching up only after it has joined, at most this much later.
         self.allows_within_s = allows_within_s
         self.trouble = trouble
         self.catch_up_type = catch_up_type
@@ -266,8 +266,8 @@ class World:
 
     # ---- the schedule
 
-    def delay_of_running_along(self, name: str) -> float:
-        """Return how long after it is ready to join this process allows running along."""
+    def delay_of_allowing_catch_up(self, name: str) -> float:
+        """Return how long after it is ready to join this process allows catching up."""
         return self.allows_within_s * random.Random(f"allows {self.seed} {name}").random()
 
     def start_process(self, replica_id: str) -> None:

@@ -79,7 +79,7 @@ class Vote(NamedTuple):
     # How many groups contribute to the step.
     groups: int = 1
     is_committed: bool = True
-    # False while the worker contributes nothing: it runs along, or was left out of the quorum.
+    # False while the worker contributes nothing: it is catching up, or was left out of the quorum.
     counts: bool = True
 
 

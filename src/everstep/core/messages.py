@@ -314,7 +314,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     full_pace: FullPace = FullPace()
     # By its schedule, the job should have a checkpoint that is at most this old. 0 says nothing.
     save_expected_s_ago: Seconds = 0.0
-    # As `Hello.lends_at`, from a member that has allowed running along only after its first Hello.
+    # As `Hello.lends_at`, from a member that has allowed catching up only after its first Hello.
     lends_at: tuple[str, ...] = ()
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""

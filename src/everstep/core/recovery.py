@@ -4,7 +4,7 @@ In a quorum's first collective, the *barrier*, each member sends all others a Cl
 state it has. From these claims every member computes the same RecoveryPlan (rule T1 of
 docs/internals/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
 
-A joiner that runs along takes part in steps while it still fetches the state (member/learners.py).
+A joiner that catches up takes part in steps while it still fetches the state (member/learners.py).
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
 position in the quorum.
 
@@ -51,15 +51,16 @@ class Claim(msgspec.Struct, frozen=True):
     lineage: Lineage | None
     attempt: int
     units: int = 0
-    # The member can run along, or let others do so (core/member/learners.py).
-    runs_along: bool = False
-    # The member ran along in the previous quorum, and keeps what it fetched. Its `lineage` is None.
+    # The member can catch up, or let others do so (core/member/learners.py).
+    allows_catch_up: bool = msgspec.field(default=False, name="runs_along")
+    # The member was a learner in the previous quorum, and keeps what it fetched. Its `lineage` is
+    # None.
     is_learner: bool = False
     # The member lacks the current state, but still has the state of an earlier step in memory.
     has_older_state: bool = False
     min_replicas: int = 1
     # The longest time that its script has lately computed between two collectives, or 0. A joiner
-    # that runs along compares its own first steps with this, to see if it slows the others down.
+    # that catches up compares its own first steps with this, to see if it slows the others down.
     pace_s: float = 0.0
     # Its transport can serve a state that is still arriving. A script's own transport cannot.
     can_relay: bool = False
@@ -77,9 +78,9 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     holders: tuple[int, ...]
     # The highest `units` of the holders. Every member has that many when the barrier ends.
     units: int = 0
-    # Maps each rank that runs along to its only donor. A rank that begins to run along is in
-    # `source_of` too, since it fetches a part of the state before its first step. A rank that ran
-    # along in the previous quorum has done that already, and is only here.
+    # Maps each rank that catches up to its only donor. A rank that begins to catch up is in
+    # `source_of` too, since it fetches a part of the state before its first step. A rank that was a
+    # learner in the previous quorum has done that already, and is only here.
     learners: dict[int, int] = {}
     # The highest `pace_s` of the holders.
     pace_s: float = 0.0
@@ -133,12 +134,12 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
         raise LocalProtocolError("a member without state enters in the middle of a step")
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
     donor_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
-    # A joiner that ran along in the previous quorum keeps what it fetched, and needs no source.
+    # A joiner that was a learner in the previous quorum keeps what it fetched, and needs no source.
     source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_learner}
-    all_run_along = _may_run_along(claims, reference.lineage, len(holders))
-    # A joiner that ran along keeps doing so. The other joiners all run along, or none does.
+    all_catch_up = _may_catch_up(claims, reference.lineage, len(holders))
+    # A joiner that was catching up keeps doing so. The other joiners all catch up, or none does.
     learners = {
-        rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_learner
+        rank: donor for rank, donor in donor_of.items() if all_catch_up or claims[rank].is_learner
     }
     is_tree = _needs_tree(claims, len(source_of), len(holders))
     if is_tree:
@@ -170,14 +171,14 @@ def _tree_of(holders: list[int], joiners: list[int], step: int, attempt: int) ->
     return {joiner: sources[index // FAN_OUT] for index, joiner in enumerate(joiners)}
 
 
-def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int) -> bool:
-    """Return whether the joiners run along (rule P1). If not, the quorum waits for the transfer.
+def _may_catch_up(claims: Sequence[Claim], lineage: Lineage, holder_count: int) -> bool:
+    """Return whether the joiners catch up (rule P1). If not, the quorum waits for the transfer.
 
     They do if every member's claim allows it, with these exceptions:
 
     - The history has no step yet, or the holders are too few to commit. Waiting then costs nothing.
     - There is just one holder, and a joiner has an older state. If the holder dies, that state is
-      the only one left, and running along would have overwritten it.
+      the only one left, and catching up would have overwritten it.
     - The joiners are a crowd. A learner cannot be a relay, so each holder would send many states,
       while most of the job's machines contribute nothing.
     """
@@ -188,7 +189,7 @@ def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int)
     risks_only_backup = holder_count == 1 and any(claim.has_older_state for claim in claims)
     if is_before_first_step or are_too_few or risks_only_backup:
         return False
-    return all(claim.runs_along for claim in claims)
+    return all(claim.allows_catch_up for claim in claims)
 
 
 class RecoveryOutcome(enum.IntEnum):

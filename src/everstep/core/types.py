@@ -299,7 +299,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     # A vote also says which proposal the member is ready to adopt. This is set only while VOTING.
     voted_for: QuorumId | None = None
     # The member reports no state, but may have voted in its last quorum. Either it has dropped its
-    # state since, or it ran along there as a learner (member/learners.py).
+    # state since, or it was a learner there (member/learners.py).
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
@@ -315,7 +315,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def never_had_state(self) -> bool:
-        """Whether the member has neither held the state nor run along in its current quorum.
+        """Whether the member has neither held the state nor been a learner in its current quorum.
 
         Such a member has never voted there. A commit needs every member's vote, so the quorum has
         committed no step.

@@ -82,7 +82,7 @@ class Advice:
         # An integration adds the packages whose collectives it means for this group's ranks alone.
         self.packages_within_group: set[str] = set()
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
-        self.has_named_running_along = False
+        self.has_suggested_catch_up = False
 
     def _warn(self, text: str, *values: object) -> None:
         self._participant.session.runtime.log.warning(text, *values)
@@ -132,7 +132,7 @@ class Advice:
         is_entry_vote = decision.why == SkipReason.BETWEEN_STEPS
         has_trained = self._has_last_step_committed if is_entry_vote else decision.committed
         if decision.lets_in and has_trained and join is JoinMode.UNCHOSEN:
-            self._name_running_along()
+            self._suggest_catch_up()
         self._has_last_step_committed = has_trained
 
     def expect_scaled_counts(self) -> None:
@@ -143,10 +143,10 @@ class Advice:
         """Note that these packages use torch's default group for this group's ranks on purpose."""
         self.packages_within_group.update(packages)
 
-    def _name_running_along(self) -> None:
+    def _suggest_catch_up(self) -> None:
         """Warn on the main rank that the members pause only because no join mode was chosen."""
-        if not self.has_named_running_along:
-            self.has_named_running_along = True
+        if not self.has_suggested_catch_up:
+            self.has_suggested_catch_up = True
             if self._is_main():
                 self._warn(_PAUSES_FOR_JOINER)
 

@@ -256,9 +256,9 @@ class EngineApi:
                 case Trait.IS_TRAINER:
                     engine.last_lines.belongs_to_trainer()
                 case Trait.MAY_CATCH_UP:
-                    engine.join_choice.prefer_running_along()
+                    engine.join_choice.prefer_catch_up()
                 case Trait.CANNOT_CATCH_UP:
-                    engine.join_choice.forbid_running_along()
+                    engine.join_choice.forbid_catch_up()
                 case Trait.SCALES_COUNTS:
                     engine.advice.expect_scaled_counts()
                 case Trait.SKIPS_NONFINITE:
@@ -298,9 +298,9 @@ class EngineApi:
         return self._participant.rank_name
 
     @property
-    def runs_along(self) -> bool:
+    def is_catching_up(self) -> bool:
         """Whether this group catches up in the current step."""
-        return self._participant.runs_along_now
+        return self._participant.is_catching_up
 
     @property
     def is_alone(self) -> bool:

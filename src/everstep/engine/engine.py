@@ -121,7 +121,7 @@ class Engine:
         comparison.rank_values = live_state.rank_values
         self.modules = WrappedModules(self.registry)
         self.rank_layout = RankLayout(
-            self.registry, comparison, runs_along=lambda: participant.runs_along_now
+            self.registry, comparison, is_catching_up=lambda: participant.is_catching_up
         )
         self.samples = SampleSources()
         live_state.register(
@@ -247,7 +247,7 @@ class Engine:
         if unit is Unit.EPOCH:
             self.warnings.loader_follows_job()
         # A learner's weights are inexact, and the script's rank 0 might save them.
-        self.join_choice.forbid_running_along()
+        self.join_choice.forbid_catch_up()
 
     def while_running(self, change: Callable[[], Undo]) -> None:
         """Make this change to torch whenever the Manager runs, and undo it at each end."""
@@ -300,7 +300,7 @@ class Engine:
         if is_on_purpose:
             self.participant.times.stop()
         try:
-            session.stepper.along.close()
+            session.stepper.catch_up_hooks.close()
             session.recovery.close()
             runtime.has_finished = has_finished
             try:
@@ -333,14 +333,14 @@ class Engine:
     def end_block(self, error: BaseException | None) -> None:
         """Call `end` when the Manager's `with` block ends.
 
-        A group that runs along may still have *inexact* weights, which differ from the job's. The
-        script's code after the block must not use those. So if the block ends without an error
+        A group that is catching up may still have *inexact* weights, which differ from the job's.
+        The script's code after the block must not use those. So if the block ends without an error
         while the weights are inexact, this raises GroupDrained.
         """
         if not self.participant.is_running:
             return
         session = self.participant.session
-        ends_without_state = error is None and session.stepper.along.is_inexact
+        ends_without_state = error is None and session.stepper.catch_up_hooks.is_inexact
         if ends_without_state:
             session.runtime.log.warning(_ENDS_WITHOUT_STATE)
         self.end(error, has_finished=error is None)
@@ -396,8 +396,8 @@ class Engine:
         self.stale_gradients.backward_runs()
         self.reduce(reduction)
         self.listeners.tell(Listener.gradients_are_reduced)
-        # The gradients of a group that runs along do not count anyway.
-        if not self.stale_gradients.are_stale or self.participant.runs_along_now:
+        # The gradients of a group that is catching up do not count anyway.
+        if not self.stale_gradients.are_stale or self.participant.is_catching_up:
             return
         lineage = self.participant.session.runtime.view().lineage
         # Before a history's first step, `init_sync` copies weights that the groups usually share.
@@ -437,7 +437,8 @@ class Engine:
 
         Every rank of every member must call this at the same place. It returns the values of the
         members that have delivered one, in the order of their ranks. An empty value is none, and
-        neither is that of a group that runs along. If the step commits, all got the same result.
+        neither is that of a group that is catching up. If the step commits, all got the same
+        result.
         """
         self.loop.before_reduction()
         if not self._machine.takes_part:
@@ -538,14 +539,14 @@ class Engine:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         machine = self._machine
         self.loop.before_vote(turn, may_commit=not objection)
-        runs_along = self.participant.runs_along_now
+        is_catching_up = self.participant.is_catching_up
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now. It is an error if the script has still not registered all its parts.
-        # Exception: a group that runs along or takes no part may register a part later.
-        self.live_state.drop_recovered(may_lack_parts=runs_along or not machine.takes_part)
+        # Exception: a group that is catching up or takes no part may register a part later.
+        self.live_state.drop_recovered(may_lack_parts=is_catching_up or not machine.takes_part)
         self.listeners.tell(Listener.before_vote, turn)
         # If other groups make more backward passes in this step, take part in their reductions.
-        self.uneven_passes.close(holds_state=not runs_along)
+        self.uneven_passes.close(holds_state=not is_catching_up)
         if needs_gradients:
             self.modules.average_gradients()
         self.modules.flush()
@@ -600,20 +601,20 @@ class Engine:
         self.uneven_passes.step_decided(is_committed=result.committed)
         self.modules.step_decided(keeps_buffers=result.committed or step.is_skipped)
         self.samples.step_decided(result, is_skipped=step.is_skipped)
-        # Compare the weights between this group's ranks. A group that runs along skips that, since
-        # its ranks fetch the state at different speeds. `step_committed` numbers the steps from
-        # 0, whereas `result.step` is 1 after the first commit.
+        # Compare the weights between this group's ranks. A group that is catching up skips that,
+        # since its ranks fetch the state at different speeds. `step_committed` numbers the steps
+        # from 0, whereas `result.step` is 1 after the first commit.
         if result.committed and not result.ran_along:
             self.rank_layout.step_committed(result.step - 1)
 
     def script_differs(self, text: str) -> None:
         """React to this group's script doing something else than the others. `text` says what.
 
-        A group that runs along leaves the quorum. A group in which no step may begin does
+        A group that is catching up leaves the quorum. A group in which no step may begin does
         nothing. Any other group raises ConfigError.
         """
-        if self.participant.runs_along_now:
-            self.participant.session.stepper.along.step_aside(text)
+        if self.participant.is_catching_up:
+            self.participant.session.stepper.catch_up_hooks.step_aside(text)
         elif self._machine.may_begin_step:
             raise ConfigError(text)
 

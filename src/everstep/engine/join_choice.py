@@ -22,37 +22,37 @@ class JoinChoice(Listener):
         self._comparison = comparison
         self._mode = mode
 
-    def prefer_running_along(self) -> None:
-        """Let groups run along, unless a mode is chosen: the script is known to be fit for it."""
+    def prefer_catch_up(self) -> None:
+        """Let groups catch up, unless a mode is chosen: the script is known to be fit for it."""
         if self._mode is JoinMode.UNCHOSEN:
             self._mode = JoinMode.RUN_ALONG
             if self._participant.is_running and self._participant.has_ever_begun:
-                self._participant.session.stepper.along.allow_after_joining()
+                self._participant.session.stepper.catch_up_hooks.allow_after_joining()
 
-    def forbid_running_along(self) -> None:
+    def forbid_catch_up(self) -> None:
         """Make the members wait for each joiner. Call this before the first step."""
         self._mode = JoinMode.WAIT
 
     @property
-    def _may_run_along(self) -> bool:
-        return self._participant.session.can_run_along and self._mode is not JoinMode.WAIT
+    def _may_catch_up(self) -> bool:
+        return self._participant.session.can_catch_up and self._mode is not JoinMode.WAIT
 
     def session_begins(self) -> None:
-        if self._may_run_along:
+        if self._may_catch_up:
             # If the job is running already, the first forward pass fetches the job's weights.
             self._participant.session.recovery.first_weights.watch_forward_passes()
 
     def before_step_begins(self) -> None:
         if self._participant.has_ever_begun:
             return
-        if self._may_run_along:
+        if self._may_catch_up:
             self._allow_learners()
         for optimizer in self._live_state.registry.wrapped_optimizers.values():
             optimizer.prepare()
 
     def _allow_learners(self) -> None:
         from everstep.engine.joining.catching_up import CatchUp
-        from everstep.engine.step.running_along import RunningAlong
+        from everstep.engine.step.catch_up_hooks import CatchUpHooks
 
         session = self._participant.session
         runtime, recovery = session.runtime, session.recovery
@@ -60,4 +60,4 @@ class JoinChoice(Listener):
             runtime, self._live_state, self._comparison, recovery.fetches, recovery.first_weights
         )
         recovery.held.learn_with(catch_up)
-        session.stepper.use_for_learners(RunningAlong(runtime, recovery, catch_up, self._mode))
+        session.stepper.use_for_learners(CatchUpHooks(runtime, recovery, catch_up, self._mode))

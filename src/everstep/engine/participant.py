@@ -132,9 +132,9 @@ class Participant:
         return self.has_ever_begun and self.session.finds_itself_left_out
 
     @property
-    def runs_along_now(self) -> bool:
-        """Whether this group runs along in the current step."""
-        return self._latest is not None and self._latest.stepper.along.is_learner
+    def is_catching_up(self) -> bool:
+        """Whether this group is catching up in the current step."""
+        return self._latest is not None and self._latest.stepper.catch_up_hooks.is_learner
 
     @property
     def is_between_steps(self) -> bool:
@@ -173,8 +173,8 @@ class Participant:
 
     def drop_out_if_learner(self, why: str) -> None:
         """Leave the quorum if this group is catching up, and enter again at a later step."""
-        if self.runs_along_now:
-            self.session.stepper.along.step_aside(why, Setback.LATE)
+        if self.is_catching_up:
+            self.session.stepper.catch_up_hooks.step_aside(why, Setback.LATE)
 
     def pause(self, seconds: float) -> None:
         """Wait, but no longer than this group is in the job."""
@@ -238,7 +238,7 @@ class Participant:
         Each is named `replica#incarnation`. Within a step, every rank returns the groups that began
         the step, even if one has died since.
 
-        A group that runs along is not in the list. It poses as the last member of the list, and
+        A group that is catching up is not in the list. It poses as the last member of the list, and
         returns that member's name as its own. Its script then makes as many passes as that member.
         """
         begun = self.session.stepper.current_beginning()

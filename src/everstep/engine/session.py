@@ -26,8 +26,8 @@ class Session:
     at_end: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     @property
-    def can_run_along(self) -> bool:
-        """Whether groups can run along. Only HttpTransport can serve a state during training."""
+    def can_catch_up(self) -> bool:
+        """Whether groups can catch up. Only HttpTransport can serve a state during training."""
         return self.runtime.has_lighthouse and type(self.runtime.transport) is HttpTransport
 
     @property

@@ -67,7 +67,9 @@ class StepWarnings(Listener):
             if participant.commits >= self._unregistered.due_at:
                 self._unregistered.look()
         self._advice.step_decided(
-            result, has_script_reduction=step.has_script_reduction, join=session.stepper.along.mode
+            result,
+            has_script_reduction=step.has_script_reduction,
+            join=session.stepper.catch_up_hooks.mode,
         )
         self.same_batches.step_decided(result, participant.member)
 
@@ -77,12 +79,13 @@ class StepWarnings(Listener):
 
     def state_dict(self) -> dict[str, object]:
         return {
-            "has_named_running_along": self._advice.has_named_running_along,
+            # Checkpoints have this key, in which "running along" means catching up.
+            "has_named_running_along": self._advice.has_suggested_catch_up,
             "named_unregistered": self._unregistered.named,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # Each history gives these warnings once.
         if not self._live_state.is_from_checkpoint:
-            self._advice.has_named_running_along = state.get("has_named_running_along", False)
+            self._advice.has_suggested_catch_up = state.get("has_named_running_along", False)
             self._unregistered.named = list(state.get("named_unregistered", ()))

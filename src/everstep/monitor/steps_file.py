@@ -96,8 +96,8 @@ class StepsFile:
     def disown_steps(self, step: int) -> None:
         """Let this start count as one without progress, since its machine is suspect.
 
-        Otherwise the steps that it has only run along in would buy it a restart each time. `step`
-        is the job's step number.
+        Otherwise the steps in which it was only catching up would buy it a restart each time.
+        `step` is the job's step number.
         """
         self._steps = 0
         self._write(_FIELDS.pack(0, step, False), offset=0)

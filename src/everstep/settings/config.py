@@ -60,7 +60,7 @@ class JoinMode(enum.Enum):
     WAIT = "wait"
     # Nobody has chosen. The members pause, since the script may be written for release 0.2.0, in
     # which every committed step counts on every group. This becomes RUN_ALONG as soon as the
-    # script is known to be newer (`JoinChoice.prefer_running_along`).
+    # script is known to be newer (`JoinChoice.prefer_catch_up`).
     UNCHOSEN = ""
 
 

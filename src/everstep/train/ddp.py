@@ -220,10 +220,10 @@ class DistributedDataParallel(TorchsWrapper):
     ) -> dict[str, Any]:
         """Return this group's buffers whose shape differs from the job's, such as a cached mask.
 
-        torch refuses to load a tensor of another shape. While the group runs along, it keeps its
+        torch refuses to load a tensor of another shape. While the group catches up, it keeps its
         own buffer instead. At any other time the result is empty.
         """
-        if not self._engine.runs_along:
+        if not self._engine.is_catching_up:
             return {}
         buffers = dict(self.module.named_buffers()).keys() & local_state.keys()
         return {

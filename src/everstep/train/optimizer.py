@@ -186,8 +186,8 @@ class Optimizer(torch.optim.Optimizer):
     def _check_kind(self) -> None:
         """Raise ConfigError if the job's optimizer state did not fit this optimizer.
 
-        Only a group that takes full part in this step raises the error. A joiner that still runs
-        along leaves the quorum instead.
+        Only a group that takes full part in this step raises the error. A joiner that is still
+        catching up leaves the quorum instead.
         """
         if self._has_refused_job_state or self._scheduler_states.lacks_required:
             self._engine.script_differs(

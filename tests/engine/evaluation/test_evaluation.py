@@ -151,7 +151,7 @@ def test_a_drained_group_waits_for_nobody_and_one_group_is_the_main_one():
     assert run_groups(2, script, join="run_along") == [False, True]
 
 
-# ---- a group that runs along
+# ---- a group that is catching up
 
 
 def validates_by_its_own_count(run):
@@ -167,13 +167,13 @@ def validates_by_its_own_count(run):
 
 
 @pytest.mark.parametrize("on", [None, Processes(ranks=2)], ids=["one rank", "two ranks"])
-def test_a_group_that_runs_along_and_validates_alone_lets_the_others_go_on(on):
+def test_a_group_that_catches_up_and_validates_alone_lets_the_others_go_on(on):
     lives = with_a_return(validates_by_its_own_count, on=on, collective_timeout_s=70)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 
 
-def test_a_group_that_runs_along_waits_for_a_long_validation_of_the_others():
+def test_a_group_that_catches_up_waits_for_a_long_validation_of_the_others():
     def script(run):
         model, optimizer = wrap(run.manager, torch.nn.Linear(1, 1))
         heard = {}
@@ -186,7 +186,7 @@ def test_a_group_that_runs_along_waits_for_a_long_validation_of_the_others():
         return heard
 
     _, returned = with_a_return(script)
-    assert 1.0 in [returned.seen[step] for step in returned.steps_along]
+    assert 1.0 in [returned.seen[step] for step in returned.catch_up_steps]
 
 
 def test_a_group_that_has_stepped_aside_and_is_back_expects_nothing_of_its_former_step():
@@ -201,7 +201,7 @@ def test_a_group_that_has_stepped_aside_and_is_back_expects_nothing_of_its_forme
             if step >= run.end:
                 break
             assert run.manager.evaluate([1.0, 2.0], float) == 3
-            objects = run.has_returned and not run.life.steps_along
+            objects = run.has_returned and not run.life.catch_up_steps
             if objects:
                 run.manager.report_error(ValueError("this makes the group step aside"))
             run.note(make_step(model, optimizer, run.batch(2, 1)))

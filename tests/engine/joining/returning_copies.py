@@ -59,7 +59,7 @@ def train(run, device="cpu", on_save=lambda: None):
     lines = "\n".join(
         line
         for line in said
-        if re.search(r"\] (recovered|fetched|caught up)", line) and "runs_along=yes" not in line
+        if re.search(r"\] (recovered|fetched|caught up)", line) and "catching_up=yes" not in line
     )
     return Seen(
         weights=[weight.detach().cpu() for weight in net.parameters()],

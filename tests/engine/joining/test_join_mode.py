@@ -1,4 +1,4 @@
-"""Without `join=`, groups run along unless the script may be one of release 0.2.0."""
+"""Without `join=`, groups catch up unless the script may be one of release 0.2.0."""
 
 import itertools
 import logging
@@ -16,7 +16,7 @@ from tests.kit.returns import DIES_AFTER, said, with_a_return
 TWO_RANKS = Processes(ranks=2, environment={"EVERSTEP_JOIN": ""})
 HINT = 'join="run_along"'
 FETCH = "fetched the weights"
-# The state of a net of this width is fetched before a group joins, if the group is to run along.
+# The state of a net of this width is fetched before a group joins, if the group is to catch up.
 WIDTH = 512
 
 
@@ -67,39 +67,39 @@ def as_for_0_2_0(run, before=does_nothing):
 @pytest.mark.parametrize(
     "before", [does_nothing, prints_the_step, evaluates, probes_with_gradients]
 )
-def test_a_loop_over_steps_runs_along_whatever_comes_before_it(before, caplog):
+def test_a_loop_over_steps_catches_up_whatever_comes_before_it(before, caplog):
     stayed, returned = with_a_return(over_steps, before, join=None)
     stayed.assert_lost_no_step()
-    assert returned.steps_along
+    assert returned.catch_up_steps
     assert_same_weights([stayed.seen, returned.seen])
     assert said(caplog, FETCH, logging.DEBUG)
     assert not said(caplog, HINT)
 
 
-def test_all_ranks_run_along_in_groups_that_join_before_their_loop_over_steps():
+def test_all_ranks_catch_up_in_groups_that_join_before_their_loop_over_steps():
     lives = with_a_return(over_steps, prints_the_step, join=None, on=TWO_RANKS)
-    assert lives[2].steps_along == lives[3].steps_along != []
+    assert lives[2].catch_up_steps == lives[3].catch_up_steps != []
     assert_same_weights([life.seen for life in lives])
 
 
 @pytest.mark.parametrize("before", [does_nothing, evaluates])
 def test_any_other_loop_is_waited_for_and_gets_no_weights_before_it_joins(before, caplog):
     stayed, returned = with_a_return(as_for_0_2_0, before, join=None)
-    assert not returned.steps_along
+    assert not returned.catch_up_steps
     assert_same_weights([stayed.seen, returned.seen])
     assert not said(caplog, FETCH, logging.DEBUG)
     assert len(said(caplog, HINT, logging.WARNING)) == 1
 
 
-def test_any_loop_runs_along_in_automatic_groups(monkeypatch, caplog):
+def test_any_loop_catches_up_in_automatic_groups(monkeypatch, caplog):
     monkeypatch.setenv("EVERSTEP_GROUPING", "automatic")
     _, returned = with_a_return(as_for_0_2_0, join=None)
-    assert returned.steps_along
+    assert returned.catch_up_steps
     assert not said(caplog, HINT)
 
 
 @pytest.mark.parametrize(
-    ("script", "join", "variable", "runs_along"),
+    ("script", "join", "variable", "catches_up"),
     [
         (over_steps, "wait", "", False),
         (over_steps, None, '"wait"\r', False),
@@ -108,10 +108,10 @@ def test_any_loop_runs_along_in_automatic_groups(monkeypatch, caplog):
         (as_for_0_2_0, None, "run_along", True),
     ],
 )
-def test_a_choice_holds_and_gets_no_advice(script, join, variable, runs_along, monkeypatch, caplog):
+def test_a_choice_holds_and_gets_no_advice(script, join, variable, catches_up, monkeypatch, caplog):
     monkeypatch.setenv("EVERSTEP_JOIN", variable)
     _, returned = with_a_return(script, prints_the_step, join=join)
-    assert bool(returned.steps_along) is runs_along
+    assert bool(returned.catch_up_steps) is catches_up
     assert not said(caplog, HINT)
 
 
@@ -143,17 +143,17 @@ def dies_in_turn(manager, group, folder):
             raise Crash
 
 
-def test_running_along_is_named_once_in_a_job_whichever_group_is_main(tmp_path):
+def test_catching_up_is_named_once_in_a_job_whichever_group_is_main(tmp_path):
     run_groups(2, dies_in_turn, tmp_path, on=TWO_RANKS)
     assert (tmp_path / "log").read_text().count(HINT) == 1
 
 
-def test_running_along_is_not_named_with_a_transport_that_cannot(caplog):
+def test_catching_up_is_not_named_with_a_transport_that_cannot(caplog):
     with_a_return(as_for_0_2_0, join=None, recovery_transport="process_group")
     assert not said(caplog, HINT)
 
 
-def test_running_along_is_not_named_where_the_others_are_too_few_to_train(caplog):
+def test_catching_up_is_not_named_where_the_others_are_too_few_to_train(caplog):
     def script(run):
         model, optimizer = wrap(run.manager, nn.Linear(4, 1))
         while run.manager.current_step() < DIES_AFTER + 3:
@@ -176,5 +176,5 @@ def test_local_sgd_is_waited_for_and_gets_no_advice(calls_steps, caplog):
                 return
 
     _, returned = with_a_return(script, join=None)
-    assert not returned.steps_along
+    assert not returned.catch_up_steps
     assert not said(caplog, HINT)

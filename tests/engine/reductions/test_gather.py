@@ -37,7 +37,7 @@ def test_a_group_that_is_dead_or_catches_up_delivers_no_value():
 
     survivor, returned = with_a_return(loop)
     survivor.assert_lost_no_step()
-    assert returned.steps_along
+    assert returned.catch_up_steps
 
 
 def only_rank_0_has_values(manager, group):

@@ -152,5 +152,5 @@ def test_plain_values_that_a_group_registers_after_its_first_step_are_taken_over
         return counter.count
 
     stayed, returned = with_a_return(script)
-    assert returned.steps_along
+    assert returned.catch_up_steps
     assert returned.seen == stayed.seen

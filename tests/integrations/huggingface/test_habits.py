@@ -71,7 +71,7 @@ def test_the_totals_count_each_trained_sample_once_through_a_return(spawn, tmp_p
     (steps,) = set(told(tmp_path, "ended"))
     first, second = told(tmp_path, "tokens")
     assert first == second
-    # What a group draws while it runs along is not trained on.
+    # What a group draws while it catches up is not trained on.
     samples = round(told(tmp_path, "epoch")[0] * 48)
     assert 2 * steps < samples < 4 * steps
     assert first == [samples * TOKENS_IN_SAMPLE] * 2

@@ -62,7 +62,7 @@ class RecordingSampler(es.DistributedSampler):
                 "member": member,
                 "step": batch.step + 1,
                 "attempt": batch.attempt,
-                "runs_along": self._engine._participant.runs_along_now,
+                "is_catching_up": self._engine._participant.is_catching_up,
             }
             draw |= {
                 "positions": positions,

@@ -1,4 +1,4 @@
-"""Members that each lack one rule of running along (P1 to P6 of docs/internals/protocol.md)."""
+"""Members that each lack one rule of catching up (P1 to P6 of docs/internals/protocol.md)."""
 
 import msgspec
 
@@ -54,7 +54,7 @@ class LeavesOnlyLearners(Replica):
 
 
 class SaysThatNothingCommitted(Replica):
-    """After it has run along, it reports that it never had anything to do with a step."""
+    """After it has been a learner, it reports that it never had anything to do with a step."""
 
     def report(self) -> Report:
         return msgspec.structs.replace(super().report(), has_dropped=False)

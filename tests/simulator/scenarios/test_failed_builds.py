@@ -63,16 +63,16 @@ def check_that_it_costs_few_rounds(world, broken):
         raise Violation(f"{world.rounds} rounds, {world.steps_meanwhile} steps; {outcome}")
 
 
-@pytest.mark.parametrize("runs_along", [False, True])
+@pytest.mark.parametrize("allows_catch_up", [False, True])
 @pytest.mark.parametrize(
     ("broken", "are_killed", "ranks"), [(1, True, 1), (2, True, 1), (1, False, 1), (1, True, 2)]
 )
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_the_others_train_on_and_it_returns_when_it_is_mended(
-    broken, are_killed, ranks, runs_along, seed
+    broken, are_killed, ranks, allows_catch_up, seed
 ):
     world = BrokenNodes(
-        seed, broken=broken, are_killed=are_killed, ranks=ranks, runs_along=runs_along
+        seed, broken=broken, are_killed=are_killed, ranks=ranks, allows_catch_up=allows_catch_up
     )
     check_that_it_costs_few_rounds(world, broken)
 

@@ -28,12 +28,19 @@ class TrustsResultsThatItIsSent(Process):
         return kind != "results"
 
 
-@pytest.mark.parametrize(("ranks", "runs_along"), [(1, False), (1, True), (2, False), (2, True)])
+@pytest.mark.parametrize(
+    ("ranks", "allows_catch_up"), [(1, False), (1, True), (2, False), (2, True)]
+)
 @pytest.mark.parametrize("seeds", [8, pytest.param(16, marks=pytest.mark.soak)])
-def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, runs_along, seeds):
+def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, allows_catch_up, seeds):
     for seed in range(seeds // ranks):
         world = World(
-            seed, groups=2 + seed % 4, steps=10, ranks=ranks, runs_along=runs_along, has_gpus=True
+            seed,
+            groups=2 + seed % 4,
+            steps=10,
+            ranks=ranks,
+            allows_catch_up=allows_catch_up,
+            has_gpus=True,
         )
         outcome = world.run()
         assert outcome.is_ok, str(outcome)

@@ -217,6 +217,10 @@ def test_a_section_that_outlasts_many_timeouts_of_collectives_evicts_nobody(ligh
 )
 def test_mixed_faults_end_well_with_steps_of_minutes_and_transfers_of_half_an_hour(seeds):
     for seed in seeds:
-        more = {"agents": seed % 2 == 1, "runs_along": seed % 4 >= 2, "ranks": 1 + (seed % 5 == 4)}
+        more = {
+            "agents": seed % 2 == 1,
+            "allows_catch_up": seed % 4 >= 2,
+            "ranks": 1 + (seed % 5 == 4),
+        }
         outcome = World(seed, groups=2 + seed % 3, steps=12, climate=MINUTES, **more).run()
         assert outcome.is_ok, str(outcome)

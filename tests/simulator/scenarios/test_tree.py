@@ -39,11 +39,11 @@ def test_transfers_of_half_an_hour_open_no_round(ranks):
     assert not world.lighthouse.rounds_opened()
 
 
-@pytest.mark.parametrize("runs_along", [False, True])
+@pytest.mark.parametrize("allows_catch_up", [False, True])
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("fault", ["kill", "kill_unnoticed", "stop", "link", "error", "drain"])
-def test_all_get_the_state_although_a_relay_fails(fault, ranks, runs_along):
-    world = world_of(0, at("Relayed", fault, nth=3), ranks=ranks, runs_along=runs_along)
+def test_all_get_the_state_although_a_relay_fails(fault, ranks, allows_catch_up):
+    world = world_of(0, at("Relayed", fault, nth=3), ranks=ranks, allows_catch_up=allows_catch_up)
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
     assert world.faults.is_spent
@@ -70,7 +70,7 @@ def steps_fetched(*triggers, **options):
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("fault", ["kill", "kill_unnoticed", "error", "lighthouse"])
 def test_an_interrupted_tree_goes_on_with_the_same_weights(fault, ranks):
-    options = {"groups": 5, "ranks": ranks, "climate": LONG_TRANSFERS, "runs_along": True}
+    options = {"groups": 5, "ranks": ranks, "climate": LONG_TRANSFERS, "allows_catch_up": True}
     steps = steps_fetched(at("Relayed", fault, nth=3), **options)
     assert len(steps) > 4 * ranks
     assert set(steps) == {0}
@@ -124,7 +124,11 @@ def test_a_fault_in_a_transfer_of_half_an_hour_ends_well(name):
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
 def test_random_faults_among_transfers_of_half_an_hour_end_well(seed):
-    conditions = {"faults": MOVING_STATE, "climate": LONG_TRANSFERS, "runs_along": seed % 2 == 1}
+    conditions = {
+        "faults": MOVING_STATE,
+        "climate": LONG_TRANSFERS,
+        "allows_catch_up": seed % 2 == 1,
+    }
     outcome = world_of(seed, groups=4 + seed % 5, **conditions).run()
     assert outcome.is_ok, str(outcome)
 
@@ -142,7 +146,7 @@ def test_a_dropped_rule_is_caught(expected, types):
 
 
 def test_a_donor_gets_few_readers_and_the_others_wait_until_one_is_done():
-    world = world_of(groups=3, climate=HEAVY, runs_along=True)
+    world = world_of(groups=3, climate=HEAVY, allows_catch_up=True)
     assert world.run().is_ok
     donors = Donors(world.lighthouse.machine._state)
     releases = world.living()[0].replica.config.releases

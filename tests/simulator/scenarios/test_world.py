@@ -234,10 +234,10 @@ def test_the_command_prints_one_line_for_a_seed(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize("kind", ["outages", "failover"])
-def test_running_along_and_gpus_combine_with_a_lighthouse_that_fails(kind: str) -> None:
-    size = Size((3, 3), (1, 1), 8, runs_along=True, has_gpus=True, **{kind: True})
+def test_catching_up_and_gpus_combine_with_a_lighthouse_that_fails(kind: str) -> None:
+    size = Size((3, 3), (1, 1), 8, allows_catch_up=True, has_gpus=True, **{kind: True})
     world = size.world(0, Replica)
-    assert (world.runs_along, world.has_gpus) == (True, True)
+    assert (world.allows_catch_up, world.has_gpus) == (True, True)
 
 
 @pytest.mark.parametrize(
@@ -249,7 +249,7 @@ def test_running_along_and_gpus_combine_with_a_lighthouse_that_fails(kind: str) 
         "--outages --minutes",
         "--outages --steps=5",
         "--rendezvous --gpus",
-        "--groups=1000 --runs-along",
+        "--groups=1000 --catch-up",
     ],
 )
 def test_the_command_refuses_a_switch_that_it_would_ignore(

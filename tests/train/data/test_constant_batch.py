@@ -151,7 +151,8 @@ def test_a_group_that_joins_after_a_step_that_a_grad_scaler_skipped_costs_no_sam
                         return trained
         raise AssertionError
 
-    # The script commits no step while it is alone, and a group that runs along needs such steps.
+    # The script commits no step while it is alone, and a group that is catching up needs such
+    # steps.
     one, other = run_groups(2, run, join="wait")
     counts = Counter(one + other)
     assert len(counts) == SAMPLES

@@ -268,12 +268,12 @@ def test_the_others_train_on_while_a_returning_group_seeks_and_it_seeks_once(
                 steps_during_seek.append(script.sizes[-1])
                 if len(steps_during_seek) == 30:
                     has_trained_on.set()
-            is_exact = not manager_runs_along(manager)
+            is_exact = not is_catching_up(manager)
             if is_exact and script.counts[length + 40]:
                 return script.counts
         raise AssertionError("the group has not come back")
 
-    def manager_runs_along(manager):
+    def is_catching_up(manager):
         return manager.participating_rank() is None
 
     for counts in run_groups(2, run, join=join):

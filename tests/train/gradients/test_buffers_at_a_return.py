@@ -1,4 +1,4 @@
-"""A group that runs along ends the broadcast of buffers only if it could not join otherwise."""
+"""A group that is catching up ends the broadcast of buffers only if it could not join otherwise."""
 
 import itertools
 import logging

@@ -115,7 +115,7 @@ def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step
         if process in newest_of_process:
             previous[id(step)] = newest_of_process[process]
         newest_of_process[process] = step
-        # A worker that only runs along to catch up has no part in the commit.
+        # A worker that is still catching up has no part in the commit.
         if not step.counts:
             continue
         # `step.before` and `step.after` are the digests of the weights before and after the step.
@@ -152,7 +152,7 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
         script_number = commit.steps[0].number
         # The previous step of each worker in this commit. A new worker has none.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
-        # The commits of those steps. A step in which its worker only ran along is in no commit.
+        # The commits of those steps. A step in which its worker was catching up is in no commit.
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
         has_anyone_trained_on = any(step.after == starting_weights for step in previous_steps)
         commit.is_resumed = not has_anyone_trained_on

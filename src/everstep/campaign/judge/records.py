@@ -46,7 +46,7 @@ class Step(msgspec.Struct, tag=True):
     after: str
     loss: float | None = None
     samples: list[int] = []
-    # False if the worker has contributed nothing, for example while it runs along to catch up.
+    # False if the worker has contributed nothing, for example while it catches up.
     counts: bool = True
     # How many workers have contributed gradients, as far as this one knows.
     contributors: int = 0

@@ -15,7 +15,7 @@ rules on the link thread, and P rules concern learners.
 - It is *in doubt* if it has reported a failure itself, and waits for the lighthouse's decision.
 - The *barrier* is the first collective of a new quorum, in which the members compare their states.
 - A member is *settled* once it has passed the barrier and has a `lineage`, so that it can reduce
-  and vote. A joiner gets its `lineage` when it has received the state, or begins to run along.
+  and vote. A joiner gets its `lineage` when it has received the state, or begins to catch up.
 - It is *without state* (`holds_state` is False) if it has no `lineage`. So is a learner, whose
   `lineage` only says which step it follows.
 - A learner's *stage* says how far it has got with copying the state. Once it has stepped aside, it

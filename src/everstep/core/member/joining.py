@@ -11,9 +11,9 @@ from everstep.core.messages import Donor, SetupHost
 class Joining:
     # The addresses at which this group's ranks serve their state while they train.
     serves_at: tuple[str, ...]
-    # Whether this process supports running along, both as a joiner and as a full member.
-    runs_along: bool = False
-    # `runs_along` was set after the first Hello. So the heartbeats carry `serves_at`.
+    # Whether this process supports catching up, both as a joiner and as a full member.
+    allows_catch_up: bool = False
+    # `allows_catch_up` was set after the first Hello. So the heartbeats carry `serves_at`.
     has_allowed_late: bool = False
     # At the latest vote, a group that has not joined yet wanted to read this group's state.
     is_state_requested: bool = False
@@ -21,8 +21,8 @@ class Joining:
 
     # This member has dropped its training state, but the tensors still hold the old values.
     has_older_state: bool = False
-    # This joiner has stepped aside, or has left the quorum while it ran along. Unless a new history
-    # begins, it may join again only when its script begins another iteration.
+    # This joiner has stepped aside, or has left the quorum while it was catching up. Unless a new
+    # history begins, it may join again only when its script begins another iteration.
     is_away: bool = False
     setbacks: Setbacks = dataclasses.field(default_factory=Setbacks)
     # This joiner has failed to copy the state in pieces. So the others must pause while the joiner

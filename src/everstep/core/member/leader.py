@@ -337,15 +337,15 @@ class Leader(Replica):
             case ReadyToJoin():
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
                 self.joining.serves_at = (self.config.recovery, *follower_addresses)
-                runs_along = all(report.runs_along for report in reports.values())
-                return super().receive(ReadyToJoin(runs_along=runs_along), now)
+                allows_catch_up = all(report.allows_catch_up for report in reports.values())
+                return super().receive(ReadyToJoin(allows_catch_up=allows_catch_up), now)
             case BarrierEnded():
                 # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered():
                 if self.lineage is not None:
-                    # A group with a lineage has its training state already, or runs along. It must
-                    # not apply a fetched state over what it has.
+                    # A group with a lineage has its training state already, or is catching up. It
+                    # must not apply a fetched state over what it has.
                     return []
                 # If replica.py accepts the event, it sets the lineage. That is the sign for every
                 # rank to apply what it has fetched. The followers get the lineage in the next View.

@@ -39,7 +39,7 @@ class Recover(msgspec.Struct, frozen=True):
     lineage: Lineage
     donors: tuple[int, ...] = ()
     # The group will be a learner. So it may leave large tensors for later.
-    runs_along: bool = False
+    as_learner: bool = False
 
 
 class Reduce(msgspec.Struct, frozen=True):

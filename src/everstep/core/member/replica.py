@@ -225,16 +225,16 @@ class Replica(ReplicaState):
     def _ready_to_join(self, event: ReadyToJoin, now: float) -> list[Effect]:
         self._set_start(event)
         if self._is_ready_to_join:
-            return self._allow_running_along(now) if event.runs_along else []
+            return self._allow_catch_up(now) if event.allows_catch_up else []
         self._is_ready_to_join = True
-        self.joining.runs_along = event.runs_along
+        self.joining.allows_catch_up = event.allows_catch_up
         return self._link_up() if self._link.is_up else []
 
-    def _allow_running_along(self, now: float) -> list[Effect]:
-        """Allow running along from the next claim on, though this member joined without (P1)."""
-        if self.joining.runs_along:
+    def _allow_catch_up(self, now: float) -> list[Effect]:
+        """Allow catching up from the next claim on, though this member joined without (P1)."""
+        if self.joining.allows_catch_up:
             return []
-        self.joining.runs_along = True
+        self.joining.allows_catch_up = True
         self.joining.has_allowed_late = True
         return self._link.send(self.heartbeat(now)) if self._link.is_welcomed else []
 
@@ -622,7 +622,7 @@ class Replica(ReplicaState):
         self.learners = dict.fromkeys(self.plan.learners, CatchUpStage.ENTERED)
         if self.is_learner and self._is_below_minimum(self.quorum):
             # Too few full members are left to commit a step. So this learner steps aside,
-            # and joins again without running along (P1).
+            # and joins again without catching up (P1).
             # A group that steps aside too often gives up joining (learners.py). Only the reason
             # LATE is exempt from that limit. So the member gives that reason, although it is not
             # late.
@@ -633,7 +633,7 @@ class Replica(ReplicaState):
         return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        """Settle a joiner that has received the state, or that begins to run along (T1)."""
+        """Settle a joiner that has received the state, or that begins to catch up (T1)."""
         if self.quorum is None or quorum_id != self.quorum.id:
             return []
         if self.lineage is not None or self.plan is None:
@@ -826,7 +826,7 @@ class Replica(ReplicaState):
         # quorum, so it is made before `_enter`. It is stored afterwards, since `_enter` resets
         # `self.learners` and `self.lets_in`.
         learners: dict[int, CatchUpStage] = {}
-        if self.joining.runs_along:
+        if self.joining.allows_catch_up:
             learners = expected_stages(proposal, set(self.full_members), self.min_replicas)
         self._enter(proposal)
         self.learners = learners
@@ -853,7 +853,7 @@ class Replica(ReplicaState):
         )
         return [replica_log.collective_failed(event, peer), *self._link.send(failed)]
 
-    # ---- joiners that run along while they copy the state (P1 to P6)
+    # ---- joiners that catch up (P1 to P6)
 
     def _handle_joiner_event(
         self, event: LookForDonor | StepAside | Returned, now: float

@@ -41,9 +41,9 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """
 
     start_step: int | None = None
-    # The process can run along, and let others do so. If it learns that only after it has joined,
+    # The process can catch up, and let others do so. If it learns that only after it has joined,
     # it reports the event again with True. A later False takes nothing back.
-    runs_along: bool = False
+    allows_catch_up: bool = False
     # The address at which this rank serves its state to joiners while it trains. It is read only
     # from followers, since the leader's address is in ReplicaConfig.
     recovery: str = ""
@@ -85,7 +85,8 @@ class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
 class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovered"):
     """This rank of a joiner has fetched and verified the state that it needs.
 
-    A group that runs along needs only enough for its script to begin. Any other needs all of it.
+    A group that is catching up needs only enough for its script to begin. Any other needs all of
+    it.
 
     A group of one rank has applied the state too. A larger group does so later, by the move Apply.
     """

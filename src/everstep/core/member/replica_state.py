@@ -95,7 +95,7 @@ class ReplicaState:
         # -- The quorum.
         self.quorum: Quorum | None = None
         # This member may take part in steps: it has passed the quorum's barrier, and either holds
-        # the training state or runs along.
+        # the training state or is catching up.
         self.is_settled = False
         # Who fetches the state from whom. It follows from the members' claims in the barrier.
         self.plan: RecoveryPlan | None = None
@@ -118,7 +118,7 @@ class ReplicaState:
         self._left_quorum: QuorumId | None = None
 
         # -- The step.
-        # This member gets a lineage when it gets the training state, or begins to run along. If the
+        # This member gets a lineage when it gets the training state, or begins to catch up. If the
         # member drops the training state, the lineage becomes None again.
         self.lineage: Lineage | None = None
         self.attempt = 0
@@ -152,7 +152,7 @@ class ReplicaState:
         # When a member reports that it has no state, the lighthouse normally assumes that it has
         # never voted in its quorum. Since a commit needs all votes, the quorum then cannot have
         # committed a step. This flag tells the lighthouse that one of two exceptions applies:
-        # - The member has run along. A learner votes without having the state (P1).
+        # - The member has been a learner. A learner votes without having the state (P1).
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
@@ -217,7 +217,7 @@ class ReplicaState:
 
     @property
     def full_members(self) -> tuple[MemberId, ...]:
-        """The members of the quorum that do not run along, in rank order."""
+        """The members of the quorum that are not catching up, in rank order."""
         if self.quorum is None:
             return ()
         return (self.quorum.without(self.learners) if self.learners else self.quorum).member_ids
@@ -349,7 +349,7 @@ class ReplicaState:
             plan.source_of[rank],
             plan.lineage,
             plan.donors_of(rank),
-            runs_along=rank in plan.learners,
+            as_learner=rank in plan.learners,
         )
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
@@ -395,14 +395,14 @@ class ReplicaState:
     def _claim(self) -> Claim:
         """Return what this member tells the other members about itself in the barrier."""
         # A member that wants to leave needs the joiners to get the state soon. So it lets no joiner
-        # run along, and all members pause for the transfer, which is faster. The joiners of an
+        # catch up, and all members pause for the transfer, which is faster. The joiners of an
         # interrupted tree need that pause too, or what they have fetched would be outdated.
         must_pause = self.departure.wants_to_leave or self.joining.tree_wait.is_on
         return Claim(
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            runs_along=self.joining.runs_along and not must_pause,
+            allows_catch_up=self.joining.allows_catch_up and not must_pause,
             is_learner=self.is_learner,
             has_older_state=self.joining.has_older_state,
             min_replicas=self.min_replicas,
@@ -465,7 +465,7 @@ class ReplicaState:
             reentry_s=config.reentry_s,
             backend=config.backend,
             tells_pauses=self.config.tells_pauses,
-            lends_at=self.joining.serves_at if self.joining.runs_along else (),
+            lends_at=self.joining.serves_at if self.joining.allows_catch_up else (),
         )
 
     def heartbeat(self, now: float) -> Heartbeat:

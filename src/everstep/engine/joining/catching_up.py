@@ -17,7 +17,7 @@ three stages:
 If a check has replaced weights and they differ again one step later, the group steps aside: it
 leaves the quorum, and fetches the whole state at its next entry.
 
-fetching.py calls `enter`, and running_along.py calls the methods of each step. The details of a
+fetching.py calls `enter`, and catch_up_hooks.py calls the methods of each step. The details of a
 sweep are in sweep.py, and those of a check in state_check.py.
 """
 
@@ -141,7 +141,7 @@ class CatchUp:
 
     @property
     def is_inexact(self) -> bool:
-        """Whether this rank runs along, and its weights may still differ from the job's."""
+        """Whether this rank is catching up, and its weights may still differ from the job's."""
         return self._progress is not None and not self._progress.was_exact
 
     # ---- the entry
@@ -200,7 +200,7 @@ class CatchUp:
         summary = (
             f"step={move.lineage.step} from={donor.name} "
             f"fetch_ms={(time.monotonic() - began_at) * 1e3:.1f} "
-            f"bytes={fetch.report.total_bytes} sent={report.sent_bytes} runs_along=yes"
+            f"bytes={fetch.report.total_bytes} sent={report.sent_bytes} catching_up=yes"
         )
         return state, summary
 

@@ -56,8 +56,8 @@ class Fetcher:
         self._fetched: tuple[dict[str, object], str] | None = None
         # What has been fetched outlives a failure, so that the next try need not fetch it again.
         self._allocations: Allocations = {}
-        # Whether the latest fetch was for entering as a learner (running_along.py).
-        self._runs_along = False
+        # Whether the latest fetch was for entering as a learner (catch_up_hooks.py).
+        self._enters_as_learner = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
 
     def fetch(self, move: Recover) -> None:
@@ -68,11 +68,11 @@ class Fetcher:
         runtime = self._runtime
         move = self._fetches.choose_primary(move)
         quorum_id = move.quorum.id
-        self._runs_along = move.runs_along
+        self._enters_as_learner = move.as_learner
         # A failure may have kept an earlier state from being loaded. `_allocations` has its bytes.
         self._fetched = None
         try:
-            if move.runs_along:
+            if move.as_learner:
                 self._fetch_as_learner(move)
             else:
                 self._fetch_whole(move)
@@ -211,7 +211,7 @@ class Fetcher:
         self.release()
         started_at = time.monotonic()
         self._state.load(state)
-        if self._runs_along:
+        if self._enters_as_learner:
             # A learner's state is not yet proven to be the job's.
             self._held.is_torn = True
         else:

@@ -223,8 +223,8 @@ class Recovery:
         wait anyway, since the step cannot commit before the joiners take part. If the plan gives
         this rank no joiner to serve, the rank only waits.
 
-        The wait is a barrier, which each joiner enters after its fetch. A joiner that will run
-        along (a learner) fetches only a part of the state now, and the rest in later steps.
+        The wait is a barrier, which each joiner enters after its fetch. A joiner that will catch up
+        (a learner) fetches only a part of the state now, and the rest in later steps.
 
         Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
         this call has ended.
@@ -237,8 +237,8 @@ class Recovery:
             if transfers:
                 offers.callback(self.transfers.withdraw)
                 with runtime.timekeeper.section("snapshot"):
-                    # A joiner that will run along needs another kind of snapshot. Either all these
-                    # joiners run along or none does, so the first one's snapshot serves them all.
+                    # A joiner that will catch up needs another kind of snapshot. Either all these
+                    # joiners catch up or none does, so the first one's snapshot serves them all.
                     snapshot = self._snapshot(plan, transfers[0].joiner.rank)
                     self.transfers.offer(snapshot)
                 names = ",".join(transfer.joiner.name for transfer in transfers)

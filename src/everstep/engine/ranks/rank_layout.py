@@ -94,9 +94,9 @@ class RankLayout:
     """The modules that this rank trains. All ranks of the group make the same calls."""
 
     def __init__(
-        self, registry: Registry, comparison: Comparison, runs_along: Callable[[], bool]
+        self, registry: Registry, comparison: Comparison, is_catching_up: Callable[[], bool]
     ) -> None:
-        self._runs_along = runs_along
+        self._is_catching_up = is_catching_up
         self._registry = registry
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
@@ -287,7 +287,7 @@ class RankLayout:
         """
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])
-        if self._runs_along():
+        if self._is_catching_up():
             # Each rank is fetching the job's weights. Rank 0's would overwrite what has arrived.
             return
         if copies.make_equal(held.module):

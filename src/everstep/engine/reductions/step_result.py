@@ -46,7 +46,7 @@ class StepResult:
     # number of groups in the first such reduction, or 0 if the gradients came first. advice.py
     # compares it with `participants`, to warn of a group that was lost in between.
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
-    # The step's learners: the groups that have run along in it.
+    # The step's learners: the groups that were catching up in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
     # All members have asked for a vote at the next iteration boundary, to let joiners in.
     is_entry_vote_due: bool = dataclasses.field(default=False, repr=False, compare=False)

@@ -58,7 +58,7 @@ class Announce(Protocol):
 class Announcement(TensorReduction):
     """Tells the others that this member makes another backward pass, or that it has made its last.
 
-    It is reduced over all members, including joiners that still copy the state (running_along.py),
+    It is reduced over all members, including joiners that still copy the state (catch_up_hooks.py),
     since their passes must count too.
     """
 

@@ -29,7 +29,7 @@ _HOW_TO_KEEP_SCRIPTS_ALIKE = (
 
 def agree_to_give_up_optional(
     runtime: MemberRuntime,
-    along: NoLearners,
+    catch_up_hooks: NoLearners,
     quorum: Quorum,
     *,
     is_own_operation_required: bool,
@@ -52,7 +52,7 @@ def agree_to_give_up_optional(
       more than their forward passes.
     """
     # A full member says True, so that the answer depends on the learners alone.
-    has_differed_before = along.has_differed if along.is_learner else True
+    has_differed_before = catch_up_hooks.has_differed if catch_up_hooks.is_learner else True
     flags = [int(is_own_operation_required), int(has_differed_before)]
     # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
     numbers = [*flags, *extremes(own_reductions)]
@@ -62,12 +62,12 @@ def agree_to_give_up_optional(
     if are_all_needed:
         return False
     helps_learners = have_all_differed_before and are_equal(*own_reduction_extremes)
-    return not along.has_learners(quorum) or bool(helps_learners)
+    return not catch_up_hooks.has_learners(quorum) or bool(helps_learners)
 
 
 def blame_odd_script(
     runtime: MemberRuntime,
-    along: NoLearners,
+    catch_up_hooks: NoLearners,
     comparison: Comparison,
     skipped: SkippedBatches,
     quorum: Quorum,
@@ -79,9 +79,9 @@ def blame_odd_script(
     steps aside. In any other quorum, it raises ConfigError in the group with the odd script, and
     PeerLost in the others.
     """
-    if along.has_learners(quorum):
+    if catch_up_hooks.has_learners(quorum):
         # This always raises.
-        along.blame(operation)
+        catch_up_hooks.blame(operation)
     group = runtime.process_group
     odd_ranks, skipped_last_batch, what = comparison.find_odd_scripts(
         group, quorum.member_ids, operation, has_skipped_last_batch=skipped.has_skipped_last_batch

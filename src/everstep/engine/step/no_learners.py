@@ -1,7 +1,7 @@
 """A step's part in joins for a process whose members wait for each joiner.
 
 A learner enters a quorum only if all its members allow that (rule P1 of docs/internals/protocol.md). So such
-a process never meets one. running_along.py overrides these methods for any other.
+a process never meets one. catch_up_hooks.py overrides these methods for any other.
 """
 
 from typing import NoReturn
@@ -16,7 +16,7 @@ from everstep.settings.config import JoinMode
 
 
 class NoLearners:
-    """Only the training thread calls it. RunningAlong explains the methods."""
+    """Only the training thread calls it. CatchUpHooks explains the methods."""
 
     def __init__(self, runtime: MemberRuntime, recovery: Recovery) -> None:
         self._runtime = runtime

@@ -133,12 +133,14 @@ class Stepper:
 
     # ---- what the Engine and the ScriptLoop call
 
-    def use_for_learners(self, along: NoLearners) -> None:
+    def use_for_learners(self, catch_up_hooks: NoLearners) -> None:
         """Say what does a step's extra work for groups that catch up. Call this before `begin`."""
-        self.along = along
-        self._voter = Voter(self._runtime, along, self._comparison, self._recovery, self._loop)
+        self.catch_up_hooks = catch_up_hooks
+        self._voter = Voter(
+            self._runtime, catch_up_hooks, self._comparison, self._recovery, self._loop
+        )
         self._unequal_digests = UnequalDigests(
-            self._runtime, along, self._comparison, self._recovery
+            self._runtime, catch_up_hooks, self._comparison, self._recovery
         )
 
     @property
@@ -205,7 +207,7 @@ class Stepper:
         # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._runtime.begin_attempt()
-        self.along.step_begun(self._begun)
+        self.catch_up_hooks.step_begun(self._begun)
 
     def get_ready(self) -> None:
         """Begin an attempt, and hold its inquiry if one is due. Draws and reductions may follow."""
@@ -216,11 +218,11 @@ class Stepper:
 
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
-        runs_along = self.along.prepare_to_join()
+        allows_catch_up = self.catch_up_hooks.prepare_to_join()
         self.has_ever_begun = True
         start = self._recovery.held.own_start()
         address = self._runtime.recovery_address
-        self._runtime.feed(ReadyToJoin(start.step, runs_along, address, start.needs_founder))
+        self._runtime.feed(ReadyToJoin(start.step, allows_catch_up, address, start.needs_founder))
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.
@@ -374,7 +376,7 @@ class Stepper:
         # A learner contributes no samples. It still calls `_contribution`, since that call
         # also tells the sampler that the batches drawn so far are being reduced.
         contribution, extra_reduction = self._contribution(is_of_backward)
-        if self.along.is_learner:
+        if self.catch_up_hooks.is_learner:
             contribution = Contribution(weight=0)
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
@@ -465,8 +467,8 @@ class Stepper:
                 self._runtime.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # Earlier, this group stepped aside as a joiner, or left the quorum while it ran
-                # along. Now its script begins a step, so the group may join again.
+                # Earlier, this group stepped aside as a joiner, or left the quorum while it was
+                # catching up. Now its script begins a step, so the group may join again.
                 self._runtime.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
@@ -516,7 +518,7 @@ class Stepper:
                     # The mismatch remains, so find the group whose script differs from the others.
                     blame_odd_script(
                         self._runtime,
-                        self.along,
+                        self.catch_up_hooks,
                         self._comparison,
                         self._skipped,
                         quorum,
@@ -538,7 +540,7 @@ class Stepper:
         is_own_operation_required = not self._reduction_log.awaits_optional
         if not agree_to_give_up_optional(
             self._runtime,
-            self.along,
+            self.catch_up_hooks,
             quorum,
             is_own_operation_required=is_own_operation_required,
             own_reductions=self._attempt.own_reductions,
@@ -574,7 +576,7 @@ class Stepper:
 
     def _issue_among_full_members(self, quorum: Quorum) -> None:
         """Issue the pending reductions among all members except the learners."""
-        group, full_members = self.along.without_learners(quorum)
+        group, full_members = self.catch_up_hooks.without_learners(quorum)
         self._reduction_log.issue_pending(group, full_members)
 
     def _reduce(self, quorum: Quorum) -> None:
@@ -642,7 +644,7 @@ class Stepper:
         # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._runtime.agree_on_outcome(own_outcome)
         self.has_returned_members = outcome.has_returned_members
-        self.along.step_ended(outcome)
+        self.catch_up_hooks.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
         if outcome.committed or self._loop.kind.is_epoch:
             self._skipped.step_ended(contributions, outcome.step)

@@ -35,13 +35,13 @@ class UnequalDigests:
     def __init__(
         self,
         runtime: MemberRuntime,
-        along: NoLearners,
+        catch_up_hooks: NoLearners,
         comparison: Comparison,
         recovery: Recovery,
     ) -> None:
         self._recovery = recovery
         self._runtime = runtime
-        self._along = along
+        self._catch_up_hooks = catch_up_hooks
         self._comparison = comparison
         # The group whose settings have most recently replaced this group's own. It is remembered so
         # that the warning `_OVERRULED` is not repeated for the same group.
@@ -56,7 +56,7 @@ class UnequalDigests:
         `weights_digest` computes this rank's digest of the weights. Raises StepInterrupted if a
         collective fails.
         """
-        process_group, full_members = self._along.without_learners(quorum)
+        process_group, full_members = self._catch_up_hooks.without_learners(quorum)
         members = full_members.member_ids
         step = self._runtime.view().step
         if self._level_settings_and_compare(quorum, step, weights_digest):
@@ -83,7 +83,7 @@ class UnequalDigests:
             self._comparison.level(process_group, finding.source)
         elif ends_all:
             difference = Difference.NO_MAJORITY
-        elif process_group.rank in finding.differing and not self._along.is_learner:
+        elif process_group.rank in finding.differing and not self._catch_up_hooks.is_learner:
             # This member's weights are wrong. A learner is excluded above, since it has no rank of
             # its own: its `process_group.rank` is another member's rank.
             is_incurable = process_group.rank in finding.incurable
@@ -124,7 +124,7 @@ class UnequalDigests:
         self, quorum: Quorum, step: int, weights_digest: Callable[[], int | None]
     ) -> bool:
         """Make the settings equal, and return whether the weights need no investigation."""
-        process_group, _ = self._along.without_learners(quorum)
+        process_group, _ = self._catch_up_hooks.without_learners(quorum)
         is_about_weights = self._recovery.do_all_compare_fully and are_equal(
             *process_group.least("the settings", extremes(self._comparison.settings()))
         )
@@ -142,12 +142,12 @@ class UnequalDigests:
         return are_equal(*process_group.least("the weights", extremes(weights_digest())))
 
     def _note_equal(self, step: int) -> None:
-        if not self._along.is_learner:
+        if not self._catch_up_hooks.is_learner:
             self._comparison.note_equal(step)
 
     def _take_over_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
-        process_group, full_members = self._along.without_learners(quorum)
+        process_group, full_members = self._catch_up_hooks.without_learners(quorum)
         members = full_members.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
         # This copies the oldest group's settings. It returns a text about the first setting that

@@ -47,13 +47,13 @@ class Voter:
     def __init__(
         self,
         runtime: MemberRuntime,
-        along: NoLearners,
+        catch_up_hooks: NoLearners,
         comparison: Comparison,
         recovery: Recovery,
         loop: LoopMachine,
     ) -> None:
         self._runtime = runtime
-        self._along = along
+        self._catch_up_hooks = catch_up_hooks
         self._comparison = comparison
         self._recovery = recovery
         self._loop = loop
@@ -79,9 +79,9 @@ class Voter:
         objection = attempt.objection
         if must_be_no and not objection:
             # Learners do not count towards min_replicas.
-            _, full_members = self._along.without_learners(quorum)
+            _, full_members = self._catch_up_hooks.without_learners(quorum)
             objection = f"{len(full_members.members)} replica groups are fewer than min_replicas"
-        stage = self._along.before_vote(quorum)
+        stage = self._catch_up_hooks.before_vote(quorum)
         vote = self._runtime.cast_ballot(
             self._ballot(begun, attempt, reduction_log, objection, stage)
         )
@@ -154,7 +154,7 @@ class Voter:
         `begun` is None between two attempts.
         """
         is_alone_in_quorum = self._runtime.process_group.size == 1
-        if is_alone_in_quorum or begun is None or self._along.is_learner:
+        if is_alone_in_quorum or begun is None or self._catch_up_hooks.is_learner:
             return None
         digest = self._comparison.digest(begun.attempt_id.step)
         return None if digest == NOTHING else digest

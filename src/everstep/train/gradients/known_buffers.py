@@ -48,8 +48,8 @@ class KnownBuffers:
         self._has_missed_a_write = False
 
     def note_broadcast(self) -> None:
-        # The buffers of a group that runs along are replaced piece by piece.
-        if not self._engine.runs_along:
+        # The buffers of a group that is catching up are replaced piece by piece.
+        if not self._engine.is_catching_up:
             self._versions = list(map(version_of, self._unsent))
 
     def forget(self) -> None:

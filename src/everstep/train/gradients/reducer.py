@@ -237,8 +237,8 @@ class Reducer:
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
             # `lacking` lists the keys of the submodules that are still missing. A joiner may take
-            # several steps to create them, so they are not reported while the joiner runs along.
-            if not self._engine.runs_along and not keys_to_report:
+            # several steps to create them, so they are not reported while the joiner catches up.
+            if not self._engine.is_catching_up and not keys_to_report:
                 keys_to_report = self.late_entries.lacking
         if keys_to_report:
             self._engine.script_differs(

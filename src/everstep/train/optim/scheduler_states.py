@@ -368,7 +368,7 @@ class SchedulerStates:
                 self._say(logging.ERROR, _NOT_MADE, saved.class_name, _count_in(saved.state))
 
     def _say(self, level: int, text: str, class_name: str, *values: object) -> None:
-        """Log this once for each class. A group that runs along loads the state many times."""
+        """Log this once for each class. A group that is catching up loads the state many times."""
         if (text, class_name) not in self._said:
             self._said.add((text, class_name))
             log.log(level, text, class_name, *values)

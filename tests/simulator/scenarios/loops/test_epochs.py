@@ -66,7 +66,13 @@ class Job:
     """Three groups, which have made ten steps."""
 
     def __init__(
-        self, replica=Patient, *, epoch=HOUR_IN_STEPS, runs_along=False, loop=LoopMachine, **config
+        self,
+        replica=Patient,
+        *,
+        epoch=HOUR_IN_STEPS,
+        allows_catch_up=False,
+        loop=LoopMachine,
+        **config,
     ):
         def lighthouse(drawn, *args, **more):
             given = dataclasses.replace(drawn, **{"min_replicas": 1, **config})
@@ -82,7 +88,7 @@ class Job:
             replica_type=replica,
             process_type=Saves,
             lighthouse_type=lighthouse,
-            runs_along=runs_along,
+            allows_catch_up=allows_catch_up,
         )
         world.proactive_recovery = True
         world.script.has_epochs = True
@@ -117,7 +123,7 @@ class Job:
 
 def random_schedule(seed):
     world = World(
-        seed, groups=3, steps=12, optimizers=5, ranks=1 + seed % 2, runs_along=seed % 4 >= 2
+        seed, groups=3, steps=12, optimizers=5, ranks=1 + seed % 2, allows_catch_up=seed % 4 >= 2
     )
     world.script.has_epochs = True
     world.script.stops_at_top = seed % 3 == 0
@@ -236,10 +242,10 @@ def test_a_member_has_its_scripts_timeout_unless_the_operator_gives_one(
     assert Job(replica, **config).is_left_out("g0", slow_for_s=slow_for_s) == is_left_out
 
 
-@pytest.mark.parametrize("runs_along", [False, True])
+@pytest.mark.parametrize("allows_catch_up", [False, True])
 @pytest.mark.parametrize(("replica", "is_left_out"), [(Patient, False), (Replica, True)])
-def test_a_slow_newcomer_with_a_timeout_is_not_left_out(replica, is_left_out, runs_along):
-    job = Job(replica, epoch=20, runs_along=runs_along)
+def test_a_slow_newcomer_with_a_timeout_is_not_left_out(replica, is_left_out, allows_catch_up):
+    job = Job(replica, epoch=20, allows_catch_up=allows_catch_up)
     job.replace_g2()
     assert job.is_left_out("g2", slow_for_s=250.0) == is_left_out
 

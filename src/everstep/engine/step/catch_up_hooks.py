@@ -35,7 +35,7 @@ _ELSEWHERE = (
 )
 
 
-class RunningAlong(NoLearners):
+class CatchUpHooks(NoLearners):
     """Follows the steps of one rank. Only the training thread calls it."""
 
     def __init__(
@@ -44,8 +44,8 @@ class RunningAlong(NoLearners):
         super().__init__(runtime, recovery)
         self._server = recovery.server
         self._catch_up = catch_up
-        # Whether this process runs along when it joins, and lets others do so. To learn whether
-        # this group runs along right now, use `is_learner`.
+        # Whether this process catches up when it joins, and lets others do so. To learn whether
+        # this group is catching up right now, use `is_learner`.
         self.mode = mode
         # The current step if its quorum has learners, and else None. `_begun.learners` maps
         # the ranks of all learners to their stages. `_begun.is_learner` says whether this
@@ -59,37 +59,37 @@ class RunningAlong(NoLearners):
 
     @property
     def is_inexact(self) -> bool:
-        """Whether this group runs along, and its weights may still differ from the job's."""
+        """Whether this group is catching up, and its weights may still differ from the job's."""
         return self._catch_up.is_inexact
 
     def close(self) -> None:
         self._catch_up.stop_background_fetch()
 
     def prepare_to_join(self) -> bool:
-        """Fetch a running job's weights if needed, and return whether to allow running along."""
+        """Fetch a running job's weights if needed, and return whether to allow catching up."""
         super().prepare_to_join()
         # A script may join before it has called `manager.steps()`, by printing `current_step()`.
         # The members have come further in the same script, and are donors only if they allow
-        # running along. So a process whose mode is still UNCHOSEN does as they do.
+        # catching up. So a process whose mode is still UNCHOSEN does as they do.
         has_donor = self._recovery.first_weights.before_joining()
         if has_donor:
             self.mode = JoinMode.RUN_ALONG
         return self.mode is JoinMode.RUN_ALONG
 
     def allow_after_joining(self) -> None:
-        """Allow running along from now on, if this process has joined without a chosen mode.
+        """Allow catching up from now on, if this process has joined without a chosen mode.
 
         Ranks and groups may get here at different times. They still agree on every join, since a
-        group's claim allows running along only when all its ranks do, and the claims decide (P1).
+        group's claim allows catching up only when all its ranks do, and the claims decide (P1).
         """
         if self.mode is JoinMode.UNCHOSEN:
             self.mode = JoinMode.RUN_ALONG
             address = self._runtime.recovery_address
-            self._runtime.feed(ReadyToJoin(runs_along=True, recovery=address))
+            self._runtime.feed(ReadyToJoin(allows_catch_up=True, recovery=address))
 
     @property
     def is_learner(self) -> bool:
-        """Whether this group runs along in the step at hand."""
+        """Whether this group is catching up in the step at hand."""
         return self._begun is not None and self._begun.is_learner
 
     def has_learners(self, quorum: Quorum) -> bool:

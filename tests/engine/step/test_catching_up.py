@@ -1,4 +1,4 @@
-"""A group that returns runs along until it has the state, and the others lose nothing by it."""
+"""A group that returns catches up while the others train, and they lose nothing by it."""
 
 import copy
 import logging
@@ -41,10 +41,10 @@ def weights(*modules):
     return [parameter.detach().clone() for it in modules for parameter in it.parameters()]
 
 
-def assert_ran_along(lives):
-    """The first group has lost no step, the last one has run along, and all end with one state."""
+def assert_caught_up(lives):
+    """The first group has lost no step, the last one has caught up, and all end with one state."""
     lives[0].assert_lost_no_step()
-    assert lives[-1].steps_along
+    assert lives[-1].catch_up_steps
     assert_same_weights([life.seen for life in lives])
 
 
@@ -87,7 +87,7 @@ COUNTED = []
 @pytest.mark.parametrize("width", [8, WIDE])
 def test_all_state_is_equal_to_the_bit_and_each_sample_counts_once(width):
     COUNTED.clear()
-    assert_ran_along(with_a_return(everything, width))
+    assert_caught_up(with_a_return(everything, width))
     assert len(set(COUNTED)) == len(COUNTED)
 
 
@@ -112,7 +112,7 @@ def test_a_scheduler_that_nobody_has_named_is_taken_over_in_the_loop_of_the_read
                     return weights(net)
         return None
 
-    assert_ran_along(with_a_return(script))
+    assert_caught_up(with_a_return(script))
 
 
 def plain(run, width=8, **settings):
@@ -133,11 +133,11 @@ def with_weight_decay(run):
 def test_two_groups_return_at_once_and_one_of_them_was_the_first():
     """With weight decay the momentum and the weights are each computed from the other."""
     lives = with_a_return(with_weight_decay, groups=3, victims=(0, 2))
-    assert_ran_along([lives[1], lives[0], lives[2]])
+    assert_caught_up([lives[1], lives[0], lives[2]])
 
 
 @pytest.mark.parametrize("options", [{"join": "wait"}, {"min_replicas": 2}], ids=str)
-def test_nobody_runs_along_if_the_others_are_to_wait_or_must_anyway(options):
+def test_nobody_catches_up_if_the_others_are_to_wait_or_must_anyway(options):
     def script(run):
         net = mlp()
         model, optimizer = wrap(run.manager, net)
@@ -147,11 +147,11 @@ def test_nobody_runs_along_if_the_others_are_to_wait_or_must_anyway(options):
         return weights(net)
 
     lives = with_a_return(script, **options)
-    assert not lives[1].steps_along
+    assert not lives[1].catch_up_steps
     assert_same_weights([life.seen for life in lives])
 
 
-def test_a_group_that_runs_along_brings_nothing_to_the_scripts_own_reductions():
+def test_a_group_that_catches_up_brings_nothing_to_the_scripts_own_reductions():
     heard = {0: {}, 1: {}}
 
     def script(run):
@@ -172,8 +172,8 @@ def test_a_group_that_runs_along_brings_nothing_to_the_scripts_own_reductions():
         return weights(net)
 
     lives = with_a_return(script)
-    assert_ran_along(lives)
-    for step in lives[1].steps_along:
+    assert_caught_up(lives)
+    for step in lives[1].catch_up_steps:
         assert heard[0][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], True)
         assert heard[1][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], False)
 
@@ -196,7 +196,7 @@ def test_the_others_train_on_while_the_first_pass_is_cold():
                 steps_meanwhile.release()
         return weights(net)
 
-    assert_ran_along(with_a_return(script))
+    assert_caught_up(with_a_return(script))
 
 
 def on_ranks(run, is_sharded):
@@ -212,11 +212,11 @@ def on_ranks(run, is_sharded):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("is_sharded", [False, True], ids=["copies", "fsdp2"])
-def test_a_group_of_several_ranks_runs_along(is_sharded):
+def test_a_group_of_several_ranks_catches_up(is_sharded):
     on = Processes(ranks=2, has_process_group=is_sharded)
     lives = with_a_return(on_ranks, is_sharded, on=on)
     assert len(lives) == 4
-    assert_ran_along(lives)
+    assert_caught_up(lives)
 
 
 def with_a_state_dict_that_needs_all_ranks(run):
@@ -243,7 +243,7 @@ def test_the_ranks_of_a_group_call_state_dict_at_the_same_points():
     first, second, returned, its_second = with_a_return(
         with_a_state_dict_that_needs_all_ranks, on=on
     )
-    assert returned.steps_along
+    assert returned.catch_up_steps
     assert first.seen == second.seen
     assert returned.seen == its_second.seen
 
@@ -309,7 +309,7 @@ def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
 @pytest.mark.parametrize("iteration", [noise_on_the_weights, other_weights_for_a_picture])
 @pytest.mark.parametrize("width", [8, WIDE])
 def test_weights_that_were_there_for_a_moment_are_repaired_before_they_count(iteration, width):
-    assert_ran_along(with_a_return(iterated, iteration, by_own_count, width))
+    assert_caught_up(with_a_return(iterated, iteration, by_own_count, width))
 
 
 def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step(caplog):
@@ -335,7 +335,7 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
         return weights(net)
 
     is_time = threading.Event()
-    assert_ran_along(with_a_return(script))
+    assert_caught_up(with_a_return(script))
     assert said(caplog, "admitted before the end of an iteration")
     assert not said(caplog, "will not retry")
 
@@ -358,7 +358,7 @@ def test_the_first_rollout_has_trained_weights_and_a_group_enters_between_two_ro
         return weights(net)
 
     lives = with_a_return(script)
-    assert_ran_along(lives)
+    assert_caught_up(lives)
     assert first_rollouts[:2] == [0.0, 0.0]
     assert first_rollouts[2] > 0
     assert lives[0].steps[-1] == lives[1].steps[-1]
@@ -391,7 +391,7 @@ def test_the_first_rollout_waits_for_a_lighthouse_that_is_slow_to_name_a_donor(c
 
     settings = es.LighthouseSettings(port=0, **PATIENT)
     with es.Lighthouse.in_thread(settings) as lighthouse, Relay(lighthouse.address) as relay:
-        assert_ran_along(with_a_return(script, lighthouse=relay.address))
+        assert_caught_up(with_a_return(script, lighthouse=relay.address))
     assert first_rollouts[0] > 0
 
 
@@ -423,7 +423,7 @@ def test_a_model_that_has_changed_since_it_was_built_is_taken_over(join):
     assert_same_weights([life.seen for life in lives])
 
 
-def test_a_group_runs_along_until_its_script_has_copied_the_target_network():
+def test_a_group_catches_up_until_its_script_has_copied_the_target_network():
     def script(run):
         manager = run.manager
         net = mlp()
@@ -435,7 +435,7 @@ def test_a_group_runs_along_until_its_script_has_copied_the_target_network():
             run.note(make_step(model, optimizer, run.batch(4, 8)))
         return weights(net, target)
 
-    assert_ran_along(with_a_return(script))
+    assert_caught_up(with_a_return(script))
 
 
 # ---- whatever goes wrong is the failure of the group that returns
@@ -469,7 +469,7 @@ def donor_raises(run, net, model, optimizer):
     ("iteration", "why"),
     [
         (weights_stay_wrong, r"model.0.weight differs from the other groups' again"),
-        (script_is_elsewhere, "test_running_along.py:"),
+        (script_is_elsewhere, "test_catching_up.py:"),
         (script_objects, "a bad disk"),
         (donor_raises, "ZeroDivisionError"),
     ],

@@ -1,4 +1,4 @@
-"""A group that returns runs along, and whatever goes wrong meanwhile is its own failure."""
+"""A group that returns catches up, and whatever goes wrong meanwhile is its own failure."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ SCHEDULES = {
 def world_of(seed: int, triggers: Any, groups: int = 3, **more: Any) -> World:
     more.setdefault("faults", Faults())
     return World(
-        seed, groups=groups, steps=8, climate=LAN, triggers=triggers, runs_along=True, **more
+        seed, groups=groups, steps=8, climate=LAN, triggers=triggers, allows_catch_up=True, **more
     )
 
 
@@ -74,9 +74,15 @@ def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, 
 
 
 def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> None:
-    """It runs along for longer than a collective may take, and none of them takes that long."""
+    """It catches up for longer than a collective may take, and none of them takes that long."""
     world = World(
-        0, groups=3, steps=8, climate=HEAVY, faults=Faults(), triggers=A_RETURN, runs_along=True
+        0,
+        groups=3,
+        steps=8,
+        climate=HEAVY,
+        faults=Faults(),
+        triggers=A_RETURN,
+        allows_catch_up=True,
     )
     world.proactive_recovery = False
     outcome = world.run()
@@ -87,7 +93,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
 def test_nothing_goes_on_from_a_learner_when_the_last_whole_one_dies() -> None:
     triggers = (*A_RETURN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
     worlds = [world_of(seed, triggers, groups=2) for seed in range(4)]
-    # With min_replicas=2 nobody runs along.
+    # With min_replicas=2 nobody catches up.
     for world in [it for it in worlds if it.lighthouse.config.min_replicas == 1]:
         assert world.run().is_ok
         assert len({history for history, _ in world.checkers.committed}) == 2
@@ -158,7 +164,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
     ("replica_type", "is_granted"),
     [(Replica, False), (sabotaged_learners.SaysThatNothingCommitted, True)],
 )
-def test_a_group_that_has_run_along_is_no_proof_that_its_quorum_made_no_step(
+def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
     replica_type: type[Replica], is_granted: bool
 ) -> None:
     """A leaver that has voted for that quorum must not go on alone: the others may be further."""
@@ -180,13 +186,13 @@ def test_a_group_that_has_run_along_is_no_proof_that_its_quorum_made_no_step(
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_schedules_with_faults_of_every_kind_end_well(ranks: int) -> None:
     for seed in range(12 // ranks**2):
-        outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, runs_along=True).run()
+        outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, allows_catch_up=True).run()
         assert outcome.is_ok, str(outcome)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int) -> None:
-    late = {"runs_along": True, "allows_within_s": 1.0}
+    late = {"allows_catch_up": True, "allows_within_s": 1.0}
     world = World(0, groups=3, steps=8, ranks=ranks, climate=HEAVY, faults=Faults(), **late)
     donors = []
 
@@ -202,7 +208,7 @@ def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int
 
 
 def test_a_group_learns_that_others_hold_the_state_though_they_are_too_few_to_be_donors() -> None:
-    world = World(0, groups=2, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
+    world = World(0, groups=2, steps=8, climate=HEAVY, faults=Faults(), allows_catch_up=True)
     answers = []
 
     def ask() -> None:
@@ -218,7 +224,7 @@ def test_a_group_learns_that_others_hold_the_state_though_they_are_too_few_to_be
 
 
 def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
-    world = World(0, groups=3, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
+    world = World(0, groups=3, steps=8, climate=HEAVY, faults=Faults(), allows_catch_up=True)
     answers = []
 
     def ask() -> None:
@@ -240,18 +246,20 @@ def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
     seeds = range(12 // ranks)
-    seeds_along = set()
+    seeds_with_catch_up = set()
 
     class Noted(CatchUp):
         def _check(self):
-            seeds_along.add(self._world.seed)
+            seeds_with_catch_up.add(self._world.seed)
             return super()._check()
 
     for seed in seeds:
         late = {"allows_within_s": 0.25 ** (seed % 6), "catch_up_type": Noted}
         outcome = world_of(seed, TWO_RETURNS, ranks=ranks, **late).run()
         assert outcome.is_ok, str(outcome)
-    assert 0 < len(seeds_along) < len(seeds), "some groups run along, and some are waited for"
+    assert 0 < len(seeds_with_catch_up) < len(seeds), (
+        "some groups catch up, and some are waited for"
+    )
 
 
 class GoesByTheStages(Follower):
