@@ -3,19 +3,19 @@
 The script's loops (outermost_loop.py) and the trainers' adapters drive a MemorySession in the same
 way:
 
-    session = MemorySession.open(options, bounds)     # None if nothing can be saved
-    session.restore(objects)                    # optional, for the script's own `restore()`
+    session = MemorySession.open(options, bounds)  # None if nothing can be saved
+    session.restore(objects)                       # optional, for the script's own `restore()`
     session.begin(objects, bounds)
-    if session.position is not None:            # the caller's own bytes, from `save`
-        session.load()                          # optional, as often as needed on the way there
-        session.resume()                        # at the point of the save
+    if session.position is not None:               # the caller's own bytes, from `save`
+        session.load()                             # optional, as often as needed on the way there
+        session.resume()                           # at the point of the save
     for each step:
         if session.is_due():
-            session.save(position)              # raises TrainingStopped at a stop
+            session.save(position)                 # raises TrainingStopped at a stop
         ...
         session.end_step()
-    session.save_final(position)                # only if the loop has run to its end
-    session.finish()                            # in any case
+    session.save_final(position)                   # only if the loop has run to its end
+    session.finish()                               # in any case
 
 All ranks make the same calls, on their training threads. Only `discard` is not collective.
 """

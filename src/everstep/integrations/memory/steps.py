@@ -1,4 +1,4 @@
-"""Drives a MemorySession from the steps of a trainer. This is what all the adapters have in common."""
+"""Drives a MemorySession from the steps of a trainer. All the adapters share this code."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -10,7 +10,7 @@ Nothing here knows the script's loops, so the trainers' adapters use it too. Rea
     reader.py            the reader for any iterable, which reads forward. The others extend it:
     map_reader.py        a map-style DataLoader skips indices
     stateful_reader.py   a loader with `state_dict()` loads its state
-    torchdata_reader.py a StatefulDataLoader whose state is only a count
+    torchdata_reader.py  a StatefulDataLoader whose state is only a count
     prepared_reader.py   a loader from `accelerator.prepare()`
     position_tracker.py  gives a reader's position when the save comes after the read
     iterators.py         the iterators of `memory.iter()`
