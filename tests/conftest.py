@@ -20,6 +20,14 @@ from tests.support.processes import Spawner
 
 pytest_plugins = ["tests.support.parallel", "tests.support.sampling"]
 
+# pytest shows the values in a failed `assert` only in test files, and in these modules.
+pytest.register_assert_rewrite(
+    "tests.converted_scripts.broadcast_load",
+    "tests.converted_scripts.collective_results",
+    "tests.monitor.agent",
+    "tests.simulator.scenarios.loops.epoch_job",
+)
+
 TO_FAIL_S = 20.0  # for a test that hangs to end what it started, before the whole run is ended
 
 # Started in the background of a script, the tests would hand an ignored SIGINT on to every process they start.

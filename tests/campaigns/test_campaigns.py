@@ -12,9 +12,8 @@ from everstep.campaign.judge.exact import IS_EXACT
 from everstep.campaign.judge.figures import SAYS_TRUE
 from everstep.campaign.sandbox import why_not
 from everstep.campaign.schedule import KINDS, NAN_KINDS
+from tests.campaigns.language_model import LANGUAGE_MODEL, ROOT
 
-ROOT = Path(__file__).parents[2]
-LANGUAGE_MODEL = ROOT / "bench/language_model"
 CAMPAIGN = ["-m", "everstep.cli", "campaign"]
 DEADLINE_S = 2400.0
 

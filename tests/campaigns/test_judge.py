@@ -32,7 +32,7 @@ from everstep.campaign.picture import picture
 from everstep.campaign.plan import Plan
 from everstep.campaign.results import Results
 from everstep.campaign.table import tables
-from tests.campaigns.test_campaigns import LANGUAGE_MODEL
+from tests.campaigns.language_model import LANGUAGE_MODEL
 
 
 class Run:

@@ -31,6 +31,7 @@ MADE_BY_TESTS = (
     "jobs,deployments,replicasets",
     "pods,services,secrets,networkpolicies,persistentvolumeclaims,persistentvolumes,nodes",
 )
+CHART = str(EXAMPLES / "kubernetes/chart")
 
 
 class Kubernetes:

@@ -13,14 +13,13 @@ import yaml
 from everstep.launcher.workers.worker_variables import place_in_job
 from everstep.link.operate import ask, job_status
 from everstep.link.websocket.dial import LinkTarget
-from tests.clusters.kubernetes import EXAMPLES, Kubernetes
+from tests.clusters.kubernetes import CHART, EXAMPLES, Kubernetes
 from tests.clusters.typed_commands import type_commands
 from tests.launcher.config.typed import settings
 from tests.manual import guide
 
 pytestmark = pytest.mark.extra
 
-CHART = str(EXAMPLES / "kubernetes/chart")
 WITHOUT_END = ["/app/train.py", "--steps", 1000000]
 SMALL = {"image": "any", "gpusPerNode": 0, "lostNodeSeconds": 5, "command": WITHOUT_END}
 GOES_ON = r"the job resumes at step (\d+)"

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from tests.clusters.control_plane import TOOLS
-from tests.clusters.test_chart import CHART
+from tests.clusters.kubernetes import CHART
 
 pytestmark = pytest.mark.extra
 

@@ -1,41 +1,24 @@
 """The status of a job that loops over epochs: its epoch, its true step, its end, and a replay."""
 
-import contextlib
 import json
 
-import msgspec
 import pytest
 import torch
 
 import everstep as es
 from everstep import cli
 from everstep.commands.status import jobs_table, view
-from everstep.core.messages import Heartbeat, LoopProgress, Switch
+from everstep.core.messages import Heartbeat, LoopProgress
 from everstep.core.status import explanation
 from everstep.core.status.pace import Pace
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from tests.core.status.test_summary import job, member, seen
-from tests.lighthouse.test_app import expect, lighthouse
-from tests.link.parties import Party, hello
+from tests.commands.loop_progress import RESUMED, job_that_reports
+from tests.core.status.statuses import job, member, seen
 from tests.support.waiting import wait_until
 
-RESUMED = LoopProgress(epoch=3, epochs=10, batch=40, batches=500, uncounted_steps=1497)
 MINUTE_S = 60.0
-
-
-@contextlib.contextmanager
-def job_that_reports(beat):
-    """Give a lighthouse whose one member has sent this heartbeat."""
-    with lighthouse(heartbeat_timeout_s=600.0) as running, Party(running.url) as party:
-        party.events.expect("open")
-        party.client.send(msgspec.structs.replace(hello("a"), expected_replicas=1))
-        expect(party, Switch)
-        party.client.send(beat)
-        target = LinkTarget(url=running.url, credentials=Credentials(job_id="job"))
-        wait_until(lambda: job_status(target)["summary"]["step"] == beat.step)
-        yield running
 
 
 def printed_status(running, capsys, *options):

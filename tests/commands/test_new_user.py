@@ -10,7 +10,7 @@ import pytest
 
 from everstep import cli
 from everstep.core.messages import Switch
-from tests.lighthouse.test_app import expect, lighthouse
+from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import Member
 
 DEADLINE_S = 60.0

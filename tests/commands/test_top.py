@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.core.messages import Switch
-from tests.lighthouse.test_app import expect, lighthouse
+from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import Member
 from tests.support.tmux import tmux
 from tests.support.waiting import wait_until

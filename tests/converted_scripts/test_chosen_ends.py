@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.converted_scripts.test_last_lines import (
+from tests.converted_scripts.counting_script import (
     CONVERTED,
     FRAME,
     codes_of,

@@ -8,28 +8,12 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from tests.converted_scripts.collective_results import results_among
 from tests.converted_scripts.jobs import DEADLINE_S, SCRIPT, Job, under_torchrun
 from tests.kit.agents import script
 from tests.support.waiting import wait_until
 
 soak = pytest.mark.soak
-
-
-def results_among(present, size):
-    """Return what `collectives()` gives while only these ranks are there."""
-    values = [rank + 1 for rank in present]
-    total = sum(values) / len(values) * size
-    return {
-        "sum": total,
-        "large": [total],
-        "count": int(total + 0.5),
-        "min": values[0],
-        "broadcast": values[0],
-        "reduce_scatter": total,
-        "all_to_all": [rank + 1 if rank in present else 0 for rank in range(size)],
-        "gathered": [rank + 1 if rank in present else values[0] for rank in range(size)],
-        "objects": ["x" * values[0]],
-    }
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.converted_scripts.jobs import DEADLINE_S
-from tests.converted_scripts.test_last_lines import (
+from tests.converted_scripts.counting_script import (
     CONVERTED,
     FRAME,
     codes_of,
     steps_in,
     steps_in_final_state,
 )
+from tests.converted_scripts.jobs import DEADLINE_S
 from tests.kit.agents import script
 from tests.support.waiting import wait_until
 

@@ -6,59 +6,19 @@ tests/faults_by_line has a fault at each line. These are the stories that one fa
 import signal
 
 import pytest
-import torch
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from tests.converted_scripts.counting_script import (
+    CONVERTED,
+    FRAME,
+    codes_of,
+    steps_in,
+    steps_in_final_state,
+)
 from tests.converted_scripts.jobs import DEADLINE_S
 from tests.kit.agents import script
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
-
-FRAME = """
-import os, signal, sys, threading, time
-from pathlib import Path
-import torch, torch.distributed as dist
-import everstep as es
-
-def is_first(name):
-    if os.path.exists(name):
-        return False
-    Path(name).touch()
-    return True
-
-def wrap(manager, net):
-    global model, optimizer
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1.0))
-
-def step():
-    # Each step adds 1 to each weight.
-    optimizer.zero_grad()
-    (-model(torch.ones(1))).sum().backward()
-    optimizer.step()
-
-net = torch.nn.Linear(1, 2, bias=False)
-torch.nn.init.zeros_(net.weight)
-"""
-CONVERTED = """
-manager = es.init_process_group("gloo")
-wrap(manager, net)
-"""
-
-
-def codes_of(job):
-    return [agent.wait(DEADLINE_S) for agent in job.agents]
-
-
-def steps_in(path):
-    return set(torch.load(path)["weight"].flatten().tolist())
-
-
-def steps_in_final_state(folder):
-    (path,) = folder.glob("everstep-final-*")
-    dcp_to_torch_save(path, "final.pt")
-    return set(torch.load("final.pt")["model"]["weight"].flatten().tolist())
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.converted_scripts.test_last_lines import CONVERTED, FRAME, codes_of, steps_in
+from tests.converted_scripts.counting_script import CONVERTED, FRAME, codes_of, steps_in
 from tests.kit.agents import script
 
 LOOP = """

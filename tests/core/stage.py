@@ -478,3 +478,8 @@ class Stage:
 def given(replica: ReplicaState) -> str:
     """How many results of the step its script was given, if any."""
     return f", given {replica.units}" if replica.units else ""
+
+
+def played(script: str, stage: Stage | None = None) -> tuple[Stage, str]:
+    stage = stage or Stage()
+    return stage, "\n".join(stage.run(line.strip()) for line in script.strip().splitlines())

@@ -11,11 +11,11 @@ import urllib.error
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset
 
 import everstep as es
 from everstep.core.error_kinds import ErrorKind, judge_error
 from everstep.train.checkpoints.storage import StorageFailed
+from tests.kit.exceptions import raised_by, raised_in_worker
 
 
 def raises(error, cause=None):
@@ -99,30 +99,6 @@ CASES = [
     for kind, calls in CALLS.items()
     for name, call in calls.items()
 ]
-
-
-def raised_by(call):
-    with pytest.raises(Exception) as caught:
-        call()
-    return caught.value
-
-
-class Calling(Dataset):
-    def __init__(self, call):
-        self._call = call
-
-    def __len__(self):
-        return 1
-
-    def __getitem__(self, index):
-        return self._call()
-
-
-def raised_in_worker(call):
-    error = raised_by(lambda: list(DataLoader(Calling(call), num_workers=1)))
-    # torch ends the worker when the loader's iterator is freed.
-    traceback.clear_frames(error.__traceback__)
-    return error
 
 
 @pytest.mark.parametrize(("call", "kind"), CASES)

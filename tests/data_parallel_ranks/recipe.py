@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import dataclasses
+import json
 
 import torch
 from torch import nn
@@ -91,3 +92,15 @@ def replay(recipe, initial, steps):
             buffer.copy_(copies[0].get_buffer(name))
         optimizer.step()
     return net.state_dict()
+
+
+def committed(folder):
+    """Return the batches of each step by rank, the main rank's first; and each step's main ranks."""
+    batches, mains = {}, {}
+    for file in sorted(folder.glob("steps-*")):
+        for step, ids, is_main in map(json.loads, file.read_text().splitlines()):
+            of_step = batches.setdefault(step, [])
+            of_step.insert(0 if is_main else len(of_step), ids)
+            mains.setdefault(step, []).extend([file.name.removeprefix("steps-")] * is_main)
+    assert sorted(batches) == list(range(len(batches))), "a step is missing"
+    return [batches[step] for step in sorted(batches)], [mains[step] for step in sorted(mains)]

@@ -17,6 +17,7 @@ from tests.data_parallel_ranks.recipe import (
     Net,
     Recipe,
     accumulate,
+    committed,
     make_data,
     make_net,
     make_optimizer,
@@ -80,18 +81,6 @@ def with_torchs_ddp(manager, group, recipe, initial, steps):
     state = copy.deepcopy(net.state_dict())
     dist.barrier()
     return state
-
-
-def committed(folder):
-    """Return the batches of each step by rank, the main rank's first; and each step's main ranks."""
-    batches, mains = {}, {}
-    for file in sorted(folder.glob("steps-*")):
-        for step, ids, is_main in map(json.loads, file.read_text().splitlines()):
-            of_step = batches.setdefault(step, [])
-            of_step.insert(0 if is_main else len(of_step), ids)
-            mains.setdefault(step, []).extend([file.name.removeprefix("steps-")] * is_main)
-    assert sorted(batches) == list(range(len(batches))), "a step is missing"
-    return [batches[step] for step in sorted(batches)], [mains[step] for step in sorted(mains)]
 
 
 def sizes():

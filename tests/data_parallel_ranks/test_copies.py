@@ -1,6 +1,5 @@
 """What the ranks of a group are taken to hold, and what else works where they hold copies."""
 
-import logging
 import os
 
 import pytest
@@ -12,6 +11,7 @@ import everstep as es
 from tests.data_parallel_ranks.recipe import Recipe, make_data, make_net, make_optimizer
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step
+from tests.support.log_capture import listen_to_log
 
 UNSEEDED = Recipe(seed=None)
 TWO_RANKS = Processes(ranks=2)
@@ -37,15 +37,6 @@ def train(manager, model, optimizer, steps, after_step=lambda step: None):
 def wrapped(manager, net, **options):
     model = es.DistributedDataParallel(manager, net, **options)
     return model, es.Optimizer(manager, make_optimizer(model))
-
-
-def listen_to_log():
-    """Return a list that gets each line which this process logs from now on."""
-    said = []
-    handler = logging.Handler()
-    handler.emit = lambda record: said.append(record.getMessage())
-    logging.getLogger("everstep").addHandler(handler)
-    return said
 
 
 def holds(manager, group, ranks, widths):

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.data_parallel_ranks.test_launched import TRAIN, ends_well, ranks_train, weights
+from tests.data_parallel_ranks.launched_job import TRAIN, ends_well, ranks_train, weights
 from tests.kit.agents import QUIET, ROOT, script, stderr_of
 from tests.support.namespaces import Hosts, why_not
 

@@ -5,8 +5,7 @@ import importlib.util
 import pytest
 import torch
 
-from tests.data_parallel_ranks.recipe import replay, weights_of
-from tests.data_parallel_ranks.test_as_ddp import committed
+from tests.data_parallel_ranks.recipe import committed, replay, weights_of
 from tests.data_parallel_ranks.trainers import RECIPE
 from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.kit.loop import assert_same_weights

@@ -4,11 +4,12 @@ import pytest
 import torch
 
 import everstep as es
-from tests.engine.test_the_end import DIES_AT, die_soon, saved, train_on
+from tests.engine.rejoin_loops import DIES_AT, die_soon, train_on
 from tests.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.kit.groups import Crash
 from tests.kit.loop import wrap
-from tests.launcher.workers.test_step_watch import PATIENCE_S, lighthouse
+from tests.launcher.observed_job import PATIENCE_S, lighthouse
+from tests.train.checkpoints.training import saved
 
 __all__ = ["lighthouse"]
 
@@ -16,7 +17,7 @@ OLDER_GROUP = f"""
 import contextlib, os, signal, sys, threading
 import torch
 import everstep as es
-from tests.engine.test_the_end import train_on, train_until_joined
+from tests.engine.rejoin_loops import train_on, train_until_joined
 from tests.kit.loop import wrap
 
 manager = es.Manager(lighthouse=sys.argv[1], job_id="job", replica_group_id=0, replica_groups=2)

@@ -7,19 +7,22 @@ import pytest
 import torch
 
 import everstep as es
+from tests.engine.rejoin_loops import (
+    ALONE,
+    DIES_AT,
+    TOGETHER,
+    X,
+    die_soon,
+    train_on,
+    train_until_joined,
+)
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.loops.returns import wait_for_joiner
 from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import saved
 
-X = torch.ones(2, 4)
-DIES_AT = 3
 DEADLINE_S = 30.0
-# So many steps the groups make together after the return, and so many one makes alone after that.
-TOGETHER = 3
-ALONE = 3
-ENDLESS = range(100_000)
 
 
 @pytest.fixture(params=["wait", pytest.param("run_along", marks=pytest.mark.soak)], autouse=True)
@@ -33,36 +36,6 @@ def is_first_life(folder, group, rank=0):
     was_there = marker.exists()
     marker.touch()
     return not was_there
-
-
-def train_until_joined(manager, model, optimizer, from_step):
-    """Train until some steps after `from_step` had two groups. Return the last step."""
-    together = 0
-    while together < TOGETHER:
-        result = make_step(model, optimizer, X)
-        if result.step > from_step and result.participants == 2:
-            together += 1
-        elif result.step > from_step:
-            wait_for_joiner(manager)
-    return result.step
-
-
-def train_on(model, optimizer):
-    """Train until some steps were made alone, and return their numbers."""
-    alone = []
-    for _ in ENDLESS:
-        result = make_step(model, optimizer, X)
-        if result and result.participants == 1 and not result.ran_along:
-            alone.append(result.step)
-        if len(alone) == ALONE:
-            break
-    return alone
-
-
-def die_soon(model, optimizer):
-    for _ in range(DIES_AT):
-        make_step(model, optimizer, X)
-    raise Crash
 
 
 def counts_by_itself(manager, group, victim, folder):

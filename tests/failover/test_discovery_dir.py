@@ -15,7 +15,7 @@ from everstep.launcher.hosting.listed_nodes import ListedNodes
 from everstep.lighthouse.failover import FailoverNode
 from everstep.link.discovery import local_lighthouses
 from everstep.link.discovery.nodes_file import NodesFile, NodesFileFailed
-from tests.failover.test_proxies import DEADLINE_S, agents
+from tests.failover.local_agents import DEADLINE_S, agents
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 

@@ -9,7 +9,7 @@ from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.hosting.embedded import target_of
 from everstep.launcher.reports.notifier import Notifier
 from everstep.link.operate import job_status
-from tests.failover.test_proxies import DEADLINE_S, agents, party
+from tests.failover.local_agents import DEADLINE_S, agents, party
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
 

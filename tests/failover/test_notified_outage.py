@@ -3,7 +3,7 @@
 import pytest
 
 from tests.kit.agents import script, start_agent
-from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
+from tests.launcher.observed_job import PATIENCE_S, wait_for
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook

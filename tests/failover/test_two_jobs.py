@@ -9,7 +9,7 @@ from everstep.core.failover.cluster_inputs import ClusterConfig
 from everstep.core.failover.messages import Peer
 from everstep.launcher.hosting import embedded
 from everstep.lighthouse.failover import FailoverNode, new_agent_id
-from tests.failover.test_proxies import DEADLINE_S
+from tests.failover.local_agents import DEADLINE_S
 from tests.launcher.config.typed import TOKEN, settings
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until

@@ -16,7 +16,7 @@ from everstep.recovery.http_requests import ID_BYTES
 from everstep.recovery.manifest import VERSION, Manifest, build, decode, encode
 from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
-from tests.recovery.test_manifest import build_whole
+from tests.recovery.manifests import build_whole
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import TOKEN, fetched, joining, saying, serving
 

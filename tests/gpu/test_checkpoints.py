@@ -11,7 +11,7 @@ from everstep.train.checkpoints.host_copies import BLOCK_BYTES
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.kit.groups import Processes, run_groups
-from tests.train.checkpoints.test_slices import assert_equal, states_by_rank, train
+from tests.train.checkpoints.slices import assert_equal, states_by_rank, train
 
 pytestmark = EMULATED
 

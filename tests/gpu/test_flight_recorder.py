@@ -6,8 +6,8 @@ import pytest
 
 from tests.gpu import EMULATED
 from tests.kit.agents import stderr_of
-from tests.launcher.workers import test_collective_watch as watch
-from tests.launcher.workers.test_collective_watch import lighthouse, start
+from tests.launcher.observed_job import lighthouse
+from tests.launcher.workers.hung_collective import DEADLINE_S, NAMES_LATE, start, wait_for
 
 __all__ = ["lighthouse", "start"]
 
@@ -28,8 +28,8 @@ def test_the_watchdogs_abort_counts_against_the_node_of_the_missing_rank(start):
     # By default the watchdog sleeps for a minute before it aborts.
     quick = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
     healthy, faulty = start(RUNS_AHEAD, *options, timeout_s=15, backend="nccl", **quick)
-    watch.wait_for([healthy, faulty], f"died (a collective timed out: {watch.NAMES_LATE})")
-    assert faulty.wait(watch.DEADLINE_S) == 92
+    wait_for([healthy, faulty], f"died (a collective timed out: {NAMES_LATE})")
+    assert faulty.wait(DEADLINE_S) == 92
     healthy.kill(signal.SIGTERM)
-    healthy.wait(watch.DEADLINE_S)
+    healthy.wait(DEADLINE_S)
     assert "nodes admit node0" not in stderr_of(healthy)

@@ -2,11 +2,10 @@
 
 import pytest
 
+from tests.converted_scripts.broadcast_load import check_loads_from_rank_0
+from tests.converted_scripts.collective_results import check_forms, results_among
 from tests.converted_scripts.conftest import start
 from tests.converted_scripts.jobs import SCRIPT
-from tests.converted_scripts.test_devices import check_loads_from_rank_0
-from tests.converted_scripts.test_failures import results_among
-from tests.converted_scripts.test_forms import check_forms
 from tests.gpu import EMULATED
 from tests.kit.agents import script
 

@@ -14,7 +14,7 @@ import everstep as es
 from everstep.core.batches.read_trial import PATIENCE_S
 from tests.kit.counting import Counting
 from tests.kit.groups import run_groups
-from tests.manual.test_docs import ROOT, fences
+from tests.manual.snippets import ROOT, fences
 
 pytestmark = pytest.mark.extra
 

@@ -31,7 +31,7 @@ from everstep.integrations.torchrun import EverstepRendezvousHandler, create_han
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.kit.forks import Forked
-from tests.link.test_node import here
+from tests.link.rendezvous_status import nodes_in_next_round
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
@@ -177,7 +177,7 @@ def test_a_spare_is_not_counted_and_ends_gracefully_when_the_job_is_over(agents:
     agents.round(a)
     spare = agents.start(most=1)
     join = agents.join(spare)
-    wait_until(lambda: here(f"http://{agents.address}") == 1)
+    wait_until(lambda: nodes_in_next_round(f"http://{agents.address}") == 1)
     agents.round(a)
     assert a.num_nodes_waiting() == 0
     assert a.shutdown()

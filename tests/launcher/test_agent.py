@@ -31,7 +31,7 @@ from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.config.typed import settings
-from tests.lighthouse.test_app import get
+from tests.lighthouse.server import get
 from tests.support import proc
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner

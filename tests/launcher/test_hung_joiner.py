@@ -7,7 +7,7 @@ import pytest
 from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.link.operate import ask, job_status
 from tests.kit.agents import script, stderr_of
-from tests.launcher.workers.test_step_watch import (
+from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
     start,

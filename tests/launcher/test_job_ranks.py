@@ -6,7 +6,7 @@ import pytest
 
 from everstep.settings.worker_environment import job_rank_variables
 from tests.kit.agents import script, stderr_of
-from tests.launcher.workers.test_step_watch import lighthouse, start
+from tests.launcher.observed_job import lighthouse, start
 from tests.support.waiting import wait_until
 
 __all__ = ["lighthouse"]

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.kit.agents import script, start_agent, stderr_of
-from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
+from tests.launcher.observed_job import PATIENCE_S, wait_for
 from tests.support.ports import reserved_port
 
 UPLOADS = """

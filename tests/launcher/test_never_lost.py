@@ -15,7 +15,7 @@ from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.kit.agents import script, start_agent, stderr_of
-from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
+from tests.launcher.observed_job import PATIENCE_S, wait_for
 from tests.support import proc
 from tests.support.waiting import wait_until
 

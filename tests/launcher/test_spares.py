@@ -4,7 +4,7 @@ import pytest
 
 from everstep.link.operate import ask
 from tests.kit.agents import script, stderr_of
-from tests.launcher.workers.test_step_watch import (
+from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
     start,

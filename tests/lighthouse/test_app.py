@@ -8,7 +8,6 @@ import ssl
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,31 +23,11 @@ from everstep.link.subscribe import target
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.link.parties import TOKEN, Member, Party, Seen, hello
+from tests.lighthouse.server import expect, get, lighthouse
+from tests.link.parties import TOKEN, Member, Party, hello
 from tests.support.editors import SAVED
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
-
-
-@contextlib.contextmanager
-def lighthouse(**settings: object) -> Iterator[Lighthouse]:
-    with Lighthouse.in_thread(LighthouseSettings(**{"port": 0, **settings})) as running:  # type: ignore[arg-type]
-        yield running
-
-
-def get(url: str, headers: dict[str, str] | None = None) -> tuple[int, str]:
-    try:
-        with urllib.request.urlopen(
-            urllib.request.Request(url, headers=headers or {}), timeout=10.0
-        ) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read().decode()
-
-
-def expect(party: Party, kind: type) -> Seen:
-    return party.events.expect("message", lambda seen: isinstance(seen.value, kind))
 
 
 def test_a_member_is_welcomed_and_shown_in_the_status_of_its_job() -> None:

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from everstep.core.messages import LEFT_WITHOUT_ERROR, Goodbye, Switch
-from tests.lighthouse.test_app import expect, get, lighthouse
+from tests.lighthouse.server import expect, get, lighthouse
 from tests.link.parties import Member
 from tests.support.etcd import free_ports
 from tests.support.processes import Spawner

@@ -19,11 +19,11 @@ from everstep.link.operate import job_report, job_status
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.commands.test_loop_status import RESUMED, job_that_reports
+from tests.commands.loop_progress import RESUMED, job_that_reports
 from tests.kit.agents import script, start_agent
 from tests.kit.restarting_job import RestartingJob
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
-from tests.lighthouse.test_app import expect, lighthouse
+from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import TOKEN, Member
 from tests.support.browser import Page, browser
 from tests.support.processes import Spawner

@@ -13,7 +13,7 @@ from everstep.lighthouse.metrics import METRICS
 from everstep.link.operate import job_report
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
-from tests.lighthouse.test_app import expect, get, lighthouse
+from tests.lighthouse.server import expect, get, lighthouse
 from tests.link.parties import TOKEN, Member
 
 ROOT = Path(__file__).parents[2]

@@ -17,23 +17,15 @@ from everstep.errors import (
 )
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.node import SAY_AFTER_S, NodeClient
-from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
+from tests.link.rendezvous_status import nodes_in_next_round
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
 T = TypeVar("T")
-
-
-def here(url: str) -> int:
-    """How many have joined the round after this one, as the lighthouse knows."""
-    (group,) = job_status(LinkTarget(url=url, credentials=Credentials(job_id="job")))[
-        "rendezvous"
-    ].values()
-    return int(group["here"])
 
 
 class Nodes:
@@ -136,7 +128,7 @@ def test_a_spare_disturbs_nobody_and_takes_the_place_of_one_that_goes(nodes: Nod
     nodes.round(a, b)
     spare = nodes.start("spare", most=2)
     join = nodes.join(spare)
-    wait_until(lambda: here(nodes.url) == 1)
+    wait_until(lambda: nodes_in_next_round(nodes.url) == 1)
     assert {info.size for info in nodes.round(a, b)} == {2}  # they go before it
     assert not join.done()
     a.shutdown()
@@ -182,7 +174,7 @@ def test_a_spare_hears_that_it_was_one(nodes: Nodes) -> None:
     nodes.round(a)
     spare = nodes.start("spare", most=1)
     join = nodes.join(spare)  # on another thread, which may be late
-    wait_until(lambda: here(nodes.url) == 1)
+    wait_until(lambda: nodes_in_next_round(nodes.url) == 1)
     assert nodes.round(a)[0].size == 1
     a.close(reason="done")
     with pytest.raises(RendezvousEnded) as caught:

@@ -1,7 +1,6 @@
 """The documents are true: generated tables are fresh, snippets run, commands exist, links lead somewhere."""
 
 import ast
-import dataclasses
 import json
 import os
 import re
@@ -11,9 +10,9 @@ import pytest
 
 from everstep.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
+from tests.manual.snippets import ROOT, RUN_SNIPPETS, fences
 from tests.support.processes import Spawner
 
-ROOT = Path(__file__).parents[2]
 DOCS = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
@@ -33,35 +32,6 @@ PAGES_THAT_RUN = (
 )
 STEPS = 20
 CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("**/")]
-
-
-@dataclasses.dataclass(frozen=True)
-class Fence:
-    """A block between ``` lines."""
-
-    language: str
-    text: str
-    line: int
-
-
-def fences(path: Path, language: str) -> list[Fence]:
-    found: list[Fence] = []
-    lines = path.read_text(encoding="utf-8").splitlines()
-    start: int | None = None
-    for number, line in enumerate(lines):
-        if not line.startswith("```"):
-            continue
-        if start is None:
-            start = number
-        else:
-            found.append(
-                Fence(
-                    lines[start][3:].strip(), "\n".join(lines[start + 1 : number]) + "\n", start + 1
-                )
-            )
-            start = None
-    assert start is None, f"{path.name}:{start} opens a block that never ends"
-    return [fence for fence in found if fence.language == language]
 
 
 # ---- text
@@ -177,19 +147,6 @@ def test_the_generated_tables_are_what_the_code_says(spawn: Spawner) -> None:
 ELSEWHERE = r"(from|import) (webdataset|datasets|streaming)"
 # Inductor needs a C++ compiler, and half a minute.
 WITHOUT_A_COMPILER = ("torch.compile(model)", 'torch.compile(model, backend="eager")')
-RUN_SNIPPETS = """
-import json, sys, traceback
-import torch
-torch.set_num_threads(1)
-for line in sys.stdin:
-    name, source = json.loads(line)
-    verdict = "ok"
-    try:
-        exec(compile(source, name, "exec"), {"__name__": name})
-    except BaseException:
-        verdict = traceback.format_exc()
-    print(json.dumps([name, verdict]), flush=True)
-"""
 
 
 def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None:

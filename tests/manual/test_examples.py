@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual.test_docs import fences
+from tests.manual.snippets import fences
 from tests.support.processes import Spawned, Spawner
 
 pytestmark = pytest.mark.cold

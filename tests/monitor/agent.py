@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from tests.support.processes import Spawned, Spawner
 
 DEADLINE_S = 20.0
 E = TypeVar("E", bound=Finding)
+BEGIN = "import threading\nimport everstep as es\nforever = threading.Event().wait\n"
 
 
 class Rank:
@@ -111,3 +113,9 @@ def limits(**given: float | None) -> MonitorSettings:
         floor_s=0.5,
     )
     return MonitorSettings(hang=HangPolicy(initial_s=initial, stopped_s=stopped, limits=policy))
+
+
+def hung(agent: Agent, rank: int = 0, deadline_s: float = DEADLINE_S) -> RankHung:
+    event = agent.expect(RankHung, lambda e: e.rank == rank, deadline_s)
+    assert agent.ranks[rank].spawned.wait() == -signal.SIGKILL
+    return event

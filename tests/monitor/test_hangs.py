@@ -15,12 +15,11 @@ from everstep.core.hangs.findings import Cleared, Finding, Suspected
 from everstep.monitor.events import ControlRequested, RankHung, WorkloadAction
 from everstep.monitor.processes import process
 from everstep.monitor.reader import Monitor
-from tests.monitor.agent import DEADLINE_S, Agent, Rank, limits
+from tests.monitor.agent import BEGIN, DEADLINE_S, Agent, Rank, hung, limits
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
 LATE_S = 5.0  # for what is seen within a fraction of a second on an idle machine
-BEGIN = "import threading\nimport everstep as es\nforever = threading.Event().wait\n"
 
 
 def pages() -> dict[str, int]:
@@ -32,12 +31,6 @@ def pages() -> dict[str, int]:
     ]
     maps = Path("/proc/self/maps").read_text().splitlines()
     return {"fd": str(links).count("everstep-monitor"), "maps": str(maps).count("everstep-monitor")}
-
-
-def hung(agent: Agent, rank: int = 0, deadline_s: float = DEADLINE_S) -> RankHung:
-    event = agent.expect(RankHung, lambda e: e.rank == rank, deadline_s)
-    assert agent.ranks[rank].spawned.wait() == -signal.SIGKILL
-    return event
 
 
 @pytest.mark.timed

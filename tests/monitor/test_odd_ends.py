@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 
 from everstep.monitor.events import RankHung
-from tests.monitor.agent import Agent, limits
-from tests.monitor.test_hangs import BEGIN, hung
+from tests.monitor.agent import BEGIN, Agent, hung, limits
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.cold

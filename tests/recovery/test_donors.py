@@ -18,13 +18,14 @@ from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import DTYPES
 from tests.recovery.trees import assert_same, raw_tensor
 from tests.recovery.wires import (
+    CHUNK_BYTES,
     DEADLINE_S,
     KEY,
     TOKEN,
-    Donor,
     Proxy,
     Running,
     blank_of,
+    donors,
     fetching,
     flipping,
     serving,
@@ -32,17 +33,7 @@ from tests.recovery.wires import (
 )
 from tests.support.waiting import wait_until
 
-CHUNK_BYTES = 1 << 16
 MIB = 8.0
-
-
-@contextlib.contextmanager
-def donors(*states: dict[str, Any], token: bytes = b"") -> Iterator[list[tuple[Donor, str]]]:
-    with contextlib.ExitStack() as stack:
-        yield [
-            stack.enter_context(serving(Snapshot.lend(state, CHUNK_BYTES), token))
-            for state in states
-        ]
 
 
 def fetch_from(urls: list[str], **fields: Any) -> Fetch:

@@ -6,15 +6,14 @@ import time
 import msgspec
 import pytest
 import torch
-import xxhash
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Snapshot
 from everstep.recovery.donor_pool import POLL_S
-from everstep.recovery.http_requests import ID_BYTES
 from everstep.recovery.manifest import encode
+from tests.recovery.manifests import answer, manifest
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import (
     KEY,
@@ -105,15 +104,6 @@ def _flip_in(needle: bytes) -> Tamper:
 
 
 # ---- liars
-
-
-def answer(body: bytes, status: str = "200 OK") -> bytes:
-    return f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
-
-
-def manifest(data: bytes) -> bytes:
-    body = bytes(ID_BYTES) + data
-    return answer(xxhash.xxh3_64_digest(body) + body)
 
 
 LIES = {

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RemoteProtocolError, StateMismatch
-from everstep.recovery import Arrival, Limits, Snapshot
+from everstep.recovery import Limits, Snapshot
 from everstep.recovery.fit import check_fit
 from everstep.recovery.manifest import (
     ARRAY,
@@ -28,6 +28,7 @@ from everstep.recovery.manifest import (
     encode,
     pack,
 )
+from tests.recovery.manifests import build_whole
 
 LIMITS = Limits(manifest_bytes=1 << 16, payload_bytes=1 << 16)
 HUGE = 1 << 62
@@ -64,15 +65,6 @@ def try_to_use(data: bytes) -> None:
     except RemoteProtocolError:
         return
     build_whole(decoded)
-
-
-def build_whole(manifest: Manifest) -> None:
-    """The state that it describes, whatever its payload is."""
-    arrival = Arrival()
-    arrival.begin(manifest)
-    for index in range(arrival.chunk_count):
-        arrival.verified(index)
-    arrival.state()
 
 
 @given(st.binary(max_size=200))

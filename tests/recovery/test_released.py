@@ -13,8 +13,7 @@ from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival, Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import Manifest
-from tests.recovery.test_donors import donors
-from tests.recovery.wires import Proxy, Tamper, fetching, serving, state_of
+from tests.recovery.wires import Proxy, Tamper, donors, fetching, serving, state_of
 
 CHUNK_BYTES = 1 << 16
 MIB = 4.0

@@ -21,6 +21,7 @@ KEY = "1.2/3/abc"
 TOKEN = b"a token for tests"
 
 Tamper = Callable[[int, bytes], bytes | None]
+CHUNK_BYTES = 1 << 16
 
 
 def state_of(mib: float = 0.25) -> dict[str, Any]:
@@ -258,3 +259,12 @@ def saying(*answers: bytes, token: bytes = b"") -> Iterator[str]:
         thread.join(DEADLINE_S)
         listener.close()
         assert not thread.is_alive()
+
+
+@contextlib.contextmanager
+def donors(*states: dict[str, Any], token: bytes = b"") -> Iterator[list[tuple[Donor, str]]]:
+    with contextlib.ExitStack() as stack:
+        yield [
+            stack.enter_context(serving(Snapshot.lend(state, CHUNK_BYTES), token))
+            for state in states
+        ]

@@ -13,7 +13,7 @@ import torch
 import everstep as es
 from everstep.settings.config import LighthouseSettings
 from tests.kit.agents import start_agent
-from tests.manual.test_docs import RUN_SNIPPETS
+from tests.manual.snippets import RUN_SNIPPETS
 from tests.memory import recipes
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner

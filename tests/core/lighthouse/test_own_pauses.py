@@ -10,7 +10,7 @@ from everstep.core.messages import Heartbeat, Persist
 from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
-from tests.core.lighthouse.split_brain.test_strangers import Job, left_out_and_the_record_is_lost
+from tests.core.lighthouse.split_brain.staged_job import Job, left_out_and_the_record_is_lost
 from tests.core.stage import Stage
 
 PAUSE_S = 100.0

@@ -3,12 +3,7 @@
 import msgspec
 
 from everstep.core.messages import Heartbeat
-from tests.core.stage import Stage
-
-
-def played(script: str, stage: Stage | None = None) -> tuple[Stage, str]:
-    stage = stage or Stage()
-    return stage, "\n".join(stage.run(line.strip()) for line in script.strip().splitlines())
+from tests.core.stage import Stage, played
 
 
 def steps(stage: Stage, names: str, count: int) -> None:

@@ -16,21 +16,21 @@ from everstep.core.status.summary import stall_of_members
 from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.orders import Orders
-from tests.core.lighthouse.split_brain import test_strangers
-from tests.core.status import test_summary
-from tests.core.status.test_summary import died, member, seen
+from tests.core.lighthouse.split_brain.staged_job import Job
+from tests.core.status import statuses
+from tests.core.status.statuses import died, member, seen
 
 LAUNCHED = Launched(
     script="train.py --lr 3", command=("everstep run ", " train.py --lr 3"), started_at=40.0
 )
-PACE = test_summary.PACE | {"loss": None, "saved_s_ago": None}
+PACE = statuses.PACE | {"loss": None, "saved_s_ago": None}
 NO_PACE = PACE | {"step": 0, "step_s_ago": None, "steps_per_s": None, "usual_steps_per_s": None}
 WORLD_RUNS = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0)
 HERE = "--lighthouse here:1"
 
 
 def job(*members, pace=PACE, **fields):
-    return test_summary.job(*members, pace=pace, **fields)
+    return statuses.job(*members, pace=pace, **fields)
 
 
 def book_of(*groups, one_agent=True):
@@ -160,7 +160,7 @@ def test_a_lighthouse_that_has_just_begun_advises_to_give_nothing_up(journal):
         status = played.status | {"rendezvous": {}, "excluded_nodes": {}}
         return explanation.of_job(seen(status), HERE)
 
-    played = test_strangers.Job("a", "b", "c")
+    played = Job("a", "b", "c")
     played.do("wait 65")
     played.blackout(journal, dead="b c")
     played.do("fail a 2", "connect a", "wait 1")

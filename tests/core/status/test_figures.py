@@ -9,7 +9,7 @@ from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.status.chronicle import Chronicle
 from everstep.core.status.summary import summary
 from tests.core.agent_stage import AgentStage
-from tests.core.status.test_summary import died, job, joined, member, seen
+from tests.core.status.statuses import died, job, joined, member, seen
 
 
 class Job(AgentStage):

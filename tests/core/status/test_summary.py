@@ -6,57 +6,8 @@ from everstep.commands.status import why
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.status.chronicle import Chronicle
 from everstep.core.status.summary import summary
-from everstep.core.types import Cause
 from everstep.link.subscribe import target
-
-TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}
-PACE = {
-    "step": 7,
-    "step_s_ago": 0.1,
-    "steps_per_s": 4.0,
-    "usual_steps_per_s": 4.0,
-    "time": TIME,
-    "history": [],
-}
-
-
-def member(name: str, activity: str = "computing", section: str = "") -> dict[str, Any]:
-    row = {
-        "replica_id": name,
-        "state": "member",
-        "connected": True,
-        "host": "gpu01",
-        "recovery": None,
-        "step": 7,
-    }
-    return row | {"activity": activity, "section": section}
-
-
-def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
-    pace = PACE
-    base = {
-        "members": members,
-        "excluded_nodes": {},
-        "rendezvous": {},
-        "slow": {},
-        "missed": [],
-        "strangers": [],
-        "choice": "",
-        "pace": pace,
-        "waits": "",
-    }
-    return {**base, "ended": False, "expected_groups": 2, **fields}
-
-
-def seen(status: dict[str, Any], *events: JobEvent, rows_max: int | None = None) -> Any:
-    chronicle = Chronicle()
-    for event in events:
-        chronicle.hear(event)
-    return summary("night", status, chronicle, 100.0, rows_max)
-
-
-def died(name: str) -> JobEvent:
-    return JobEvent(kind=EventKind.MEMBER_FAILED, at=97.0, replica_id=name, cause=Cause.LINK_CLOSED)
+from tests.core.status.statuses import PACE, died, job, joined, member, seen
 
 
 def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do() -> None:
@@ -126,10 +77,6 @@ def test_where_not_all_groups_have_room_those_in_trouble_are_shown() -> None:
     shown = seen(job(*(member(str(number)) for number in range(12))), died("12"), rows_max=2)
     assert [group["name"] for group in shown["groups"]] == ["0", "12"]
     assert shown["known"] == 13
-
-
-def joined(name: str, at: float) -> JobEvent:
-    return JobEvent(kind=EventKind.QUORUM_CHANGED, at=at, joined=(f"{name}#1",))
 
 
 def test_a_job_whose_group_was_replaced_under_another_name_is_at_full_strength() -> None:

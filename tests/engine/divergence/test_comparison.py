@@ -11,46 +11,15 @@ from torch import nn
 
 from everstep.engine.divergence.comparison import NOTHING, Comparison
 from everstep.engine.divergence.weight_parts import PART_BYTES_MIN
-from everstep.engine.state.registry import Part, Registry
-from everstep.inspection.parameter_bytes import values_in_memory
+from everstep.engine.state.registry import Registry
+from tests.engine.divergence.weights import DTYPES, comparing, flip, model_of
 
-DTYPES = [
-    torch.float32,
-    torch.float64,
-    torch.float16,
-    torch.bfloat16,
-    torch.float8_e4m3fn,
-    torch.complex64,
-    torch.complex128,
-    torch.bool,
-    torch.uint8,
-    torch.int64,
-]
 HOSTS = pytest.mark.parametrize("host", ["cpu", "as on a GPU"])
-
-
-def frozen(values: torch.Tensor) -> nn.Parameter:
-    return nn.Parameter(values, requires_grad=False)
-
-
-def model_of(*parameters: torch.Tensor) -> nn.Module:
-    return nn.ParameterList(map(frozen, parameters))
-
-
-def comparing(model: object, within: int = 100, host: str = "cpu", **others: object) -> Comparison:
-    registry = Registry()
-    for name, owner in {"model": model, **others}.items():
-        registry.add(Part(name, dict, dict, owner))
-    return Comparison(registry, within, host=host)
 
 
 def digests(comparison: Comparison, steps: int, since: int = 0) -> list[int]:
     """Of so many steps; a GPU's come a step late."""
     return [comparison.digest(step) for step in range(since, since + steps + 1)]
-
-
-def flip(values: torch.Tensor, byte: int, bit: int = 0) -> None:
-    values_in_memory(values)[byte] ^= 1 << bit
 
 
 @HOSTS

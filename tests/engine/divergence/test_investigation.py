@@ -14,9 +14,9 @@ from everstep.engine.divergence.findings import Conclusion, Finding
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.inspection.parameter_bytes import values_in_memory
 from tests.engine.divergence.rounded import STEPS, trained
-from tests.engine.divergence.test_comparison import DTYPES, comparing, flip, frozen, model_of
 from tests.engine.divergence.together import together
-from tests.recovery.test_sharded import mesh, spread  # noqa: F401 - a fixture
+from tests.engine.divergence.weights import DTYPES, comparing, flip, frozen, model_of
+from tests.recovery.meshes import mesh, spread  # noqa: F401 - a fixture
 from tests.support.processes import Spawner
 
 NAMES = ("a", "b", "c")

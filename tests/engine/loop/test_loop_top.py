@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from everstep.core.member.replica import Replica
-from tests.engine.loop.test_odd_loops import weights_of
+from tests.engine.loop.script_parts import weights_of
 from tests.kit.groups import DEADLINE_S, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import DIES_AFTER, said, with_a_return

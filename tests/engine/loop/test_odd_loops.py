@@ -12,29 +12,9 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
+from tests.engine.loop.script_parts import ByEpoch, batch, crash_once, weights_of
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-
-
-def weights_of(net):
-    return [parameter.detach().clone() for parameter in net.parameters()]
-
-
-def batch(step, group):
-    return torch.randn(4, 4, generator=torch.Generator().manual_seed(2 * step + group))
-
-
-def crash_once():
-    """Return a function that crashes the first time that it is called with True."""
-    has_crashed = threading.Event()
-
-    def crash(is_due):
-        if is_due and not has_crashed.is_set():
-            has_crashed.set()
-            raise Crash
-
-    return crash
-
 
 # ---- schedulers
 
@@ -45,24 +25,6 @@ def test_a_scheduler_that_needs_a_metric_is_refused_at_once():
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
     with pytest.raises(es.ConfigError, match=r"call scheduler\.step\(metrics\) yourself"):
         es.Optimizer(es.Manager(), optimizer, schedulers=[plateau])
-
-
-class ByEpoch:
-    """A scheduler in the manner of timm's, which is no subclass of torch's."""
-
-    def __init__(self, optimizer):
-        self._optimizer = optimizer
-        self._calls = 0
-
-    def step(self, epoch):
-        self._calls += 1
-        self._optimizer.param_groups[0]["lr"] = 0.1 / self._calls
-
-    def state_dict(self):
-        return {"calls": self._calls}
-
-    def load_state_dict(self, state):
-        self._calls = state["calls"]
 
 
 def test_another_librarys_scheduler_is_told_to_be_registered():

@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
-from tests.engine.loop.test_odd_loops import crash_once
+from tests.engine.loop.script_parts import crash_once
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, sgd, wrap
 from tests.kit.returns import said

@@ -12,11 +12,11 @@ from torch.distributed.tensor import distribute_module
 from torch.utils.data import DataLoader
 
 import everstep as es
-from tests.data_parallel_ranks.test_copies import listen_to_log
-from tests.engine.loop.test_odd_loops import ByEpoch, batch, crash_once, weights_of
+from tests.engine.loop.script_parts import ByEpoch, batch, crash_once, weights_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import said, with_a_return
+from tests.support.log_capture import listen_to_log
 
 
 def assert_differs_until_it_follows(advice, script):

@@ -10,8 +10,7 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
 from everstep.engine.member.phases import REDUCTION, VOTE, WAITING
 from everstep.monitor.beats import here
 from everstep.monitor.reader import PageReader
-from tests.monitor.agent import Agent, limits
-from tests.monitor.test_hangs import hung
+from tests.monitor.agent import Agent, hung, limits
 from tests.support.processes import Spawner
 
 STEPS = 8

@@ -14,7 +14,7 @@ import everstep as es
 from everstep.engine.ranks.inner_parallelism import parameters_in_order, redistribute_gradient
 from tests.kit.job import Job, Running, assert_nothing_lost, assert_ranks_agree
 from tests.kit.worker.sharded_loops import KINDS
-from tests.recovery.test_sharded import mesh  # noqa: F401 - a fixture
+from tests.recovery.meshes import mesh  # noqa: F401 - a fixture
 
 APART_MAX = 1e-6  # after three steps of 1e-2; sums in another order round differently
 QUICK = ["fsdp2 with everything"]

@@ -5,12 +5,11 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
-from tests.integrations import test_huggingface
 from tests.integrations.huggingface.runs import final_weights, run_groups, run_plain, told
+from tests.integrations.huggingface.tiny_trainer import make_trainer
 
 pytestmark = pytest.mark.extra
 pytest.importorskip("transformers")
-make_trainer = test_huggingface.make_trainer
 
 # The weights are float32, and move by about 0.01 in each step.
 ROUNDING = {"rtol": 0, "atol": 2e-6}

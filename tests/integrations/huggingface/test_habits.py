@@ -9,12 +9,11 @@ import torch
 
 from everstep.errors import GroupDrained
 from everstep.integrations.huggingface import prepare
-from tests.integrations import test_huggingface
 from tests.integrations.huggingface.runs import final_weights, run_groups, run_plain, told, trained
+from tests.integrations.huggingface.tiny_trainer import make_trainer
 
 pytestmark = pytest.mark.extra
 pytest.importorskip("transformers")
-make_trainer = test_huggingface.make_trainer
 
 TOKENS_IN_SAMPLE = 8
 

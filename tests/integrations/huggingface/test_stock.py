@@ -9,12 +9,11 @@ import pytest
 
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
-from tests.integrations import test_huggingface
+from tests.integrations.huggingface.tiny_trainer import make_trainer
 from tests.integrations.troubles import deaths_in, files_in, leaves, run, written
 
 pytestmark = pytest.mark.extra
 transformers = pytest.importorskip("transformers")
-make_trainer = test_huggingface.make_trainer
 
 JOB = str(Path(__file__).with_name("stock_job.py"))
 TROUBLES = {"main_dies": 15, "other_dies": 27, "stops": 38, "is_full": [63, 74]}

@@ -14,13 +14,12 @@ from torch.utils.data import IterableDataset
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
-from tests.integrations import test_huggingface
 from tests.integrations.huggingface.runs import final_weights, run_groups, run_plain, told, trained
+from tests.integrations.huggingface.tiny_trainer import make_trainer, tokens
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra
 pytest.importorskip("transformers")
-make_trainer, tokens = test_huggingface.make_trainer, test_huggingface.tokens
 
 
 @pytest.mark.parametrize(

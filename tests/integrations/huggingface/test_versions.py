@@ -4,11 +4,10 @@ import pytest
 
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
-from tests.integrations import test_huggingface
+from tests.integrations.huggingface.tiny_trainer import make_trainer
 
 pytestmark = pytest.mark.extra
 transformers = pytest.importorskip("transformers")
-make_trainer = test_huggingface.make_trainer
 
 
 def test_a_missing_method_is_laid_to_the_library_and_not_to_the_scripts_subclass(tmp_path):

@@ -9,8 +9,7 @@ import torch
 
 from everstep.monitor.beats import here
 from everstep.monitor.client import RankMonitorClient
-from tests.monitor.agent import Agent, limits
-from tests.monitor.test_hangs import hung
+from tests.monitor.agent import Agent, hung, limits
 from tests.support.processes import Spawner
 
 if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lightning")):

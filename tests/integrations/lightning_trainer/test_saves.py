@@ -22,7 +22,7 @@ if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lig
 from everstep.integrations.lightning import EverstepStrategy
 from tests.integrations.lightning_trainer import stock_job
 from tests.integrations.lightning_trainer.job import pl
-from tests.integrations.lightning_trainer.test_strategy import train
+from tests.integrations.lightning_trainer.runs import GROUPS, train
 
 pytestmark = pytest.mark.extra
 
@@ -169,43 +169,6 @@ def test_a_job_whose_last_save_is_refused_trains_to_its_end_and_exits_with_1(spa
     assert written(tmp_path, "end-0") == written(tmp_path, "end-1")
     assert step_in(tmp_path / "saved/recent/last.ckpt") == 85
 
-
-GROUPS = """
-import json, os, signal, sys
-from pathlib import Path
-import torch
-from everstep.integrations.lightning import EverstepStrategy
-from everstep.integrations.lightning_package import import_lightning
-
-pl = import_lightning()
-os.chdir(sys.argv[1])
-group = int(os.environ["REPLICA_GROUP_ID"])
-data = torch.utils.data.DataLoader(torch.randn(24, 4))
-
-class Net(pl.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
-    def training_step(self, batch):
-        self.log("loss", 10.0 + group)
-        return self.net(batch).square().mean()
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), lr=0.01)
-
-def is_first_time():
-    is_first = not Path("happened").exists()
-    Path("happened").touch()
-    return is_first
-
-def fit(module, *callbacks, min_replicas=2, **settings):
-    strategy = EverstepStrategy(min_replicas=min_replicas)
-    trainer = pl.Trainer(strategy=strategy, callbacks=list(callbacks), max_epochs=2, **settings)
-    trainer.fit(module, data, data if "validation_step" in vars(type(module)) else None)
-    return trainer
-
-def write_end(**what):
-    Path(f"end-{group}.json").write_text(json.dumps(what))
-"""
 
 METRICS = """
 class Noisy(Net):

@@ -14,8 +14,7 @@ if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lig
 
 from everstep.integrations.lightning import EverstepStrategy
 from tests.integrations.lightning_trainer import stock_job as job
-from tests.integrations.lightning_trainer.test_saves import GROUPS
-from tests.integrations.lightning_trainer.test_strategy import train
+from tests.integrations.lightning_trainer.runs import GROUPS, train
 
 pytestmark = pytest.mark.extra
 

@@ -24,6 +24,7 @@ if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lig
 
 from everstep.integrations.lightning import EverstepStrategy
 from tests.integrations.lightning_trainer.job import Net, dataset, digest_of, pl
+from tests.integrations.lightning_trainer.runs import train
 
 pytestmark = pytest.mark.extra
 
@@ -149,22 +150,6 @@ def test_the_example_trains_through_a_kill_and_goes_on_from_its_last_checkpoint(
 
 
 # ---- alone, in this process
-
-
-def train(
-    folder: Path, strategy: Any, module: Any = None, path: str | None = None, **settings: Any
-) -> Any:
-    torch.manual_seed(0)
-    trainer = pl.Trainer(
-        strategy=strategy,
-        default_root_dir=folder,
-        accelerator="cpu",
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        **{"logger": False, "enable_checkpointing": False} | settings,
-    )
-    trainer.fit(Net(size=52, steps=40, shuffle=False) if module is None else module, ckpt_path=path)
-    return trainer
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,16 @@ from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.errors import ConfigError
 from everstep.link.operate import ask
 from everstep.link.subscribe import target
-from tests.kit.agents import QUIET, script, start_agent, stderr_of
-from tests.launcher.workers.plain_scripts import line_of
-from tests.launcher.workers.test_step_watch import (
+from tests.kit.agents import script, start_agent, stderr_of
+from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
     start,
     summary_when,
     wait_for,
 )
+from tests.launcher.reports.unattended_job import TRAIN, everstep, told
+from tests.launcher.workers.plain_scripts import line_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import SECRET, webhook
@@ -28,27 +29,6 @@ from tests.support.webhook import SECRET, webhook
 __all__ = ["lighthouse"]
 
 pytestmark = pytest.mark.soak
-
-# While the file `break 1` or `hang 1` exists, group 1 raises or hangs in each start's first step.
-TRAIN = """
-import os, pathlib, sys, threading, time
-import torch
-import everstep as es
-from tests.kit.loop import make_step, wrap
-
-group, folder = os.environ.get("REPLICA_GROUP_ID"), pathlib.Path(sys.argv[1])
-with es.Manager() as manager:
-    net = torch.nn.Linear(4, 1)
-    model, optimizer = wrap(manager, net)
-    es.Checkpointer(manager, folder / "checkpoints", every_steps=20)
-    for step in manager.steps(100_000):
-        make_step(model, optimizer, torch.randn(2, 4))
-        if (folder / f"break {group}").exists():
-            raise ValueError("<!channel> $(touch ran)")
-        if (folder / f"hang {group}").exists():
-            threading.Event().wait()  # hangs
-        time.sleep(0.02)
-"""
 
 
 def training(groups):
@@ -70,19 +50,6 @@ def start_two_groups(spawn, folder, lighthouse, *options):
     wait_until(lambda: (folder / "checkpoints").exists(), PATIENCE_S)
     summary_when(lighthouse, training(2))
     return agent
-
-
-def everstep(spawn, folder, *arguments, code=0):
-    """Return what a command prints, on a machine whose temporary folder is `folder`."""
-    command = spawn(["-m", "everstep.cli", *arguments], env={**QUIET, "TMPDIR": str(folder)})
-    assert command.wait(PATIENCE_S) == code, command.output()
-    command.end()
-    return command.stdout_path.read_text() + stderr_of(command)
-
-
-def told(hook, cause):
-    wait_until(lambda: hook.texts(cause), PATIENCE_S, every_s=0.1)
-    return hook.texts(cause)[0]
 
 
 def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp_path, lighthouse):

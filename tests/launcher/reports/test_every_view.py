@@ -10,8 +10,7 @@ import pytest
 
 from everstep.link.subscribe import target
 from tests.kit.agents import ROOT, script, stderr_of
-from tests.launcher.reports.test_at_night import everstep, told
-from tests.launcher.workers.test_step_watch import (
+from tests.launcher.observed_job import (
     PATIENCE_S,
     QUICK,
     lighthouse,
@@ -19,7 +18,8 @@ from tests.launcher.workers.test_step_watch import (
     summary_when,
     wait_for,
 )
-from tests.lighthouse.test_app import get
+from tests.launcher.reports.unattended_job import everstep, told
+from tests.lighthouse.server import get
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook

@@ -5,86 +5,28 @@ import signal
 
 import pytest
 
-from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import job_status
-from everstep.link.subscribe import target
-from everstep.settings.config import LighthouseSettings
 from everstep.settings.nccl_variables import recorder_default
 from tests.kit.agents import script, start_agent, stderr_of
-from tests.launcher.workers.plain_scripts import line_of
+from tests.launcher.observed_job import lighthouse
+from tests.launcher.workers.hung_collective import (
+    DEADLINE_S,
+    HANGS_AT,
+    NAMES_LATE,
+    SCRIPT,
+    WAITING,
+    WAITS_AT,
+    start,
+    wait_for,
+)
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
 
-DEADLINE_S = 120.0
+__all__ = ["lighthouse", "start"]
+
+
 QUICK = "--ft-learned-timeout-floor=2"
-SCRIPT = """
-import ctypes, datetime, os, signal, threading, torch
-import torch.distributed as dist
-
-if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
-    raise SystemExit
-dist.init_process_group("gloo")
-rank = dist.get_rank()
-if "{backend}" == "nccl":
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    torch.set_default_device("cuda")
-optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
-dist.barrier()
-group = dist.new_group(backend="{backend}", timeout=datetime.timedelta(seconds={timeout_s}))
-
-def hang():
-    threading.Event().wait()
-
-def reduce(size=4, group=group):
-    values = torch.ones(size)
-    dist.all_reduce(values, group=group); values.sum().item()
-
-for _ in range(30):
-    reduce()
-    optimizer.step()
-{trouble}
-"""
-WAITS_AT = f"train.py:{line_of(SCRIPT, 'dist.all_reduce')}"
-HANGS_AT = f"train.py:{line_of(SCRIPT, 'threading.Event')}"
 LATE = "hang() if rank == 1 else reduce()"
-WAITING = f"rank 0 is waiting in all_reduce #31 ({WAITS_AT})"
-NAMES_LATE = f"{WAITING}. Rank 1 on node1 has not reached it, and is at {HANGS_AT}"
-
-
-@pytest.fixture
-def lighthouse():
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
-        yield target(lighthouse=running.address, job_id="plain")
-
-
-@pytest.fixture
-def start(spawn, tmp_path, lighthouse):
-    agents = []
-
-    def start_nodes(trouble, *options, timeout_s=600, backend="gloo", **environment):
-        source = SCRIPT.format(trouble=trouble, timeout_s=timeout_s, backend=backend)
-        common = [f"--lighthouse={lighthouse.url}", "--rdzv-id=plain", "--nnodes=2", "--no-standby"]
-        common += [*options, script(tmp_path, source, "train.py")]
-        for node in range(2):
-            words = [f"--node-rank={node}", f"--node-name=node{node}", *common]
-            agents.append(start_agent(spawn, tmp_path, *words, as_typed=True, **environment))
-        return agents
-
-    yield start_nodes
-    for agent in agents:
-        if agent.is_alive():
-            agent.kill(signal.SIGTERM)
-    for agent in agents:
-        agent.wait(DEADLINE_S)
-
-
-def wait_for(agents, text):
-    def have_all_logged():
-        for agent in agents:
-            assert agent.is_alive() or text in stderr_of(agent), agent.output()
-        return all(text in stderr_of(agent) for agent in agents)
-
-    wait_until(have_all_logged, DEADLINE_S, every_s=0.1)
 
 
 def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_waited(start):

@@ -6,18 +6,14 @@ import sys
 
 import pytest
 
-from everstep.lighthouse.app import Lighthouse
-from everstep.link.operate import ask, job_status
-from everstep.link.subscribe import target
-from everstep.settings.config import LighthouseSettings
+from everstep.link.operate import ask
 from tests.kit.agents import script, start_agent, stderr_of
+from tests.launcher.observed_job import PATIENCE_S, QUICK, lighthouse, start, summary_when, wait_for
 from tests.launcher.workers import plain_scripts
 from tests.launcher.workers.plain_scripts import line_of
-from tests.support.waiting import wait_until
 
-# Importing a trainer on a busy machine takes minutes.
-PATIENCE_S = 280.0
-QUICK = ("--no-standby", "--ft-learned-timeout-floor", "1")
+__all__ = ["lighthouse"]
+
 
 # Files say when the script goes on.
 PAUSES = """
@@ -43,44 +39,6 @@ pause("validated")
 train(30)
 pause("uploaded")
 """
-
-
-@pytest.fixture
-def lighthouse():
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
-        yield target(lighthouse=running.address, job_id="plain")
-
-
-def start(spawn, folder, lighthouse, *arguments):
-    return start_agent(
-        spawn,
-        folder,
-        "--lighthouse",
-        lighthouse.url,
-        "--rdzv-id",
-        "plain",
-        *arguments,
-        as_typed=True,
-    )
-
-
-def wait_for(agent, pattern):
-    def is_said():
-        assert agent.is_alive() or re.search(pattern, stderr_of(agent)), agent.output()
-        return re.search(pattern, stderr_of(agent))
-
-    wait_until(is_said, PATIENCE_S, every_s=0.1)
-
-
-def summary_when(lighthouse, is_wanted):
-    found = []
-
-    def is_there():
-        found[:] = [job_status(lighthouse)["summary"]]
-        return is_wanted(found[0])
-
-    wait_until(is_there, PATIENCE_S, every_s=0.1)
-    return found[0]
 
 
 @pytest.mark.soak

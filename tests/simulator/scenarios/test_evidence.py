@@ -13,8 +13,8 @@ from tests.simulator.failovers import FailoverWorld
 from tests.simulator.outages import OutageWorld
 from tests.simulator.process import Process
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
-from tests.simulator.scenarios.test_newcomers import Compiles, Lighthouse
-from tests.simulator.scenarios.test_outages import Story
+from tests.simulator.scenarios.scripted_faults import Story
+from tests.simulator.scenarios.slow_first_step import Compiles, Lighthouse
 
 # This seed draws a `min_replicas` of 1.
 SEED = 1

@@ -1,47 +1,18 @@
 """A group that returns compiles its first step, and the others train on meanwhile."""
 
 import dataclasses
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.learners import NCCL_REENTRY_S
 from tests.simulator.budgets import Faults
-from tests.simulator.process import Process
+from tests.simulator.scenarios.slow_first_step import COMPILE_S, Compiles, Lighthouse
 from tests.simulator.schedules import LAN, at
 from tests.simulator.world import World
 
-COMPILE_S = 30.0
 A_STEP_S = 0.5  # with all that comes with it, by those who are far enough already
 A_KILL = (at("VoteCast", "kill", nth=60, seconds=0.1),)
-
-
-class Compiles(Process):
-    """The first step of a process that was started again."""
-
-    compile_s = COMPILE_S
-    steps_meanwhile = 0  # of the others
-    _has_compiled = False
-
-    def wait_for(self, what: tuple[str, ...], delay: float, then: Callable[[], None]) -> None:
-        is_late = int(self.name.partition("@")[2]) > self._world.groups
-        if what != ("compute",) or not is_late or self._has_compiled:
-            super().wait_for(what, delay, then)
-            return
-        self._has_compiled = True
-        before = self._steps_of_all()
-
-        def compiled() -> None:
-            self.steps_meanwhile = self._steps_of_all() - before
-            then()
-
-        super().wait_for(what, self.compile_s, compiled)
-
-    def _steps_of_all(self) -> int:
-        return max(step for _, step in self._world.checkers.committed)
 
 
 class LoadsKernels(Compiles):
@@ -55,16 +26,6 @@ class LoadsKernels(Compiles):
 
 class CompilesOnGpu(LoadsKernels):
     compile_s = COMPILE_S
-
-
-class Lighthouse(LighthouseMachine):
-    """With the usual patience; in the virtual world it is short."""
-
-    def __init__(self, config: JobConfig, *args: Any, **more: Any) -> None:
-        config = dataclasses.replace(
-            config, min_replicas=1, stuck_floor_s=10.0, stuck_initial_s=300.0
-        )
-        super().__init__(config, *args, **more)
 
 
 class WaitsForNewcomers(Lighthouse):

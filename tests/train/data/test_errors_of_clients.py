@@ -12,7 +12,7 @@ import traceback
 import pytest
 
 from everstep.core.error_kinds import ErrorKind, judge_error
-from tests.core.test_error_kinds import raised_by, raised_in_worker
+from tests.kit.exceptions import raised_by, raised_in_worker
 from tests.kit.forks import Forked
 from tests.support.ports import reserved_port
 

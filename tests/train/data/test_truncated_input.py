@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from everstep.train.data.read_errors import may_pass
-from tests.core.test_error_kinds import raised_by
+from tests.kit.exceptions import raised_by
 
 CONTENT = random.Random(0).randbytes(700)
 RECORD = json.dumps({"a": [1.5e-9, True, False, None, -1], "b": "é\n\x01"}, ensure_ascii=False)

@@ -6,7 +6,6 @@ import io
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -15,24 +14,13 @@ from torch.utils.checkpoint import checkpoint
 import everstep as es
 from tests.kit.loop import make_step, sgd, wrap
 from tests.support.processes import Spawner
+from tests.train.gradients.small_net import make_net, train
 
 
 @pytest.fixture
 def manager() -> Iterator[es.Manager]:
     with es.Manager() as manager:
         yield manager
-
-
-def make_net() -> torch.nn.Sequential:
-    torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
-
-
-def train(model: torch.nn.Module, optimizer: Any, steps: int = 3) -> None:
-    for step in range(steps):
-        x = torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
-        result = make_step(model, optimizer, x)
-        assert result is None or result.committed, result.why
 
 
 def pickled(module: torch.nn.Module) -> torch.nn.Module:
@@ -74,7 +62,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 import everstep as es
 from tests.kit.loop import sgd
-from tests.train.gradients.test_wrapped_modules import make_net, train
+from tests.train.gradients.small_net import make_net, train
 
 torch.distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=0, world_size=1)
 plain = make_net()

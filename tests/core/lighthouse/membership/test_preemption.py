@@ -4,8 +4,7 @@ import msgspec
 import pytest
 
 from everstep.core.messages import Preempted
-from tests.core.lighthouse.test_unlucky_moments import played
-from tests.core.stage import Stage
+from tests.core.stage import Stage, played
 
 THREE_GROUPS = "groups 3\nlighthouse start\nstart a b c\nbuild a b c\nrecover b c\nstep a b c"
 

@@ -3,10 +3,11 @@
 import pytest
 
 from everstep.core.loop.kinds import RANGE_EPOCHS
-from everstep.core.loop.machine import LoopMachine, VoteTerms
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Event, Phase
 from tests.generated_scripts.habits import Habits
 from tests.simulator.loops.virtual_script import VirtualScript
+from tests.simulator.scenarios.loops.broken_machines import AdmitsAtAnyStep
 
 SEEDS = 42
 
@@ -49,11 +50,6 @@ def findings(find, machine, seeds):
 )
 def test_each_line_has_its_effect_once_and_all_make_the_same_collectives(find, seeds):
     assert next(findings(find, LoopMachine, seeds), None) is None
-
-
-class AdmitsAtAnyStep(LoopMachine):
-    def vote_terms(self, *, has_checkpoints):
-        return VoteTerms(ends_iteration=True, holds_joiners=False)
 
 
 class HasBoundariesAmidAccumulation(LoopMachine):

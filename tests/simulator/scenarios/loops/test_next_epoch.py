@@ -7,7 +7,7 @@ from everstep.core.lighthouse.lighthouse import DrainGroup
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import LinkUp, LookForDonor
 from tests.simulator.checkers import Violation
-from tests.simulator.scenarios.loops.test_epochs import STEP_S, Job, Patient
+from tests.simulator.scenarios.loops.epoch_job import STEP_S, Job, Patient
 from tests.simulator.world import World
 
 EPOCH = 40
