@@ -25,7 +25,7 @@ class Group:
     number: int
     process: Process
     started_at: float
-    # Until then the group is a joiner, which may step aside and fetch the state again.
+    # Until then the group is a joiner, which may drop out and fetch the state again.
     has_contributed: bool = False
     worker_pid: int | None = None
 

@@ -14,9 +14,9 @@ from everstep.core.member.replica_events import (
     CollectiveFailed,
     Compared,
     Difference,
+    DropOut,
     ReplicaEvent,
     StateRecovered,
-    StepAside,
     TransfersEnded,
     UnitReduced,
     VoteEnded,
@@ -443,7 +443,7 @@ class Trainer(Party):
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
         if move.as_learner and self._world.trouble is Trouble.DONOR_RAISES:
-            self._report(StepAside(move.quorum.id, Setback.NOT_SERVED, "the donor has raised"))
+            self._report(DropOut(move.quorum.id, Setback.NOT_SERVED, "the donor has raised"))
             return
         self._is_entry = move.as_learner
         self._world.transfer_type(

@@ -230,7 +230,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     # True marks a second use of this message, in which no collective has failed. The sender is a
     # joiner that was let into the quorum, but has not fetched the state. The joiner asks for a
     # round that leaves it out (member/learners.py).
-    steps_aside: bool = False
+    drops_out: bool = msgspec.field(default=False, name="steps_aside")
     # The quorum's process group could not be built.
     is_of_build: bool = False
 

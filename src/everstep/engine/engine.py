@@ -614,7 +614,7 @@ class Engine:
         nothing. Any other group raises ConfigError.
         """
         if self.participant.is_catching_up:
-            self.participant.session.stepper.catch_up_hooks.step_aside(text)
+            self.participant.session.stepper.catch_up_hooks.drop_out(text)
         elif self._machine.may_begin_step:
             raise ConfigError(text)
 

@@ -174,7 +174,7 @@ class Participant:
     def drop_out_if_learner(self, why: str) -> None:
         """Leave the quorum if this group is catching up, and enter again at a later step."""
         if self.is_catching_up:
-            self.session.stepper.catch_up_hooks.step_aside(why, Setback.LATE)
+            self.session.stepper.catch_up_hooks.drop_out(why, Setback.LATE)
 
     def pause(self, seconds: float) -> None:
         """Wait, but no longer than this group is in the job."""

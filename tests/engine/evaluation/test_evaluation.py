@@ -189,7 +189,7 @@ def test_a_group_that_catches_up_waits_for_a_long_validation_of_the_others():
     assert 1.0 in [returned.seen[step] for step in returned.catch_up_steps]
 
 
-def test_a_group_that_has_stepped_aside_and_is_back_expects_nothing_of_its_former_step():
+def test_a_group_that_has_dropped_out_and_is_back_expects_nothing_of_its_former_step():
     """It validates at the top of the loop, so before its first step after each entry."""
     lives = {}
 
@@ -203,7 +203,7 @@ def test_a_group_that_has_stepped_aside_and_is_back_expects_nothing_of_its_forme
             assert run.manager.evaluate([1.0, 2.0], float) == 3
             objects = run.has_returned and not run.life.catch_up_steps
             if objects:
-                run.manager.report_error(ValueError("this makes the group step aside"))
+                run.manager.report_error(ValueError("this makes the group drop out"))
             run.note(make_step(model, optimizer, run.batch(2, 1)))
             if objects:
                 wait_until(lambda left_at=step: len(lives[0].steps) > left_at + 3, 60.0)

@@ -137,7 +137,7 @@ def test_a_check_longer_than_the_collective_timeout_ends_the_return(network: Net
         joiner = job.start(2, **STATE, options=options)
         until_joined(job, [*members, joiner])
         assert any(line.startswith("caught up") for line in joiner.logs)
-        # On a busy machine the joiner's first step is slow, and it steps aside before any check.
+        # On a busy machine the joiner's first step is slow, and it drops out before any check.
         causes = {event.cause for event in job.events() if event.kind is EventKind.ROUND_OPENED}
         assert causes <= {Cause.WARMING_UP}
         assert_nothing_lost(members)

@@ -69,7 +69,7 @@ def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, 
     lines = logged(world)
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
-    assert sum("stepped aside" in line for line in lines) == 3
+    assert sum("dropped out" in line for line in lines) == 3
     assert [it.replica_id for it in world.living() if it.replica.stays_out] == ["g1"]
 
 

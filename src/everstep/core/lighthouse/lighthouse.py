@@ -491,10 +491,10 @@ class LighthouseMachine:
         state = self._state
         if not state.quorums.is_current(peer.member):
             return []
-        # With `steps_aside`, no collective has failed: a learner wants to leave the quorum.
+        # With `drops_out`, no collective has failed: a learner wants to leave the quorum.
         # In the round it will answer that it holds no training state, so the Grant leaves it out.
         # The cause WARMING_UP says that the member has not failed.
-        if message.steps_aside and state.suspicions.round is None:
+        if message.drops_out and state.suspicions.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
             assert state.quorums.current is not None

@@ -18,7 +18,7 @@ rules on the link thread, and P rules concern learners.
   and vote. A joiner gets its `lineage` when it has received the state, or begins to catch up.
 - It is *without state* (`holds_state` is False) if it has no `lineage`. So is a learner, whose
   `lineage` only says which step it follows.
-- A learner's *stage* says how far it has got with copying the state. Once it has stepped aside, it
+- A learner's *stage* says how far it has got with copying the state. Once it has dropped out, it
   is *away* until its script begins another iteration.
 - A group is *relieved* if the others have finished the job while it is still in its loop. It leaves
   instead of voting.

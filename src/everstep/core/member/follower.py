@@ -43,12 +43,12 @@ from everstep.core.member.replica_events import (
     BarrierEnded,
     CollectiveFailed,
     Compared,
+    DropOut,
     Leave,
     LookForDonor,
     ReadyToJoin,
     ReplicaEvent,
     StateRecovered,
-    StepAside,
     TransfersEnded,
     UnitReduced,
 )
@@ -312,7 +312,7 @@ class Follower(ReplicaState):
                     "detail": detail,
                 }
                 out.append(Log("collective failed", fields))
-            case StepAside():
+            case DropOut():
                 # This joiner cannot go on in the quorum. It waits as after a failed collective.
                 if event.quorum_id != quorum_id:
                     return []

@@ -21,7 +21,7 @@ class Joining:
 
     # This member has dropped its training state, but the tensors still hold the old values.
     has_older_state: bool = False
-    # This joiner has stepped aside, or has left the quorum while it was catching up. Unless a new
+    # This joiner has dropped out, or has left the quorum while it was catching up. Unless a new
     # history begins, it may join again only when its script begins another iteration.
     is_away: bool = False
     setbacks: Setbacks = dataclasses.field(default_factory=Setbacks)
@@ -39,7 +39,7 @@ class Joining:
         self.donor = donor
         self.donors_named += 1
 
-    def step_aside(self, setback: Setback, detail: str) -> None:
+    def drop_out(self, setback: Setback, detail: str) -> None:
         self.setbacks.note(setback, detail)
         self.needs_all_at_once = self.setbacks.needs_all_at_once
         self.is_away = True

@@ -60,13 +60,13 @@ from everstep.core.member.replica_events import (
     CollectiveFailed,
     Compared,
     Difference,
+    DropOut,
     Leave,
     LinkUp,
     LookForDonor,
     ReadyToJoin,
     ReplicaEvent,
     StateRecovered,
-    StepAside,
     TrainAlone,
     UnitReduced,
 )
@@ -295,7 +295,7 @@ class Leader(Replica):
             # There is no lighthouse to ask.
             self.departure.has_left = True
             return []
-        if isinstance(event, CollectiveFailed | AskToLeave | StepAside | LookForDonor):
+        if isinstance(event, CollectiveFailed | AskToLeave | DropOut | LookForDonor):
             # These count at once, whichever rank reports them.
             return super().receive(event, now)
         if not self._is_current(event, key):

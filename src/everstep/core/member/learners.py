@@ -6,7 +6,7 @@ docs/internals/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> FULL
 
-A *setback* is anything that keeps a learner from catching up. The member then steps aside: it asks
+A *setback* is anything that keeps a learner from catching up. The member then drops out: it asks
 for a failure round, leaves the quorum in that round, and is away until its script begins another
 iteration. Then it joins again, or after too many setbacks *stays out* until it is restarted.
 """
@@ -19,10 +19,10 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# The others wait for a learner in every collective, so a *late* one steps aside. It is late
+# The others wait for a learner in every collective, so a *late* one drops out. It is late
 # in a cold step once its computing time exceeds that of the full members by this fraction.
 LATE_MARGIN = 0.1
-# A member that has computed for less than this is never late. Stepping aside and joining again
+# A member that has computed for less than this is never late. Dropping out and joining again
 # would cost the others about as much time as they lose by waiting.
 LATE_FLOOR_S = 0.25
 # What it costs the others if a learner leaves and enters again, where each of the two builds an
@@ -51,7 +51,7 @@ class CatchUpStage(enum.IntEnum):
 
 
 class Setback(enum.IntEnum):
-    """Why a group steps aside."""
+    """Why a group drops out."""
 
     # Its first steps take long. LATE never makes a group stay out, so it is also used for bad
     # timing, such as being let in halfway through the others' iteration.

@@ -84,7 +84,7 @@ class Compare(msgspec.Struct, frozen=True):
 class Return(msgspec.Struct, frozen=True):
     """Report Returned when the script begins an iteration.
 
-    A group gets this move after it has stepped aside. It does not rejoin until it reports Returned.
+    A group gets this move after it has dropped out. It does not rejoin until it reports Returned.
     """
 
 

@@ -41,7 +41,7 @@ class LeftBehind(Log, frozen=True, kw_only=True):
     reprieve_s: float
 
 
-class SteppedAside(Log, frozen=True, kw_only=True):
+class DroppedOut(Log, frozen=True, kw_only=True):
     """This group has left the quorum before it had the state. Unless `stays_out`, it retries."""
 
     setback: Setback

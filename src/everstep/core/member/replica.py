@@ -51,6 +51,7 @@ from everstep.core.member.replica_events import (
     CollectiveFailed,
     Compared,
     Difference,
+    DropOut,
     Leave,
     LinkDown,
     LinkUp,
@@ -59,7 +60,6 @@ from everstep.core.member.replica_events import (
     ReplicaEvent,
     Returned,
     StateRecovered,
-    StepAside,
     TrainAlone,
     TransfersEnded,
     UnitReduced,
@@ -142,7 +142,7 @@ class Replica(ReplicaState):
                 return []
             case ReadyToJoin():
                 return self._ready_to_join(event, now)
-            case LookForDonor() | StepAside() | Returned():
+            case LookForDonor() | DropOut() | Returned():
                 return self._handle_joiner_event(event, now)
             case BarrierEnded():
                 return self._barrier_ended(event, now)
@@ -170,7 +170,7 @@ class Replica(ReplicaState):
         raise LocalProtocolError(f"unknown event {event!r}")
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due: send a heartbeat, report a failure again, step aside, or leave.
+        """Do what is due: send a heartbeat, report a failure again, drop out, or leave.
 
         A group that was asked to leave does so here if its grace period ends before its step does.
         """
@@ -186,7 +186,7 @@ class Replica(ReplicaState):
                 failed = Failed(self.quorum.id, detail="still waiting for a decision")
                 out += self._link.send(failed)
         if self._may_be_late and now >= self._check_lateness_at:
-            out += self._step_aside_if_late(now)
+            out += self._drop_out_if_late(now)
         if self._leave_at is not None and now >= self._leave_at:
             if not self.departure.has_left:
                 out += self._leave("drained: no group replaced it in time")
@@ -485,7 +485,7 @@ class Replica(ReplicaState):
         if self.joining.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was disconnected"
-            return self._link.send(Failed(next_quorum.id, detail=why, steps_aside=True))
+            return self._link.send(Failed(next_quorum.id, detail=why, drops_out=True))
         return self._accept_switch(switch, next_quorum)
 
     def _accept_switch(self, switch: Switch, next_quorum: Quorum) -> list[Effect]:
@@ -621,13 +621,13 @@ class Replica(ReplicaState):
         self.units = self.plan.units
         self.learners = dict.fromkeys(self.plan.learners, CatchUpStage.ENTERED)
         if self.is_learner and self._is_below_minimum(self.quorum):
-            # Too few full members are left to commit a step. So this learner steps aside,
+            # Too few full members are left to commit a step. So this learner drops out,
             # and joins again without catching up (P1).
-            # A group that steps aside too often gives up joining (learners.py). Only the reason
+            # A group that drops out too often gives up joining (learners.py). Only the reason
             # LATE is exempt from that limit. So the member gives that reason, although it is not
             # late.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
-            return self._step_aside(Setback.LATE, why, now)
+            return self._drop_out(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
         must_recover = self.lineage is None
         return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
@@ -694,7 +694,7 @@ class Replica(ReplicaState):
         # A vote that is cast again after a failure keeps its first value.
         if self.vote is None:
             # A learner always votes ok (P2). If it objects to a step that then commits, it
-            # steps aside in `_vote_ended`.
+            # drops out in `_vote_ended`.
             self.vote = not ballot.objection or self.is_learner
             self.objection = ballot.objection
         # This entry extends the lineage if the step commits.
@@ -761,7 +761,7 @@ class Replica(ReplicaState):
         out = self._adopt(proposal) if proposal is not None else []
         if is_overruled:
             why = f"its script voted against a step that the others committed ({objection})"
-            out += self._step_aside(Setback.OBJECTED, why, now)
+            out += self._drop_out(Setback.OBJECTED, why, now)
         return out
 
     def _compared(self, event: Compared, now: float) -> list[Effect]:
@@ -856,7 +856,7 @@ class Replica(ReplicaState):
     # ---- joiners that catch up (P1 to P6)
 
     def _handle_joiner_event(
-        self, event: LookForDonor | StepAside | Returned, now: float
+        self, event: LookForDonor | DropOut | Returned, now: float
     ) -> list[Effect]:
         """Handle an event of a process that does not hold the state yet."""
         match event:
@@ -874,16 +874,16 @@ class Replica(ReplicaState):
                     cannot_enter=cannot_enter,
                 )
                 return self._link.send(request)
-            case StepAside(quorum_id, setback, detail):
+            case DropOut(quorum_id, setback, detail):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
-                return self._step_aside(setback, detail, now) if is_current else []
+                return self._drop_out(setback, detail, now) if is_current else []
             case Returned():
                 # The script has begun an iteration, so `is_away` usually becomes False here.
                 # Exception: `stays_out` is True for a group that has failed to join too often.
                 self.joining.is_away = self.stays_out
                 return self._link.send(self.heartbeat(now))
 
-    def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
+    def _drop_out(self, setback: Setback, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
         The member is in doubt until that round, but it aborts no collective yet. If it did, the
@@ -897,16 +897,16 @@ class Replica(ReplicaState):
             or self.quorum is None
         ):
             return []
-        self.joining.step_aside(setback, detail)
+        self.joining.drop_out(setback, detail)
         self.is_in_doubt = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
             self._waiting_for = "the end of the job, since this group cannot rejoin"
         return [
-            replica_log.stepped_aside(setback, detail, stays_out=stays_out),
+            replica_log.dropped_out(setback, detail, stays_out=stays_out),
             *self._link.send(self.heartbeat(now)),
-            *self._link.send(Failed(self.quorum.id, detail=detail, steps_aside=True)),
+            *self._link.send(Failed(self.quorum.id, detail=detail, drops_out=True)),
         ]
 
     def _give_up_place(self) -> list[Effect]:
@@ -925,7 +925,7 @@ class Replica(ReplicaState):
 
     @property
     def _may_be_late(self) -> bool:
-        """Whether this learner is in its first steps, and may step aside if late (P6)."""
+        """Whether this learner is in its first steps, and may drop out if late (P6)."""
         if (
             not self.is_learner
             or self.joining.is_away
@@ -938,7 +938,7 @@ class Replica(ReplicaState):
         knows_pace = self.plan is not None and self.plan.pace_s > 0
         return knows_pace and self.stopwatch.steps < COLD_STEPS
 
-    def _step_aside_if_late(self, now: float) -> list[Effect]:
+    def _drop_out_if_late(self, now: float) -> list[Effect]:
         assert self.plan is not None
         self._check_lateness_at = now + max(
             LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.pace_s
@@ -947,7 +947,7 @@ class Replica(ReplicaState):
         if self._computing_s(now) <= patience_s:
             return []
         why = "its first steps are slow: the others continue, and it will join them afterwards"
-        return self._step_aside(Setback.LATE, why, now)
+        return self._drop_out(Setback.LATE, why, now)
 
     def _computing_s(self, now: float) -> float:
         """Return for how many seconds the script has computed without a collective."""

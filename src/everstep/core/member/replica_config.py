@@ -37,7 +37,7 @@ class ReplicaConfig:
     drain_grace_s: float = 0.0
     # A collective that takes longer than this counts as failed, even if no failure was reported.
     collective_timeout_s: float = 300.0
-    # How long the others pause in all if this group steps aside and joins again (learners.py).
+    # How long the others pause in all if this group drops out and joins again (learners.py).
     reentry_s: float = 0.0
     # The backend over which the groups reduce, "gloo" or "nccl".
     backend: str = ""

@@ -60,7 +60,7 @@ class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
     cannot_enter: str = ""
 
 
-class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
+class DropOut(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
     """This group does not hold the whole state yet, and cannot go on in this quorum.
 
     `detail` is for people.
@@ -72,7 +72,7 @@ class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside")
 
 
 class Returned(msgspec.Struct, frozen=True):
-    """The script has begun an iteration, so a group that has stepped aside may join again."""
+    """The script has begun an iteration, so a group that has dropped out may join again."""
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
@@ -208,7 +208,7 @@ EventOfAnyRank = (
     | AskToLeave
     | Leave
     | LookForDonor
-    | StepAside
+    | DropOut
 )
 # A ReplicaEvent is what a machine gets from its own process.
 ReplicaEvent = (

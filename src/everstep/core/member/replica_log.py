@@ -5,7 +5,7 @@ whose class is in news.py, the user is also shown a sentence.
 """
 
 from everstep.core.member.learners import Setback
-from everstep.core.member.news import NothingLeftToDo, RoundDecided, RoundOpened, SteppedAside
+from everstep.core.member.news import DroppedOut, NothingLeftToDo, RoundDecided, RoundOpened
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.messages import Grant, Notice, Refused
 from everstep.core.recovery import RecoveryPlan
@@ -57,11 +57,9 @@ def collective_failed(event: CollectiveFailed, peer: MemberId | None) -> Log:
     return Log("collective failed", fields)
 
 
-def stepped_aside(setback: Setback, detail: str, *, stays_out: bool) -> SteppedAside:
+def dropped_out(setback: Setback, detail: str, *, stays_out: bool) -> DroppedOut:
     fields: dict[str, object] = {"setback": setback.name.lower(), "detail": detail}
-    return SteppedAside(
-        "stepped aside", fields, setback=setback, detail=detail, stays_out=stays_out
-    )
+    return DroppedOut("dropped out", fields, setback=setback, detail=detail, stays_out=stays_out)
 
 
 def refused(message: Refused) -> Log:

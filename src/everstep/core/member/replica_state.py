@@ -142,7 +142,7 @@ class ReplicaState:
         # The newest failure round. A member with state is frozen from the Notice until the Grant.
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
-        # This member has reported a failure, or stepped aside, and awaits the decision.
+        # This member has reported a failure, or dropped out, and awaits the decision.
         self.is_in_doubt = False
         # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
         self._suspects: OrderedSet[MemberId] = OrderedSet()
@@ -322,7 +322,7 @@ class ReplicaState:
             return Wait("this group has left the job")
         if self.quorum is None:
             if self.joining.is_away and not self.stays_out:
-                # This group has stepped aside, and joins again when its script begins an iteration.
+                # This group has dropped out, and joins again when its script begins an iteration.
                 return Return()
             return Wait(self.waiting_for)
         if self.is_frozen:

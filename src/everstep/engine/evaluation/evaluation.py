@@ -33,7 +33,7 @@ import xxhash
 from torch.utils.data import RandomSampler
 
 from everstep.core.member.learners import Setback
-from everstep.core.member.replica_events import StepAside
+from everstep.core.member.replica_events import DropOut
 from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.evaluation.evaluation_handover import BufferHandover
@@ -47,7 +47,7 @@ from everstep.recovery.loader_batches import indices_of, loader_like
 SHARE_TIMEOUT_FACTOR = 5.0
 # However quick its own share was, a group is ready to wait this long for buffers and sums together.
 SHARE_TIMEOUT_S = 60.0
-# If the others have not begun the evaluation after this time, a learner steps aside. The timeout
+# If the others have not begun the evaluation after this time, a learner drops out. The timeout
 # doubles each time that happens, in case the others always need longer to reach the evaluation.
 LEARNER_TIMEOUT_S = 2.0
 # In `first_of`, this many members send their numbers. One is enough unless it has died.
@@ -92,17 +92,17 @@ class Evaluation:
         settle: Callable[[], None],
         group_peers_with_copies: GroupPeers | None = None,
         learners: tuple[MemberId, ...] = (),
-        times_stepped_aside: int = 0,
+        times_dropped_out: int = 0,
     ) -> None:
         """The evaluation's members are the groups `with_share`, followed by the `learners`.
 
         - `name` is unique to this evaluation, and the same on all members.
         - `settle` makes this member enter the new quorum after a failure.
         - `group_peers_with_copies` connects the ranks of this group, if each holds the whole model.
-        - `times_stepped_aside` counts the earlier evaluations that this process gave up as a
+        - `times_dropped_out` counts the earlier evaluations that this process gave up as a
           learner, because the others did not begin in time.
         """
-        self.times_stepped_aside = times_stepped_aside
+        self.times_dropped_out = times_dropped_out
         self._group_peers_with_copies = group_peers_with_copies
         self._runtime = runtime
         self._peers = EvaluationPeers(runtime, with_share, learners, name, settle)
@@ -288,24 +288,24 @@ class Evaluation:
     # ---- with the other groups
 
     def _await_beginning(self) -> bool:
-        """Wait as a learner until the others begin. If they do not, step aside and return False.
+        """Wait as a learner until the others begin. If they do not, drop out and return False.
 
         Suppose that the script counts its own steps, and evaluates at every hundredth. A restarted
         group counts from 0 again, so it calls for an evaluation that the others do not make. It
         would wait for their sums, while they wait for it in their next step. To detect that, the
         others tell each learner when they begin an evaluation.
 
-        Rank 0 steps aside for its whole group, which ends the wait of the other ranks too.
+        Rank 0 drops out for its whole group, which ends the wait of the other ranks too.
 
-        Exception: only a group that is still catching up can step aside. A learner may have
+        Exception: only a group that is still catching up can drop out. A learner may have
         finished catching up at the end of the latest step. Such a learner waits for up to
         SHARE_TIMEOUT_S, and then just returns False.
         """
         runtime = self._runtime
-        may_step_aside = runtime.view().is_learner and runtime.group_rank == 0
+        may_drop_out = runtime.view().is_learner and runtime.group_rank == 0
         timeout_s = SHARE_TIMEOUT_S
-        if may_step_aside:
-            timeout_s = min(timeout_s, LEARNER_TIMEOUT_S * 2**self.times_stepped_aside)
+        if may_drop_out:
+            timeout_s = min(timeout_s, LEARNER_TIMEOUT_S * 2**self.times_dropped_out)
         deadline = time.monotonic() + timeout_s
         # `exchange` returns an entry for each member whose message "begun" has arrived.
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
@@ -315,10 +315,10 @@ class Evaluation:
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
             return True
-        if may_step_aside and self._peers.quorum is not None:
-            self.times_stepped_aside += 1
+        if may_drop_out and self._peers.quorum is not None:
+            self.times_dropped_out += 1
             why = _EVALUATES_ALONE.format(timeout_s)
-            runtime.feed(StepAside(self._peers.quorum.id, Setback.LATE, why))
+            runtime.feed(DropOut(self._peers.quorum.id, Setback.LATE, why))
         return False
 
     def _exchange_shares(self, own: Share, timeout_s: float) -> dict[int, Share]:

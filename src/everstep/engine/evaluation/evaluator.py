@@ -36,9 +36,9 @@ class Evaluator:
         self._calls_since_step = 0
         # The last committed step that this group took part in.
         self._last_commit: StepResult | None = None
-        # A learner steps aside if the other groups do not begin the evaluation in time. This
+        # A learner drops out if the other groups do not begin the evaluation in time. This
         # counts how often this group has done so. Its timeout doubles each time, up to a limit.
-        self._times_stepped_aside = 0
+        self._times_dropped_out = 0
 
     def next_name(self, last_commit: StepResult | None, step: int) -> str:
         """Count an evaluation, and return a name for it that all groups agree on."""
@@ -77,7 +77,7 @@ class Evaluator:
         if self._last_commit is not None and self._last_commit.step == known_step:
             members, learners = self._main_rank.last_members, self._last_commit.listeners
         evaluation = Evaluation(
-            runtime, members, name, self._settle, group_peers, learners, self._times_stepped_aside
+            runtime, members, name, self._settle, group_peers, learners, self._times_dropped_out
         )
         buffers = EvaluationBuffers(self._registry.modules if runs_modules else {})
         with buffers.restored_afterwards():
@@ -88,5 +88,5 @@ class Evaluator:
                 result = evaluate(evaluation, buffers)
             finally:
                 self.has_replaced_buffers = False
-        self._times_stepped_aside = evaluation.times_stepped_aside
+        self._times_dropped_out = evaluation.times_dropped_out
         return result, evaluation.is_first_survivor()

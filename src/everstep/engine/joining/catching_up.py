@@ -14,7 +14,7 @@ three stages:
              replaces what still differs. Once its own optimizer has stepped and a check finds all
              weights equal, the joiner is a full member, and contributes.
 
-If a check has replaced weights and they differ again one step later, the group steps aside: it
+If a check has replaced weights and they differ again one step later, the group drops out: it
 leaves the quorum, and fetches the whole state at its next entry.
 
 fetching.py calls `enter`, and catch_up_hooks.py calls the methods of each step. The details of a
@@ -28,7 +28,7 @@ from collections.abc import Sequence
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.moves import Recover
-from everstep.core.member.replica_events import StepAside
+from everstep.core.member.replica_events import DropOut
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.engine.divergence.comparison import Comparison
@@ -281,7 +281,7 @@ class CatchUp:
                 check.donors_state = fetch.run()
         except NotLent as error:
             # The donor could not prepare its state for sending.
-            self._step_aside(begun.quorum_id, Setback.NOT_SERVED, str(error))
+            self._drop_out(begun.quorum_id, Setback.NOT_SERVED, str(error))
         except (RecoveryFailed, RemoteProtocolError) as error:
             donors_place_in_quorum = begun.donors[begun.rank]
             raise PeerLost(f"recovery: {first_line(error)}", donors_place_in_quorum) from None
@@ -294,7 +294,7 @@ class CatchUp:
         pieces = check.pieces
         donors_state = check.donors_state
         if donors_state is None:
-            # This group has stepped aside.
+            # This group has dropped out.
             return
         progress.report.add(pieces.report)
         # `unknown_parts` are those that only the donor has.
@@ -328,7 +328,7 @@ class CatchUp:
         progress.lacking_steps += 1
         if progress.lacking_steps >= LACKING_STEPS_MAX:
             detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
-            self._step_aside(quorum_id, Setback.ELSEWHERE, detail)
+            self._drop_out(quorum_id, Setback.ELSEWHERE, detail)
 
     def _update_stage(
         self, progress: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
@@ -351,7 +351,7 @@ class CatchUp:
                 self.stage = CatchUpStage.FULL
         elif progress.was_repaired and progress.has_stepped:
             # The weights were repaired once, and this rank's own step has made them differ again.
-            self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
+            self._drop_out(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
         else:
             # The weights are repaired now. A check after the next update shows if they stay equal.
             progress.was_repaired = True
@@ -386,5 +386,5 @@ class CatchUp:
 
     # ---- what entry, sweeps and check have in common
 
-    def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
-        self._runtime.feed(StepAside(quorum_id, setback, detail))
+    def _drop_out(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
+        self._runtime.feed(DropOut(quorum_id, setback, detail))

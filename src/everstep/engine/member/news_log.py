@@ -11,6 +11,7 @@ import logging
 from everstep.core.member.follower import Follower
 from everstep.core.member.learners import Setback
 from everstep.core.member.news import (
+    DroppedOut,
     JoinedWithinIteration,
     Left,
     LeftBehind,
@@ -18,7 +19,6 @@ from everstep.core.member.news import (
     OperatorNeeded,
     RoundDecided,
     RoundOpened,
-    SteppedAside,
 )
 from everstep.core.member.replica import Replica
 from everstep.core.pause import Pause, afterword, how_others_went_on
@@ -88,11 +88,11 @@ class NewsLog:
                     record.detail,
                     record.reprieve_s,
                 )
-            case SteppedAside(setback=Setback.LATE):
+            case DroppedOut(setback=Setback.LATE):
                 self._log.info("this group drops out: %s", record.detail)
-            case SteppedAside(stays_out=False):
+            case DroppedOut(stays_out=False):
                 self._log.warning("this group cannot join, and will retry: %s", record.detail)
-            case SteppedAside():
+            case DroppedOut():
                 self._log.error(
                     "this group cannot join, and will not retry until it is restarted: %s",
                     record.detail,

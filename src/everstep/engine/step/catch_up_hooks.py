@@ -14,7 +14,7 @@ import torch
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.learners import CatchUpStage, Setback
-from everstep.core.member.replica_events import ReadyToJoin, StepAside
+from everstep.core.member.replica_events import DropOut, ReadyToJoin
 from everstep.core.types import Quorum
 from everstep.engine.divergence.first_difference import TEXT_BYTES
 from everstep.engine.joining.catching_up import CatchUp
@@ -160,14 +160,14 @@ class CatchUpHooks(NoLearners):
                 self.has_differed = False
         self._begun = None
 
-    def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+    def drop_out(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
         """Take this learner out of the quorum, usually because its script differs."""
         assert self._begun is not None
         assert self._begun.quorum_id is not None
-        self._runtime.feed(StepAside(self._begun.quorum_id, setback, detail))
+        self._runtime.feed(DropOut(self._begun.quorum_id, setback, detail))
 
     def blame(self, operation: str) -> NoReturn:
-        """Make a learner step aside if its next operation differs from its donor's.
+        """Make a learner drop out if its next operation differs from its donor's.
 
         All members call this after they have issued different collectives. `operation` names the
         one that this member has issued.
@@ -191,9 +191,9 @@ class CatchUpHooks(NoLearners):
                     own=operation,
                     theirs=donors_operation,
                 )
-                self.step_aside(detail)
+                self.drop_out(detail)
                 raise StepInterrupted("this group drops out")
-        # Wait in a barrier, so that a learner that steps aside opens the failure round
+        # Wait in a barrier, so that a learner that drops out opens the failure round
         # first. A round that another member opened would name the wrong cause, and would not count
         # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)

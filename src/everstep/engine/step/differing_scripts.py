@@ -7,7 +7,7 @@ Stepper then calls the functions here, on every member. There are two ways out:
   on. The Stepper tries this only in groups of one rank.
 - Otherwise the members find the group whose script is the odd one, and that group ends.
 
-A learner whose script differs only steps aside.
+A learner whose script differs only drops out.
 """
 
 from typing import NoReturn
@@ -76,7 +76,7 @@ def blame_odd_script(
     """Find out whose script is the odd one. `operation` names what this member has issued.
 
     In a quorum with learners, this raises StepInterrupted, and a learner that differs
-    steps aside. In any other quorum, it raises ConfigError in the group with the odd script, and
+    drops out. In any other quorum, it raises ConfigError in the group with the odd script, and
     PeerLost in the others.
     """
     if catch_up_hooks.has_learners(quorum):

@@ -55,7 +55,7 @@ class NoLearners:
     def step_ended(self, outcome: Outcome) -> None:
         self._recovery.server.step_ended(is_state_requested=outcome.is_asked)
 
-    def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+    def drop_out(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
         raise NotImplementedError
 
     def blame(self, operation: str) -> NoReturn:

@@ -467,7 +467,7 @@ class Stepper:
                 self._runtime.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # Earlier, this group stepped aside as a joiner, or left the quorum while it was
+                # Earlier, this group dropped out as a joiner, or left the quorum while it was
                 # catching up. Now its script begins a step, so the group may join again.
                 self._runtime.feed(Returned())
             case Reduce(quorum):

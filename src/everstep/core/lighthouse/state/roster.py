@@ -41,7 +41,7 @@ class Peer(msgspec.Struct):
     has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
-    # The group has stepped aside as a learner, and is not ready to join again.
+    # The group has dropped out as a learner, and is not ready to join again.
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
     # The workers that their agents have yet to confirm as alive. The lighthouse asks the agents
