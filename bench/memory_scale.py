@@ -1,8 +1,8 @@
 """Runs in-memory checkpoints on many simulated nodes, and measures one node's work for a save.
 
-Each node is a process with the real es.MemoryCheckpointer and the agent's real MemoryKeeper. They
+Each node is a process with the real es.MemoryCheckpointer and the agent's real MemoryServer. They
 connect over loopback. Only the script's collectives are left out. The nodes save, replace one node
-and resume from memory, write a checkpoint to a directory, and resume from that with new keepers.
+and resume from memory, write a checkpoint to a directory, and resume from that with new servers.
 
     python bench/memory_scale.py [--nodes 16 256] [--json]
 """
@@ -23,7 +23,7 @@ import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg
 
 from everstep.launcher.config.settings import settings_of
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.memory.checkpointer import MemoryCheckpointer
 
 FORK = multiprocessing.get_context("fork")
@@ -34,11 +34,11 @@ LAST_STEP = 9
 TIMEOUT_S = 900
 
 
-def train(keeper, rank, barrier, *, last_step, **options):
+def train(server, rank, barrier, *, last_step, **options):
     """Run one attempt. Return its first step, and the CPU time at the start of each step."""
-    keeper.note_waiting()
-    keeper.prepare(types.SimpleNamespace(round=0), lambda: "127.0.0.1", is_restart=False)
-    os.environ.update(keeper.variables())
+    server.note_waiting()
+    server.prepare(types.SimpleNamespace(round=0), lambda: "127.0.0.1", is_restart=False)
+    os.environ.update(server.variables())
     model = torch.nn.ParameterList([torch.full((ELEMENTS,), rank * 100.0)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     memory = MemoryCheckpointer({"model": model, "optimizer": optimizer}, every_steps=1, **options)
@@ -58,8 +58,8 @@ def train(keeper, rank, barrier, *, last_step, **options):
 
 
 def node(rank, nodes, folder, port, barrier, results):
-    def new_keeper():
-        return MemoryKeeper(SETTINGS, on_stopped=print)
+    def new_server():
+        return MemoryServer(SETTINGS, on_stopped=print)
 
     try:
         # A process must not fork while it hosts a store, whose thread may hold the resolver's lock.
@@ -69,15 +69,15 @@ def node(rank, nodes, folder, port, barrier, results):
         barrier.wait()
         store = dist.TCPStore("127.0.0.1", port.value)
         dist.init_process_group("fake", store=store, rank=rank, world_size=nodes)
-        keeper = new_keeper()
-        _, cpu_s = train(keeper, rank, barrier, last_step=LAST_STEP)
-        keeper = new_keeper() if rank == 1 else keeper
-        assert train(keeper, rank, barrier, last_step=LAST_STEP)[0] == LAST_STEP
+        server = new_server()
+        _, cpu_s = train(server, rank, barrier, last_step=LAST_STEP)
+        server = new_server() if rank == 1 else server
+        assert train(server, rank, barrier, last_step=LAST_STEP)[0] == LAST_STEP
         for first_step in (0, 2):
-            keeper = new_keeper()
-            assert train(keeper, rank, barrier, last_step=2, directory=folder)[0] == first_step
-            keeper.begin_exit(has_job_finished=False)
-            assert keeper.close(is_interrupted=bool)
+            server = new_server()
+            assert train(server, rank, barrier, last_step=2, directory=folder)[0] == first_step
+            server.begin_exit(has_job_finished=False)
+            assert server.close(is_interrupted=bool)
         results[rank] = (cpu_s[LAST_STEP] - cpu_s[FIRST_TIMED]) / (LAST_STEP - FIRST_TIMED)
     except BaseException:
         barrier.abort()

@@ -23,7 +23,7 @@ from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
 from everstep.memory.agent_client import AgentClient
 from everstep.recovery.sharded import local_of
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import devices
@@ -107,7 +107,7 @@ def with_memory():
     is_first_attempt = not (args.folder / "killed").exists()
     tensors = [local_of(it) for it in bulk.parameters()] if is_first_attempt else []
     copies = [torch.zeros_like(it, device="cpu") for it in tensors]
-    agent = AgentClient(memory_keeper(), "")
+    agent = AgentClient(memory_server_address(), "")
     left_at = 0.0
     for step in es.MemoryCheckpointer(objects, every_steps=EVERY_STEPS).steps(LAST_SAVE + 2):
         if is_first_attempt and step and step % EVERY_STEPS == 0:
@@ -157,14 +157,16 @@ def with_disk():
 
 
 def only_steps():
-    steps = es.MemoryCheckpointer(objects).steps if memory_keeper() else range
+    steps = es.MemoryCheckpointer(objects).steps if memory_server_address() else range
     for step in steps(10**9):
         train(step).item()
         note("stepped_at", time.monotonic())
-        if memory_keeper() and step % 200 == 0:
+        if memory_server_address() and step % 200 == 0:
             note(
                 "saved",
-                AgentClient(memory_keeper(), "").ask(GetHoldings(), Holdings).oldest_valid.step,
+                AgentClient(memory_server_address(), "")
+                .ask(GetHoldings(), Holdings)
+                .oldest_valid.step,
             )
 
 

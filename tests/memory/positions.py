@@ -24,7 +24,7 @@ from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import get_states, global_generators, set_states
 from everstep.recovery.batch_checksum import checksum_of
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 from tests.memory.loader_kinds import KINDS, LOADS, SAMPLES
 
 PASSES = 2
@@ -48,7 +48,7 @@ class Script:
         # The last batch is incomplete.
         self.loader = self.kind.make(samples * dist.get_world_size() - 1)
         objects = {"data": self.loader.dataset if self.kind.passes_dataset else {}}
-        self.readers = Readers(Objects(objects), AgentClient(memory_keeper(), name))
+        self.readers = Readers(Objects(objects), AgentClient(memory_server_address(), name))
         self.readers.context.any_rank = any_rank
         self.saves = []
 

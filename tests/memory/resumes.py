@@ -14,7 +14,7 @@ from torch import nn
 import everstep as es
 from everstep.core.memory.messages import LogOnce
 from everstep.memory.agent_client import AgentClient
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 from tests.memory.recipes import attempt
 from tests.memory.scripts import PlainLoops, end_attempt
 
@@ -152,7 +152,7 @@ if __name__ == "__main__":
         import diffusers.training_utils  # noqa: F401
     for name in sys.argv[1:]:
         script = (SCRIPTS | WITH_DIFFUSERS)[name]
-        AgentClient(memory_keeper(), name).tell(LogOnce(f"<{name}>"))
+        AgentClient(memory_server_address(), name).tell(LogOnce(f"<{name}>"))
         loops = functools.partial(es.MemoryCheckpointer, every_steps=EVERY_STEPS, name=name)
         assert (survived := attempt(script, loops, KILL_AT)) is None, survived
         end_attempt(name)

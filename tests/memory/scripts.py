@@ -5,7 +5,7 @@ import time
 
 from everstep.core.memory.messages import EndAttempt
 from everstep.memory.agent_client import AgentClient
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 
 
 class PlainLoops:
@@ -38,4 +38,4 @@ def wait_for_save(memory):
 
 def end_attempt(name):
     """Tell the agent that a forked attempt is over, as `es.restartable` does after a call."""
-    AgentClient(memory_keeper(), name).tell(EndAttempt())
+    AgentClient(memory_server_address(), name).tell(EndAttempt())

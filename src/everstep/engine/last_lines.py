@@ -2,7 +2,7 @@
 
 A script goes on after its loop: it tests the model, and exports it. If the main rank does not
 finish those *last lines*, all groups start again (core/lighthouse/completion.py), and must then
-find the training done. So one group, the *keeper*, copies its state when the training ends
+find the training done. So one group copies its state when the training ends
 (final_state.py). That is not the main group, unless it is alone: the main group's node is the one
 whose loss would matter.
 
@@ -262,7 +262,7 @@ class LastLines(Listener):
             self._loop_ends()
 
     def _note_weights(self) -> None:
-        is_needed = self.final_state.has_agent and self._is_keeper()
+        is_needed = self.final_state.has_agent and self._should_hold_final_state()
         weights = self._comparison.known_parameters() if is_needed else []
         self._weights_after_loop = Fingerprint(weights)
 
@@ -271,7 +271,7 @@ class LastLines(Listener):
         self._participant.session.runtime.is_in_last_lines = self.final_state.has_agent
         self._loops_ended += 1
         if self._loops_ended == 1:
-            self._copy_if_keeper(has_all_loops=True)
+            self._copy_final_state_if_needed(has_all_loops=True)
         if self.rerun is Rerun.NO:
             self.final_state.keep_own_parts()
         # A group may have returned only after the last iteration.
@@ -303,10 +303,10 @@ class LastLines(Listener):
                 was_within_step=was_within_step,
             )
             if self.has_loop_ended and view.holds_state:
-                self._copy_if_keeper(has_all_loops=False)
+                self._copy_final_state_if_needed(has_all_loops=False)
                 self._note_end()
         elif view.holds_state and not view.is_departing and not isinstance(error, GroupDrained):
-            self._copy_if_keeper(has_all_loops=True)
+            self._copy_final_state_if_needed(has_all_loops=True)
             is_through = {} if self.has_loop_ended else {"owes_iteration": False}
             self._note_end(closed_managers=self._manager_number, **is_through)
         elif self._would_lose_weights():
@@ -332,9 +332,9 @@ class LastLines(Listener):
         has_trained = view.holds_state and self._participant.commits > 0
         return is_first and has_trained and not view.others_stay
 
-    def _copy_if_keeper(self, *, has_all_loops: bool) -> None:
+    def _copy_final_state_if_needed(self, *, has_all_loops: bool) -> None:
         """`has_all_loops` says that a rerun cannot take another loop for one that was left early."""
-        if self._source is StateSource.KEPT or not self._is_keeper():
+        if self._source is StateSource.KEPT or not self._should_hold_final_state():
             return
         edits: dict[str, object] = {}
         if (place := self._place_in_loop) is not None:
@@ -367,7 +367,7 @@ class LastLines(Listener):
             return self._participant.numbers.rank() == 0 or self._replaces_rank_zero
         return self._participant.is_main()
 
-    def _is_keeper(self) -> bool:
+    def _should_hold_final_state(self) -> bool:
         """Return whether this is the first group of the last step after the main one, or alone."""
         members = self._participant.main_rank.last_members
         others = [it for it in members if it.replica_id != "0"] if self._has_world else members[1:]

@@ -85,7 +85,7 @@ from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.job_summary import log_summary
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.final_states import FinalStates
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.launcher.workers.memory_stop import MemoryStop
 from everstep.launcher.workers.report import Failure
 from everstep.launcher.workers.starter import Starter
@@ -179,7 +179,7 @@ class Agent:
             scratch=scratch,
             log_folder=make_log_folder(settings, scratch),
             final_states=FinalStates(settings),
-            memory=MemoryKeeper(settings, self._on_stopped),
+            memory=MemoryServer(settings, self._on_stopped),
             cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
             on_gone=self._on_gone,
             on_request=self._on_request,

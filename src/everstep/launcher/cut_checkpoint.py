@@ -6,7 +6,7 @@ file, while the weights may still be in memory. torch's error names neither file
 
 import os
 
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 
 # torch's files are zip archives, which begin with these bytes, and have their index at the end.
 _ZIP_START = b"PK\x03\x04"
@@ -49,6 +49,6 @@ def advice_on_cut_checkpoint(error: BaseException) -> str:
                 is_cut = _ZIP_START.startswith(file.read(4)) and is_damaged_zip(file)
         except OSError:
             return ""
-        remedy = _WITHOUT_GROUPS if memory_keeper() else _WITH_GROUPS
+        remedy = _WITHOUT_GROUPS if memory_server_address() else _WITH_GROUPS
         return _ADVICE.format(path=os.path.abspath(path), remedy=remedy) if is_cut else ""
     return ""

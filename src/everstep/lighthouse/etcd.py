@@ -83,7 +83,7 @@ class EtcdState:
         self._stopped = threading.Event()
         self._records: dict[str, _StoredRecord] = {}
         self._executor = concurrent.futures.ThreadPoolExecutor(1, "everstep-lease")
-        self._lease_keeper: concurrent.futures.Future[str] | None = None
+        self._lease_renewal: concurrent.futures.Future[str] | None = None
 
     @property
     def leads(self) -> bool:
@@ -96,12 +96,12 @@ class EtcdState:
         `address` is this lighthouse's own. The standby lighthouses show it in their logs.
         """
         await asyncio.wrap_future(self._executor.submit(self._wait_until_elected, address))
-        self._lease_keeper = self._executor.submit(self._keep_lease)
+        self._lease_renewal = self._executor.submit(self._keep_lease)
 
     async def deposed(self) -> str:
         """Wait until this lighthouse no longer leads, and return the reason."""
-        assert self._lease_keeper is not None, "lead first"
-        return await asyncio.shield(asyncio.wrap_future(self._lease_keeper))
+        assert self._lease_renewal is not None, "lead first"
+        return await asyncio.shield(asyncio.wrap_future(self._lease_renewal))
 
     def journal(self, job_id: str) -> "EtcdJournal":
         return EtcdJournal(self, job_id)

@@ -1,7 +1,7 @@
 """In-memory checkpoints for scripts that keep torch's own process group, DDP or FSDP2.
 
 Each rank copies its state into files that exist only in memory. The node's agent holds them open
-(launcher/workers/memory_keeper.py), so they outlive the workers. It also writes them to the
+(launcher/workers/memory_server.py), so they outlive the workers. It also writes them to the
 directory, if there is one. The workers do everything else.
 
 A checkpoint consists of *parts*, each in one file. The tensors that are equal on all ranks are the

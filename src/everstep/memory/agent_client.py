@@ -1,4 +1,4 @@
-"""A worker's side of the connection to its agent (launcher/workers/memory_keeper.py)."""
+"""A worker's side of the connection to its agent (launcher/workers/memory_server.py)."""
 
 import socket
 from typing import Any, TypeVar

@@ -25,7 +25,7 @@ from everstep.memory.objects import Objects
 from everstep.memory.options import WRITE_EVERY_S, Options, local_path
 from everstep.memory.outermost_loop import OutermostLoop
 from everstep.running_function import at_early_end
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 
 _SECOND_LOOP = (
     "the script trains in a second loop of the same es.MemoryCheckpointer, which a restart could "
@@ -95,7 +95,7 @@ class MemoryCheckpointer:
         # These stay None if the loops only count.
         self._session: MemorySession | None = None
         self._training: OutermostLoop | None = None
-        agent = AgentClient(memory_keeper(), self._options.name)
+        agent = AgentClient(memory_server_address(), self._options.name)
         self._iterators = Iterators(Readers(self._objects, agent))
 
     def restore(self) -> bool:
@@ -120,7 +120,7 @@ class MemoryCheckpointer:
         If the training continues, later steps are saved as usual.
         """
         self._has_discarded = True
-        agent = AgentClient(memory_keeper(), self._options.name)
+        agent = AgentClient(memory_server_address(), self._options.name)
         if self._session is not None:
             self._session.discard()
         elif isinstance(find_node(agent), NodeInfo):

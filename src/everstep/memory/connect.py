@@ -16,7 +16,7 @@ from everstep.memory.agent_client import AgentClient
 from everstep.memory.options import Options
 from everstep.memory.peers import Peers, Unreachable
 from everstep.monitor.steps_file import is_manager_running
-from everstep.settings.worker_environment import agent_folder, memory_keeper, place_in_group
+from everstep.settings.worker_environment import agent_folder, memory_server_address, place_in_group
 
 # A rank that has waited this long for the others says so.
 EXPLAIN_WAIT_AFTER_S = 60.0
@@ -47,7 +47,7 @@ def refuse_manager() -> None:
 
 def find_node(agent: AgentClient) -> NodeInfo | str:
     """Return what the agent says of its node, or else why this process cannot use an agent."""
-    if not memory_keeper():
+    if not memory_server_address():
         if agent_folder():
             return "the job has replica groups, or an agent of an earlier release"
         return "the script does not run under `everstep run`"

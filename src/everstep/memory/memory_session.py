@@ -65,7 +65,7 @@ from everstep.monitor.progress_file import ProgressFile
 from everstep.monitor.saves import not_a_hang
 from everstep.recovery.batch_checksum import UNKNOWN
 from everstep.running_function import RUNNING, at_early_end
-from everstep.settings.worker_environment import memory_keeper
+from everstep.settings.worker_environment import memory_server_address
 
 # This is the key of the unused gradients in the state. No object has this name.
 _GRADIENTS = ""
@@ -161,7 +161,7 @@ class MemorySession:
 
         Pass no `bounds` if they depend on whether the script resumes by itself.
         """
-        agent = AgentClient(memory_keeper(), options.name)
+        agent = AgentClient(memory_server_address(), options.name)
         with failing_with_peers(), not_a_hang(), contextlib.ExitStack() as on_error:
             if (connected := connect(agent, options)) is None:
                 return None

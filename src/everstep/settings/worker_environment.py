@@ -24,8 +24,9 @@ OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
 FINAL_STATE = "EVERSTEP_FINAL_STATE"
 RERUN = "EVERSTEP_RERUN"
 PROVEN_END = "EVERSTEP_PROVEN_END"
-# This names the abstract Unix socket of launcher/workers/memory_keeper.py.
-MEMORY_KEEPER = "EVERSTEP_MEMORY_KEEPER"
+# This names the abstract Unix socket of launcher/workers/memory_server.py. Earlier releases called
+# that the keeper.
+MEMORY_SERVER = "EVERSTEP_MEMORY_KEEPER"
 # Why a Manager cannot use the lighthouse that the user has named (launcher/torchft_jobs.py).
 LIGHTHOUSE_ERROR = "EVERSTEP_LIGHTHOUSE_ERROR"
 # The names of torchrun's ranks, each with that of its size. Its "group" is a node.
@@ -162,9 +163,9 @@ def final_state_paths() -> tuple[str, str] | None:
     return (own, first) if own else None
 
 
-def memory_keeper() -> str:
+def memory_server_address() -> str:
     """Return where the agent takes in-memory checkpoints, or "" if it takes none."""
-    return os.environ.get(MEMORY_KEEPER, "")
+    return os.environ.get(MEMORY_SERVER, "")
 
 
 def does_nccl_abort_on_error() -> bool:

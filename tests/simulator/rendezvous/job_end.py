@@ -32,7 +32,7 @@ from everstep.core.restarts.script_note import Rerun, ScriptNote
 from tests.simulator.checkers import Violation
 
 LAST_STEP = 100
-MAIN, KEEPER = "0", "1"
+MAIN, STATE_HOLDER = "0", "1"
 ENDS_WITHIN_S = 4 * 3600.0
 HOW_IT_ENDS = {
     "finishes": {"code": 0},
@@ -188,12 +188,14 @@ class Node:
             ended_at=None if is_in_loop else LAST_STEP,
             owes_iteration=is_in_loop,
             needs_group_zero=True,
-            final_state=StateSource.KEPT if is_first and self.group == KEEPER else StateSource.NONE,
+            final_state=StateSource.KEPT
+            if is_first and self.group == STATE_HOLDER
+            else StateSource.NONE,
         )
         self._notes = [note] * job.workers
         self._notes[0] = msgspec.structs.replace(note, is_main=self.group == MAIN)
         job.after(0.2, functools.partial(self._look, start.start_number))
-        if start.rerun is Rerun.WITH_FETCHED and not job.nodes[KEEPER].has_state:
+        if start.rerun is Rerun.WITH_FETCHED and not job.nodes[STATE_HOLDER].has_state:
             endings = ["hangs"] * job.workers
         if "hangs" in endings:
             job.after(45.0, functools.partial(self._look, start.start_number, are_idle=True))

@@ -306,9 +306,9 @@ class Completion:
         if not all(report.may_rerun for report in reports):
             return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
         # Each node of a group keeps its own ranks' part.
-        keepers = {it.group for it in reports if it.final_state is StateSource.KEPT}
-        keepers -= {it.group for it in reports if it.final_state is not StateSource.KEPT}
-        if not keepers and not any(it.final_state is StateSource.SAVED for it in reports):
+        groups_with_state = {it.group for it in reports if it.final_state is StateSource.KEPT}
+        groups_with_state -= {it.group for it in reports if it.final_state is not StateSource.KEPT}
+        if not groups_with_state and not any(it.final_state is StateSource.SAVED for it in reports):
             return self._fail(JobFailure(_CANNOT_RERUN, CODE_FAILED))
         if needs_group_zero and not any(report.group == GROUP_ZERO for report in reports):
             is_told = self._verdict is EndVerdict.WAIT
@@ -318,7 +318,7 @@ class Completion:
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
         self._book.job_ended((), now)
-        verdict = EndVerdict.RERUN_FROM_KEPT if keepers else EndVerdict.RERUN_FROM_SAVED
+        verdict = EndVerdict.RERUN_FROM_KEPT if groups_with_state else EndVerdict.RERUN_FROM_SAVED
         return out + self._tell_all(EndOrder(verdict, _UNFINISHED, closed_managers, step))
 
     def _judge_never_joined(self, now: float) -> list[Effect]:

@@ -13,7 +13,7 @@ import msgspec
 
 from everstep.core.memory.history import StagePhase
 from everstep.core.node_news import AttemptNews, NodeNews
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.monitor.progress_file import RankProgress
 from everstep.monitor.step_probe import CountedSteps
 
@@ -25,7 +25,7 @@ ATTEMPTS_KEPT_MAX = 50
 class AttemptTimer:
     """Times one attempt on this node. Any thread may call the methods."""
 
-    def __init__(self, round_: str, memory: MemoryKeeper) -> None:
+    def __init__(self, round_: str, memory: MemoryServer) -> None:
         self._memory = memory
         self._launched_at = time.monotonic()
         # The lock guards the remaining fields.
@@ -104,7 +104,7 @@ class AttemptLog:
         self._timers: collections.deque[AttemptTimer] = collections.deque(maxlen=ATTEMPTS_KEPT_MAX)
         self._repeat_at = 0.0
 
-    def begin(self, round_: str, memory: MemoryKeeper) -> AttemptTimer:
+    def begin(self, round_: str, memory: MemoryServer) -> AttemptTimer:
         self._timers.append(AttemptTimer(round_, memory))
         self._repeat_at = 0.0
         return self._timers[-1]

@@ -10,7 +10,7 @@ import time
 
 from everstep.core.restarts.group_state import LAST_STEP_S
 from everstep.core.restarts.restart_events import Stop
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.launcher.workers.workers import GroupWorkers
 
 log = logging.getLogger("everstep.launcher")
@@ -19,8 +19,8 @@ log = logging.getLogger("everstep.launcher")
 class MemoryStop:
     """Use this on the thread of the agent's loop."""
 
-    def __init__(self, keeper: MemoryKeeper) -> None:
-        self._keeper = keeper
+    def __init__(self, memory: MemoryServer) -> None:
+        self._memory = memory
         # The workers that are on their way to a step boundary, and the signal that they would get.
         self._pending: tuple[GroupWorkers, int] | None = None
         self._deadline = 0.0
@@ -31,7 +31,7 @@ class MemoryStop:
         workers.steps.mark_stopping()
         if is_leaving and self._can_workers_save():
             log.info("all ranks save a checkpoint at the next step boundary")
-            self._keeper.request_stop()
+            self._memory.request_stop()
             self._deadline = time.monotonic() + LAST_STEP_S
         else:
             self.signal_now()
@@ -45,10 +45,10 @@ class MemoryStop:
     def signal_now(self) -> None:
         """Stop waiting for a step boundary, if the agent does."""
         pending, self._pending = self._pending, None
-        if pending is None or self._keeper.has_stopped:
+        if pending is None or self._memory.has_stopped:
             return
         workers, number = pending
-        progress = self._keeper.progress()
+        progress = self._memory.progress()
         if number == signal.SIGTERM and progress and all(it.catches_sigterm for it in progress):
             # SIGTERM would end these scripts at once, but Everstep's handler takes it for a request
             # to save. And no handler runs in a rank that waits in a collective.
@@ -56,5 +56,5 @@ class MemoryStop:
         workers.stop(Stop.ASK, number)
 
     def _can_workers_save(self) -> bool:
-        progress = self._keeper.progress()
+        progress = self._memory.progress()
         return bool(progress) and all(it.can_stop for it in progress)

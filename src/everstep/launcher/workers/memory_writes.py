@@ -33,7 +33,7 @@ _NOT_FINAL = (
 
 
 class MemoryWrites:
-    """The MemoryKeeper calls these methods with its lock held."""
+    """The MemoryServer calls these methods with its lock held."""
 
     def __init__(
         self,

@@ -30,7 +30,7 @@ from everstep.core.status.standstill import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.attempt_log import AttemptLog, AttemptTimer
 from everstep.launcher.workers.collective_watch import CollectiveWatch
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.link.node import NodeClient
 from everstep.monitor.activity import ActivityMeter
 from everstep.monitor.collective_probe import CollectiveProbe
@@ -86,7 +86,7 @@ class StepWatch:
         client: NodeClient,
         round_: RoundInfo,
         attempts: AttemptLog,
-        memory: MemoryKeeper,
+        memory: MemoryServer,
     ) -> None:
         options = settings.options
         self._is_enabled = not options.no_step_watch

@@ -40,7 +40,7 @@ from everstep.launcher.workers.attempt_log import AttemptLog
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
-from everstep.launcher.workers.memory_keeper import MemoryKeeper
+from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.launcher.workers.rank_findings import pass_on_finding
 from everstep.launcher.workers.report import Failure, first_failure
 from everstep.launcher.workers.script_watch import ScriptWatch
@@ -84,7 +84,7 @@ class LocalNode:
     scratch: Path
     log_folder: Path | None
     final_states: FinalStates
-    memory: MemoryKeeper
+    memory: MemoryServer
     attempts: AttemptLog = dataclasses.field(default_factory=AttemptLog)
     # With `--numa-binding`, this has the CPUs for each GPU's worker.
     cpus_by_gpu: tuple[frozenset[int], ...]

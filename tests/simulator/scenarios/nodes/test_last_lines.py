@@ -19,7 +19,7 @@ STORIES = {
     "nothing fails": ({}, [0, 0, 0]),
     "the main rank tests its model for hours": ({"0": ["works for hours"]}, [0, 0, 0]),
     "the main rank is killed": ({"0": ["killed", "finishes"]}, [0, 0, 0]),
-    "the keeper is killed": ({"1": ["killed", "finishes"]}, [0, 1, 0]),
+    "the group with the final state is killed": ({"1": ["killed", "finishes"]}, [0, 1, 0]),
     "all exit on purpose": ({it: ["exits with 3", "finishes"] for it in "012"}, [93, 93, 93]),
     "another rank exits on purpose": ({"2": ["exits with 3"]}, [0, 0, 1]),
     "that makes the main rank fail": (
@@ -203,7 +203,7 @@ def test_the_job_waits_half_an_hour_for_a_node_for_rank_0(back_after_s, code, lo
 
 
 @pytest.mark.parametrize("back_after_s", [60.0, None])
-def test_the_job_ends_if_the_keepers_node_is_lost_at_any_moment(back_after_s):
+def test_the_job_ends_if_the_node_with_the_final_state_is_lost_at_any_moment(back_after_s):
     for seed in range(60):
         job = JobEnd(seed, {"0": ["outage"] * 4 + ["finishes"]})
         job.after(1.0 + seed, lambda job=job: job.lose_node("1", back_after_s))

@@ -28,7 +28,7 @@ from everstep.launcher.workers.report import Failure
 from everstep.monitor.progress_file import RankProgress, read_rank_progress
 from everstep.net.local_server import LocalServer
 from everstep.net.memory_file import free_memory_bytes, oom_kills
-from everstep.settings.worker_environment import MEMORY_KEEPER
+from everstep.settings.worker_environment import MEMORY_SERVER
 
 # The scheduler may end the job at any time. So a node writes the checkpoint that it holds once it
 # has waited this long, for the step boundary of a stop or for other nodes.
@@ -36,7 +36,7 @@ WRITE_AFTER_S = 5.0
 EXIT_POLL_S = 0.02
 
 
-class MemoryKeeper:
+class MemoryServer:
     """Serves the workers of this node on a thread. Any thread may call the methods."""
 
     def __init__(self, settings: JobSettings, on_stopped: Callable[[int], None]) -> None:
@@ -79,7 +79,7 @@ class MemoryKeeper:
         self._server.start()
 
     def variables(self) -> dict[str, str]:
-        return {MEMORY_KEEPER: self._server.name} if self._server.is_started else {}
+        return {MEMORY_SERVER: self._server.name} if self._server.is_started else {}
 
     @property
     def has_directory(self) -> bool:
