@@ -1,4 +1,4 @@
-"""The README's command for several nodes, on hosts in network namespaces of their own."""
+"""The command for several nodes in docs/guides/run.md, on hosts that are network namespaces."""
 
 import re
 import shlex
@@ -16,11 +16,11 @@ NODES = ("node0", "node1", "node2")
 EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 
 
-def readme_options():
-    """Return the options of the README's command, for three nodes of two workers."""
-    readme = (ROOT / "README.md").read_text()
-    (options,) = re.findall(r"^everstep run (.*--nnodes .*) train\.py", readme, re.MULTILINE)
-    return options.replace("--nnodes 4", "--nnodes 3").replace("node 8", "node 2")
+def guide_options():
+    """Return the options of the guide's command, for three nodes of two workers."""
+    guide = (ROOT / "docs/guides/run.md").read_text().replace("\\\n", "")
+    (options,) = set(re.findall(r"^\$ everstep run (.*--nnodes 3 .*) \S+\.py", guide, re.MULTILINE))
+    return options.replace("node 8", "node 2")
 
 
 def start_on(spawn, hosts, node, folder):
@@ -30,7 +30,7 @@ def start_on(spawn, hosts, node, folder):
     )
     (folder / f"hosts-{node}").write_text(f"127.0.0.1 localhost\n{names}")
     program = shlex.join([str(folder / "train.py"), str(folder), "1000000"])
-    run = f'exec "$PYTHON" -m everstep.cli run {readme_options()} {program}'
+    run = f'exec "$PYTHON" -m everstep.cli run {guide_options()} {program}'
     no_dns = "mount --bind /dev/null /etc/resolv.conf"
     shell = f"hostname {node} && mount --bind {folder}/hosts-{node} /etc/hosts && {no_dns} && {run}"
     inside = ["nsenter", f"--net={hosts.file(node)}", "unshare", "--mount", "--uts"]
