@@ -14,10 +14,10 @@ from pathlib import Path
 
 import rounds
 
-from everstep.campaign import course, sandbox
-from everstep.campaign.plan import PORT, Contender, Plan
 from everstep.cli import FOREIGN_PREFIXES
 from everstep.errors import EverstepError
+from everstep.fault_injection import course, sandbox
+from everstep.fault_injection.plan import PORT, Contender, Plan
 
 HERE = Path(__file__).parent
 # A job that always goes back must still reach its next checkpoint between two failures.

@@ -332,8 +332,8 @@ def campaign(args: Namespace) -> int:
     """Test a script with fault injection on this machine, and check the result."""
     import shlex
 
-    from everstep.campaign import course, plan
-    from everstep.campaign.comparison import course as comparison
+    from everstep.fault_injection import course, plan
+    from everstep.fault_injection.comparison import course as comparison
 
     given = {name: value for name, value in vars(args).items() if value is not None}
     # "command" is not an option. `_parser` has stored this function under that name.

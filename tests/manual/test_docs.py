@@ -216,7 +216,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"pip install \.(\[uvloop\])?",  # the wheel is built by test_packaging
         r"\.venv/bin/python bench/timeline\.py",  # test_bench
         r"everstep demo( --json)?",  # tests of the demo
-        r"everstep campaign .*train\.py .*",  # campaigns/test_campaigns
+        r"everstep campaign .*train\.py .*",  # fault_injection/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
         r"everstep run .*train\.py( --lr \S+| \S+=\S+)*",  # launcher/test_launcher_documents
         r"everstep run .*examples/train\.py --(epochs|steps) \d+",  # launcher/test_training

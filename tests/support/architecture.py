@@ -46,9 +46,13 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     | {"integrations", "train", "engine", "recovery", "inprocess", "monitor", "link"}
     | {"memory", "inspection"},
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
-    # A campaign shares no code with what it judges. `import_hooks` knows nothing of training, and
-    # imports nothing of ours, so the probe still loads none of the product into a rival's workers.
-    "campaign": frozenset({"campaign", "core", "errors", "exit_codes", "import_hooks"}),
+    # Fault injection shares no code with what it checks. `import_hooks` knows nothing of training,
+    # and imports nothing of ours, so the probe still loads none of the product into a rival's
+    # workers.
+    "fault_injection": frozenset(
+        {"fault_injection", "core", "errors", "exit_codes", "import_hooks"}
+    ),
+    "campaign": frozenset({"fault_injection"}),
     "manual": frozenset({"errors"}),
     "sim": frozenset(),
     "demo": None,
@@ -105,7 +109,7 @@ ALWAYS_IMPORTABLE = (
 
 TORCH_UNITS = frozenset(
     {"collectives", "inprocess", "recovery", "engine", "train", "integrations", "compat", "demo"}
-    | {"campaign", "inspection", "memory"}
+    | {"fault_injection", "inspection", "memory"}
 )
 TENSOR_MAKERS = (
     *("arange", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor", "zeros"),
@@ -113,13 +117,13 @@ TENSOR_MAKERS = (
 )
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/workers/store_host.py"})
 TORCH_PRIVATE_FOLDER = f"src/{PACKAGE}/collectives/torch_private/"
-# A campaign's probe measures scripts from outside, also those that have no Manager.
-MAY_PATCH_TORCH = (TORCH_PRIVATE_FOLDER, f"src/{PACKAGE}/campaign/probe.py")
+# The fault injection probe measures scripts from outside, also those that have no Manager.
+MAY_PATCH_TORCH = (TORCH_PRIVATE_FOLDER, f"src/{PACKAGE}/fault_injection/probe.py")
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
     for name in (
         *("settings/config", "settings/worker_environment", "cli", "launcher/script"),
-        "campaign/probe",
+        "fault_injection/probe",
     )
 )
 ENVIRONMENT_NAMES = (
@@ -198,7 +202,7 @@ DEPENDENCIES_OF = {
     ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
     "memory": frozenset({"numpy"}),
-    "campaign": frozenset({"numpy", "safetensors"}),  # only for a result file in that format
+    "fault_injection": frozenset({"numpy", "safetensors"}),  # only for a result file in that format
 }
 
 PICKLING_MODULES = frozenset(
@@ -220,7 +224,7 @@ PICKLING_CALLS = frozenset(
 )
 # Files that may read or write pickles, each with why.
 PICKLING_ALLOWED: dict[str, str] = {
-    f"src/{PACKAGE}/campaign/comparison/result_files.py": "the tested script's files; weights only",
+    f"src/{PACKAGE}/fault_injection/comparison/result_files.py": "the tested script's files; weights only",
     f"src/{PACKAGE}/train/checkpoints/dcp_format.py": "torch's format of checkpoints; files only",
     f"src/{PACKAGE}/train/world/functions.py": "passes on the script's own calls, and makes none",
 }
@@ -281,7 +285,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
     "source": {"engine/loop/breaks.py": "names the one instruction at which a loop was left"},
     "frames": {
         # These decide something.
-        "campaign/comparison/snapshot.py": "compares the state that nobody has registered",
+        "fault_injection/comparison/snapshot.py": "compares the state that nobody has registered",
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from everstep.campaign.comparison import records
-from everstep.campaign.comparison.faults import EXCEPTION, STOP
-from everstep.campaign.comparison.private_files import existing_directory
-from everstep.campaign.comparison.records import Fault, Orders, Place
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
+from everstep.fault_injection.comparison import records
+from everstep.fault_injection.comparison.faults import EXCEPTION, STOP
+from everstep.fault_injection.comparison.private_files import existing_directory
+from everstep.fault_injection.comparison.records import Fault, Orders, Place
 from everstep.import_hooks import after_import
 
 if TYPE_CHECKING:
-    from everstep.campaign.comparison.snapshot import Values
+    from everstep.fault_injection.comparison.snapshot import Values
 
 POLL_S = 0.02
 # Before a fault, rank 0 waits this long for a save that is under way.
@@ -122,7 +122,7 @@ class Observer:
     # ---- the course of a training
 
     def _begin_session(self, session: Any) -> None:
-        from everstep.campaign.comparison import snapshot
+        from everstep.fault_injection.comparison import snapshot
 
         self._has_session = True
         if directory := session.options.directory:
@@ -194,7 +194,7 @@ class Observer:
             self._end(Place(None, self._steps_so_far()), objects, {}, session=None)
 
     def _end(self, place: Place, objects: dict[str, Any], before: "Values", session: Any) -> None:
-        from everstep.campaign.comparison import snapshot
+        from everstep.fault_injection.comparison import snapshot
 
         # After a fault the ranks are not together, and a `state_dict()` may be a collective.
         if self._has_fault_followed_begin():

@@ -15,18 +15,20 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.campaign.comparison import faults, records
-from everstep.campaign.comparison.private_files import PrivateFiles
-from everstep.campaign.comparison.records import Began, FaultDue, HasManager, Orders, Record
-from everstep.campaign.machines import Machines
-from everstep.campaign.plan import PORT, Plan
-from everstep.campaign.probe import RUN_HIDDEN_SITECUSTOMIZE
 from everstep.exit_codes import ExitCode
+from everstep.fault_injection.comparison import faults, records
+from everstep.fault_injection.comparison.private_files import PrivateFiles
+from everstep.fault_injection.comparison.records import Began, FaultDue, HasManager, Orders, Record
+from everstep.fault_injection.machines import Machines
+from everstep.fault_injection.plan import PORT, Plan
+from everstep.fault_injection.probe import RUN_HIDDEN_SITECUSTOMIZE
 
 POLL_S = 0.05
 PROGRESS_EVERY_S = 60.0
 LOG_LINES_SHOWN = 20
-_SITECUSTOMIZE = "from everstep.campaign.comparison import observer\nobserver.install({!r})\n"
+_SITECUSTOMIZE = (
+    "from everstep.fault_injection.comparison import observer\nobserver.install({!r})\n"
+)
 
 
 class Run:

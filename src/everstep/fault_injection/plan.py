@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from everstep.campaign.schedule import CHECKPOINT_KINDS, KINDS, NAN_KINDS, Planned, draw
 from everstep.errors import ConfigError
+from everstep.fault_injection.schedule import CHECKPOINT_KINDS, KINDS, NAN_KINDS, Planned, draw
 
 # Every machine, including each replacement, has a subnet 10.77.N.0 of its own, and N is one byte.
 MACHINES_MAX = 250

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from everstep.campaign.judge import checks
-from everstep.campaign.judge.exact import IS_EXACT
-from everstep.campaign.judge.figures import SAYS_TRUE
-from everstep.campaign.sandbox import why_not
-from everstep.campaign.schedule import KINDS, NAN_KINDS
-from tests.campaigns.language_model import LANGUAGE_MODEL, ROOT
+from everstep.fault_injection.judge import checks
+from everstep.fault_injection.judge.exact import IS_EXACT
+from everstep.fault_injection.judge.figures import SAYS_TRUE
+from everstep.fault_injection.sandbox import why_not
+from everstep.fault_injection.schedule import KINDS, NAN_KINDS
+from tests.fault_injection.language_model import LANGUAGE_MODEL, ROOT
 
 CAMPAIGN = ["-m", "everstep.cli", "campaign"]
 DEADLINE_S = 2400.0

@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 
 import pytest
 
-import everstep.campaign.judge
-from everstep.campaign.judge import checks
-from everstep.campaign.judge.figures import SAYS_TRUE
-from everstep.campaign.judge.history import batches_of, history_of
-from everstep.campaign.judge.records import (
+import everstep.fault_injection.judge
+from everstep.fault_injection.judge import checks
+from everstep.fault_injection.judge.figures import SAYS_TRUE
+from everstep.fault_injection.judge.history import batches_of, history_of
+from everstep.fault_injection.judge.records import (
     Abort,
     Batch,
     Failure,
@@ -27,12 +27,12 @@ from everstep.campaign.judge.records import (
     line_of,
     read,
 )
-from everstep.campaign.judge.verdict import Retraining, judge
-from everstep.campaign.picture import picture
-from everstep.campaign.plan import Plan
-from everstep.campaign.results import Results
-from everstep.campaign.table import tables
-from tests.campaigns.language_model import LANGUAGE_MODEL
+from everstep.fault_injection.judge.verdict import Retraining, judge
+from everstep.fault_injection.picture import picture
+from everstep.fault_injection.plan import Plan
+from everstep.fault_injection.results import Results
+from everstep.fault_injection.table import tables
+from tests.fault_injection.language_model import LANGUAGE_MODEL
 
 
 class Run:
@@ -81,7 +81,7 @@ def run(tmp_path):
 
 def test_the_judge_imports_nothing_of_everstep():
     allowed = sys.stdlib_module_names | {"msgspec", "torch"}
-    for file in Path(everstep.campaign.judge.__file__).parent.glob("*.py"):
+    for file in Path(everstep.fault_injection.judge.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Import):
                 assert {it.name.partition(".")[0] for it in node.names} <= allowed

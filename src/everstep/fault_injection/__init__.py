@@ -1,4 +1,6 @@
-"""`everstep campaign`: runs a training script through many failures, and judges the result.
+"""Fault injection: runs a training script through many failures, and checks the result.
+
+The command is `everstep campaign`, and a *campaign* is one run of it.
 
 comparison/ tests a script without replica groups. For one with them:
 
@@ -19,7 +21,3 @@ A *contender* is a launcher with its script, which the campaign puts through fai
 a baseline such as torchft. A failure is *total* if it takes all nodes down, so that no copy of the
 weights survives.
 """
-
-from everstep.campaign.probe import note_batch
-
-__all__ = ["note_batch"]

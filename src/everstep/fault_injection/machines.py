@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from everstep.campaign.network import Hosts
+from everstep.fault_injection.network import Hosts
 
 # This shell script sets the host name to $1, mounts the file $2 as /etc/hosts, hides the name
 # servers, and runs its remaining arguments as a command.

@@ -5,9 +5,9 @@ import sys
 import pytest
 import torch
 
-from everstep.campaign.judge import checks, snapshots
-from everstep.campaign.judge.recipe import Recipe
-from everstep.campaign.judge.replay import replay
+from everstep.fault_injection.judge import checks, snapshots
+from everstep.fault_injection.judge.recipe import Recipe
+from everstep.fault_injection.judge.replay import replay
 
 PLAIN = """
 import torch

@@ -7,10 +7,10 @@ Cost for each failure.
 import statistics
 from collections.abc import Sequence
 
-from everstep.campaign.judge import checks
-from everstep.campaign.judge.costs import Cost
-from everstep.campaign.judge.verdict import RunResult
-from everstep.campaign.schedule import KINDS
+from everstep.fault_injection.judge import checks
+from everstep.fault_injection.judge.costs import Cost
+from everstep.fault_injection.judge.verdict import RunResult
+from everstep.fault_injection.schedule import KINDS
 
 HOLDS = {True: "yes", False: "NO", None: "not checked"}
 WRONG_RESULTS = {

@@ -2,8 +2,8 @@
 
 import torch
 
-from everstep.campaign.judge.exact import is_exact, sketch_of
-from everstep.campaign.judge.records import Step
+from everstep.fault_injection.judge.exact import is_exact, sketch_of
+from everstep.fault_injection.judge.records import Step
 
 FLOAT64 = torch.finfo(torch.float64).eps
 

@@ -14,8 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from everstep.campaign.judge.figures import has_figure
-from everstep.campaign.judge.records import (
+from everstep.errors import EverstepError
+from everstep.fault_injection.judge.figures import has_figure
+from everstep.fault_injection.judge.records import (
     Event,
     Logged,
     Shown,
@@ -25,10 +26,9 @@ from everstep.campaign.judge.records import (
     line_of,
     parse,
 )
-from everstep.campaign.machines import Machines, usage_of
-from everstep.campaign.plan import Contender, Plan
-from everstep.campaign.suspects import BAD_SAMPLE_FILE
-from everstep.errors import EverstepError
+from everstep.fault_injection.machines import Machines, usage_of
+from everstep.fault_injection.plan import Contender, Plan
+from everstep.fault_injection.suspects import BAD_SAMPLE_FILE
 
 POLL_S = 0.05
 LOG_LINES_SHOWN = 15

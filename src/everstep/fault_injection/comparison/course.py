@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from everstep.campaign import sandbox
-from everstep.campaign.comparison import faults
-from everstep.campaign.comparison.private_files import existing_directory
-from everstep.campaign.comparison.records import Began, Orders, ReadOnly
-from everstep.campaign.comparison.run import Run
-from everstep.campaign.plan import AUTOMATIC_GROUPS, NODES_MIN, Plan
 from everstep.errors import ConfigError, EverstepError
+from everstep.fault_injection import sandbox
+from everstep.fault_injection.comparison import faults
+from everstep.fault_injection.comparison.private_files import existing_directory
+from everstep.fault_injection.comparison.records import Began, Orders, ReadOnly
+from everstep.fault_injection.comparison.run import Run
+from everstep.fault_injection.plan import AUTOMATIC_GROUPS, NODES_MIN, Plan
 
 # With two ranks, the order of a sum does not matter, so a correct script is equal to the bit.
 EXACT_RANKS_MAX = 2
@@ -60,7 +60,7 @@ def run(plan: Plan, environ: Mapping[str, str]) -> int | None:
     faulty.perform(environ, writable)
 
     # This imports torch, which a campaign with replica groups can do without.
-    from everstep.campaign.comparison.report import write_report
+    from everstep.fault_injection.comparison.report import write_report
 
     is_passed, text = write_report(plan, orders, first, second, faulty)
     _print(f"\n{text}\nThis result and all logs are in {plan.results}")

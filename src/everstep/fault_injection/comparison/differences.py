@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from everstep.campaign.comparison.snapshot import FinalState, Key, Values, digest
+from everstep.fault_injection.comparison.snapshot import FinalState, Key, Values, digest
 
 # A difference may be this many times the noise.
 NOISE_FACTOR = 10.0

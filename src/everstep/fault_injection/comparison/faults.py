@@ -4,9 +4,17 @@ import itertools
 import random
 from collections.abc import Sequence
 
-from everstep.campaign.comparison.records import Began, Ended, Fault, Orders, Place, Record, Saved
-from everstep.campaign.plan import ALL_KINDS, Plan
 from everstep.errors import ConfigError
+from everstep.fault_injection.comparison.records import (
+    Began,
+    Ended,
+    Fault,
+    Orders,
+    Place,
+    Record,
+    Saved,
+)
+from everstep.fault_injection.plan import ALL_KINDS, Plan
 
 PROCESS = "process"
 NODE = "node"

@@ -10,10 +10,10 @@ import signal
 import time
 from collections.abc import Callable
 
-from everstep.campaign.job import Job, Stalled
-from everstep.campaign.judge.records import Failure, Trouble
-from everstep.campaign.schedule import Planned
-from everstep.campaign.storage import Storage
+from everstep.fault_injection.job import Job, Stalled
+from everstep.fault_injection.judge.records import Failure, Trouble
+from everstep.fault_injection.schedule import Planned
+from everstep.fault_injection.storage import Storage
 
 # A slow worker sleeps in each step for LAG_STEPS times the usual duration of a step. It stays slow
 # for SLOW_STEPS steps.

@@ -17,19 +17,19 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from everstep.campaign import probe, sandbox
-from everstep.campaign.job import Finished, Job, Ruined, Stalled
-from everstep.campaign.judge.exact import UNDISTURBED_FOLDERS
-from everstep.campaign.judge.recipe import Recipe
-from everstep.campaign.judge.records import Trouble, read
-from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
-from everstep.campaign.machines import Machines
-from everstep.campaign.plan import Contender, Plan
-from everstep.campaign.results import Results
-from everstep.campaign.schedule import CALM_STEPS_MIN, KINDS
-from everstep.campaign.storage import Storage
-from everstep.campaign.strikes import Strikes
 from everstep.errors import ConfigError, EverstepError
+from everstep.fault_injection import probe, sandbox
+from everstep.fault_injection.job import Finished, Job, Ruined, Stalled
+from everstep.fault_injection.judge.exact import UNDISTURBED_FOLDERS
+from everstep.fault_injection.judge.recipe import Recipe
+from everstep.fault_injection.judge.records import Trouble, read
+from everstep.fault_injection.judge.verdict import UNDISTURBED_RUNS, retrain
+from everstep.fault_injection.machines import Machines
+from everstep.fault_injection.plan import Contender, Plan
+from everstep.fault_injection.results import Results
+from everstep.fault_injection.schedule import CALM_STEPS_MIN, KINDS
+from everstep.fault_injection.storage import Storage
+from everstep.fault_injection.strikes import Strikes
 
 # Writing the results takes processor time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from everstep.campaign.judge.records import LeftOut, Skip, Spoilt, WorkerRecord
 from everstep.errors import SuspectMachine
+from everstep.fault_injection.judge.records import LeftOut, Skip, Spoilt, WorkerRecord
 
 # While a sample is bad, this file among the orders has its name. All workers read it.
 BAD_SAMPLE_FILE = "bad-sample"

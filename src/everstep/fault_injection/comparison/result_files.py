@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 import xxhash
 
-from everstep.campaign.comparison.snapshot import Values, Walk
+from everstep.fault_injection.comparison.snapshot import Values, Walk
 
 _NUMBER = re.compile(r"(-?\d+\.\d+(?:e[-+]?\d+)?)")
 

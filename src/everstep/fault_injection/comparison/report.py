@@ -4,14 +4,14 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from everstep.campaign.comparison import faults, snapshot
-from everstep.campaign.comparison.differences import Comparison, Finding
-from everstep.campaign.comparison.records import Began, FaultDue, Orders, Record
-from everstep.campaign.comparison.result_files import read_files
-from everstep.campaign.comparison.run import Run
-from everstep.campaign.plan import Plan
-from everstep.campaign.table import markdown
 from everstep.core.job_mode import JobMode
+from everstep.fault_injection.comparison import faults, snapshot
+from everstep.fault_injection.comparison.differences import Comparison, Finding
+from everstep.fault_injection.comparison.records import Began, FaultDue, Orders, Record
+from everstep.fault_injection.comparison.result_files import read_files
+from everstep.fault_injection.comparison.run import Run
+from everstep.fault_injection.plan import Plan
+from everstep.fault_injection.table import markdown
 
 _WORDS = {True: "yes", False: "NO", None: "not checked"}
 _ADVICE = {

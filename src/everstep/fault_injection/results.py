@@ -4,10 +4,10 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.campaign.judge.verdict import Retraining, RunResult, judge
-from everstep.campaign.picture import picture
-from everstep.campaign.plan import Plan
-from everstep.campaign.table import tables
+from everstep.fault_injection.judge.verdict import Retraining, RunResult, judge
+from everstep.fault_injection.picture import picture
+from everstep.fault_injection.plan import Plan
+from everstep.fault_injection.table import tables
 
 
 class Results:

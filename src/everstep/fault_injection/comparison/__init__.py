@@ -1,4 +1,4 @@
-"""The campaign of a job without replica groups: do faults change the script's result?
+"""Fault injection for a job without replica groups: do faults change the script's result?
 
 course.py          runs the script twice undisturbed and once with faults; start reading there
 faults.py          decides which faults come, and after which steps

@@ -29,10 +29,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import xxhash
 
-from everstep.campaign.judge import snapshots
-from everstep.campaign.judge.exact import sketch_of
-from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
-from everstep.campaign.suspects import Suspects
+from everstep.fault_injection.judge import snapshots
+from everstep.fault_injection.judge.exact import sketch_of
+from everstep.fault_injection.judge.records import Abort, Batch, Step, WorkerRecord, line_of
+from everstep.fault_injection.suspects import Suspects
 from everstep.import_hooks import after_import
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ if hidden := importlib.machinery.PathFinder.find_spec("sitecustomize", later):
     exec(hidden.loader.get_code("sitecustomize"), dict(__file__=hidden.origin))
 """
 SITECUSTOMIZE = f"""\
-from everstep.campaign import probe
+from everstep.fault_injection import probe
 
 probe.install({{folder!r}}, keeps_weights={{keeps_weights}})
 {RUN_HIDDEN_SITECUSTOMIZE}"""
