@@ -8,7 +8,7 @@ import enum
 import random
 from typing import TYPE_CHECKING
 
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.member.replica_events import DropOut
 from tests.simulator.checkers import TORN, Weights
 
@@ -69,7 +69,9 @@ class CatchUp:
         if self._is_equal():
             return CatchUpStage.FULL if has_stepped else CatchUpStage.CHECKING
         if self._was_repaired and party.replica.quorum is not None:
-            party.say(DropOut(party.replica.quorum.id, Setback.UNSETTLED, "weights differ again"))
+            party.say(
+                DropOut(party.replica.quorum.id, DropOutReason.UNSETTLED, "weights differ again")
+            )
         self._was_repaired = True
         self._entered_at = party.weights.step
         party.weights = self._of_donor()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from everstep.core.loop.machine import VoteTerms
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.member.moves import Ballot, Recover, VoteCast
 from everstep.core.member.replica_events import (
     BarrierEnded,
@@ -443,7 +443,7 @@ class Trainer(Party):
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
         if move.as_learner and self._world.trouble is Trouble.DONOR_RAISES:
-            self._report(DropOut(move.quorum.id, Setback.NOT_SERVED, "the donor has raised"))
+            self._report(DropOut(move.quorum.id, DropOutReason.NOT_SERVED, "the donor has raised"))
             return
         self._is_entry = move.as_learner
         self._world.transfer_type(

@@ -9,7 +9,7 @@ from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
-from everstep.core.member.learners import SETBACKS_MAX
+from everstep.core.member.learners import DROP_OUTS_MAX
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Cause, Log, MemberId, Quorum, QuorumId
@@ -387,8 +387,8 @@ class World:
         if not self.proactive_recovery:
             until += WITHOUT_NOTICES_S
         if self.trouble is not Trouble.NONE:
-            # Each joiner tries three times, and its setbacks cut the others' tries short.
-            until += 2 * SETBACKS_MAX * len(self.processes) * self.delays.transfer[1]
+            # Each joiner tries three times, and its drop-outs cut the others' tries short.
+            until += 2 * DROP_OUTS_MAX * len(self.processes) * self.delays.transfer[1]
         if self._run_until(self._all_arrived, until):
             self._check_what_was_kept()
             return "ok"

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from everstep.core.ledger import Spent
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.messages import Donor
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.member.job_ranks import OwnNumbers
@@ -174,7 +174,7 @@ class Participant:
     def drop_out_if_learner(self, why: str) -> None:
         """Leave the quorum if this group is catching up, and enter again at a later step."""
         if self.is_catching_up:
-            self.session.stepper.catch_up_hooks.drop_out(why, Setback.LATE)
+            self.session.stepper.catch_up_hooks.drop_out(why, DropOutReason.LATE)
 
     def pause(self, seconds: float) -> None:
         """Wait, but no longer than this group is in the job."""

@@ -86,7 +86,7 @@ def _smoothed(curve: list[Point]) -> list[Pair]:
     """Return pairs of the time in minutes and the mean loss of the last steps.
 
     "Last" goes by step number, not by time. If the job falls back from step 500 to step 400, the
-    mean covers the steps up to 400 again. So the curve shows the setback at once.
+    mean covers the steps up to 400 again. So the curve shows the lost progress at once.
     """
     by_step: dict[int, float] = {}
     points = []

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from everstep.core.member.learners import Setback, Setbacks
+from everstep.core.member.learners import DropOutCounts, DropOutReason
 from everstep.core.member.tree_wait import TreeWait
 from everstep.core.messages import Donor, SetupHost
 
@@ -24,7 +24,7 @@ class Joining:
     # This joiner has dropped out, or has left the quorum while it was catching up. Unless a new
     # history begins, it may join again only when its script begins another iteration.
     is_away: bool = False
-    setbacks: Setbacks = dataclasses.field(default_factory=Setbacks)
+    drop_outs: DropOutCounts = dataclasses.field(default_factory=DropOutCounts)
     # This joiner has failed to copy the state in pieces. So the others must pause while the joiner
     # fetches the whole state.
     needs_all_at_once: bool = False
@@ -39,12 +39,12 @@ class Joining:
         self.donor = donor
         self.donors_named += 1
 
-    def drop_out(self, setback: Setback, detail: str) -> None:
-        self.setbacks.note(setback, detail)
-        self.needs_all_at_once = self.setbacks.needs_all_at_once
+    def drop_out(self, reason: DropOutReason, detail: str) -> None:
+        self.drop_outs.note(reason, detail)
+        self.needs_all_at_once = self.drop_outs.needs_all_at_once
         self.is_away = True
 
     def succeed(self) -> None:
         """Forget the earlier failures to join, now that this group is a full member."""
-        self.setbacks.clear()
+        self.drop_outs.clear()
         self.needs_all_at_once = False

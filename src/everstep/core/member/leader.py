@@ -6,7 +6,7 @@ rules of replica.py for the whole group:
     barrier ended, gradients reduced    counts when all ranks have reported it
     state recovered                     counts when all ranks have fetched it; then they apply it
     vote                                is cast when all ballots are in, and is ok if they all are
-    collective failed, drain, setback   counts at once, whichever rank reports it
+    collective failed, drain, drop-out  counts at once, whichever rank reports it
     Ready (in a failure round)          is sent when all ranks have aborted their collectives
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when the script has ended on all ranks

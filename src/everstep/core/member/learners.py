@@ -6,17 +6,17 @@ docs/internals/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> FULL
 
-A *setback* is anything that keeps a learner from catching up. The member then drops out: it asks
+If anything keeps a learner from catching up, it drops out: it asks
 for a failure round, leaves the quorum in that round, and is away until its script begins another
-iteration. Then it joins again, or after too many setbacks *stays out* until it is restarted.
+iteration. Then it joins again, or after too many drop-outs *stays out* until it is restarted.
 """
 
 import collections
 import dataclasses
 import enum
 
-# A group stays out after this many setbacks of one kind. Those of the kind LATE have no limit.
-SETBACKS_MAX = 3
+# A group stays out after dropping out this many times for one reason. LATE has no limit.
+DROP_OUTS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
 # The others wait for a learner in every collective, so a *late* one drops out. It is late
@@ -50,7 +50,7 @@ class CatchUpStage(enum.IntEnum):
     FULL = 3
 
 
-class Setback(enum.IntEnum):
+class DropOutReason(enum.IntEnum):
     """Why a group drops out."""
 
     # Its first steps take long. LATE never makes a group stay out, so it is also used for bad
@@ -68,18 +68,20 @@ class Setback(enum.IntEnum):
 
 
 @dataclasses.dataclass
-class Setbacks:
-    """The setbacks of one process since it last held the state."""
+class DropOutCounts:
+    """How often one process has dropped out, and why, since it last held the state."""
 
-    _counts: collections.Counter[Setback] = dataclasses.field(default_factory=collections.Counter)
+    _counts: collections.Counter[DropOutReason] = dataclasses.field(
+        default_factory=collections.Counter
+    )
     # The reason why the group stays out, or "" while it still tries to join.
     stays_out_for: str = ""
 
-    def note(self, setback: Setback, detail: str) -> None:
-        """Count a setback, and stay out after SETBACKS_MAX of one kind other than LATE."""
-        self._counts[setback] += 1
-        if setback is not Setback.LATE and self._counts[setback] >= SETBACKS_MAX:
-            self.stays_out_for = f"it has failed to join {SETBACKS_MAX} times: {detail}"
+    def note(self, reason: DropOutReason, detail: str) -> None:
+        """Count a drop-out, and stay out after DROP_OUTS_MAX for one reason other than LATE."""
+        self._counts[reason] += 1
+        if reason is not DropOutReason.LATE and self._counts[reason] >= DROP_OUTS_MAX:
+            self.stays_out_for = f"it has failed to join {DROP_OUTS_MAX} times: {detail}"
 
     def clear(self) -> None:
         self._counts.clear()
@@ -91,15 +93,15 @@ class Setbacks:
 
         This is True once a fetch piece by piece has failed to make the state equal to the donor's.
         """
-        return self._counts[Setback.UNSETTLED] > 0
+        return self._counts[DropOutReason.UNSETTLED] > 0
 
     def patience_s(self, pace_s: float, reentry_s: float) -> float:
         """Return how long this member may compute between two collectives of a cold step.
 
         `pace_s` is how long the full members compute. The margin and the floor double with each
-        LATE setback, so that a group that never gets faster still joins in the end. With a `pace_s`
-        of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others also rather wait
-        than spend `reentry_s` on this member's leaving and entering again.
+        LATE drop-out, so that a group that never gets faster still joins in the end. With a
+        `pace_s` of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others also rather
+        wait than spend `reentry_s` on this member's leaving and entering again.
         """
-        factor = 2.0 ** self._counts[Setback.LATE]
+        factor = 2.0 ** self._counts[DropOutReason.LATE]
         return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor) + reentry_s

@@ -5,7 +5,7 @@ engine/member/news_log.py also writes a sentence for the user. It uses only the 
 extra attributes, so the text of a debug line may change freely.
 """
 
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.types import Cause, Log
 
 
@@ -44,7 +44,7 @@ class LeftBehind(Log, frozen=True, kw_only=True):
 class DroppedOut(Log, frozen=True, kw_only=True):
     """This group has left the quorum before it had the state. Unless `stays_out`, it retries."""
 
-    setback: Setback
+    reason: DropOutReason
     detail: str
     stays_out: bool
 

@@ -39,7 +39,7 @@ from everstep.core.member.learners import (
     LATENESS_CHECK_S,
     LATENESS_CHECK_SHARE,
     CatchUpStage,
-    Setback,
+    DropOutReason,
 )
 from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.news import JoinedWithinIteration, Left, LeftBehind
@@ -493,7 +493,7 @@ class Replica(ReplicaState):
         if switch.founding is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
             self.joining.is_away = False
-            self.joining.setbacks.clear()
+            self.joining.drop_outs.clear()
         # A new history begins with the initial state of one member, the *founder*. The other
         # members will fetch that state. Without a founder, each member keeps its own initial state.
         if switch.founding is not None and switch.founder in (None, self.member):
@@ -627,7 +627,7 @@ class Replica(ReplicaState):
             # LATE is exempt from that limit. So the member gives that reason, although it is not
             # late.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
-            return self._drop_out(Setback.LATE, why, now)
+            return self._drop_out(DropOutReason.LATE, why, now)
         self.is_settled = self.lineage is not None
         must_recover = self.lineage is None
         return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
@@ -761,7 +761,7 @@ class Replica(ReplicaState):
         out = self._adopt(proposal) if proposal is not None else []
         if is_overruled:
             why = f"its script voted against a step that the others committed ({objection})"
-            out += self._drop_out(Setback.OBJECTED, why, now)
+            out += self._drop_out(DropOutReason.OBJECTED, why, now)
         return out
 
     def _compared(self, event: Compared, now: float) -> list[Effect]:
@@ -874,16 +874,16 @@ class Replica(ReplicaState):
                     cannot_enter=cannot_enter,
                 )
                 return self._link.send(request)
-            case DropOut(quorum_id, setback, detail):
+            case DropOut(quorum_id, reason, detail):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
-                return self._drop_out(setback, detail, now) if is_current else []
+                return self._drop_out(reason, detail, now) if is_current else []
             case Returned():
                 # The script has begun an iteration, so `is_away` usually becomes False here.
                 # Exception: `stays_out` is True for a group that has failed to join too often.
                 self.joining.is_away = self.stays_out
                 return self._link.send(self.heartbeat(now))
 
-    def _drop_out(self, setback: Setback, detail: str, now: float) -> list[Effect]:
+    def _drop_out(self, reason: DropOutReason, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
         The member is in doubt until that round, but it aborts no collective yet. If it did, the
@@ -897,14 +897,14 @@ class Replica(ReplicaState):
             or self.quorum is None
         ):
             return []
-        self.joining.drop_out(setback, detail)
+        self.joining.drop_out(reason, detail)
         self.is_in_doubt = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
             self._waiting_for = "the end of the job, since this group cannot rejoin"
         return [
-            replica_log.dropped_out(setback, detail, stays_out=stays_out),
+            replica_log.dropped_out(reason, detail, stays_out=stays_out),
             *self._link.send(self.heartbeat(now)),
             *self._link.send(Failed(self.quorum.id, detail=detail, drops_out=True)),
         ]
@@ -943,11 +943,11 @@ class Replica(ReplicaState):
         self._check_lateness_at = now + max(
             LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.pace_s
         )
-        patience_s = self.joining.setbacks.patience_s(self.plan.pace_s, self.config.reentry_s)
+        patience_s = self.joining.drop_outs.patience_s(self.plan.pace_s, self.config.reentry_s)
         if self._computing_s(now) <= patience_s:
             return []
         why = "its first steps are slow: the others continue, and it will join them afterwards"
-        return self._drop_out(Setback.LATE, why, now)
+        return self._drop_out(DropOutReason.LATE, why, now)
 
     def _computing_s(self, now: float) -> float:
         """Return for how many seconds the script has computed without a collective."""

@@ -9,7 +9,7 @@ import enum
 
 import msgspec
 
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.recovery import Claim
 from everstep.core.types import QuorumId
 
@@ -67,7 +67,7 @@ class DropOut(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
     """
 
     quorum_id: QuorumId
-    setback: Setback
+    reason: DropOutReason
     detail: str
 
 

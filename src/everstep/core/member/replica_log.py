@@ -4,7 +4,7 @@ replica.py and link_state.py return these records as effects. Each goes to the d
 whose class is in news.py, the user is also shown a sentence.
 """
 
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.member.news import DroppedOut, NothingLeftToDo, RoundDecided, RoundOpened
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.messages import Grant, Notice, Refused
@@ -57,9 +57,9 @@ def collective_failed(event: CollectiveFailed, peer: MemberId | None) -> Log:
     return Log("collective failed", fields)
 
 
-def dropped_out(setback: Setback, detail: str, *, stays_out: bool) -> DroppedOut:
-    fields: dict[str, object] = {"setback": setback.name.lower(), "detail": detail}
-    return DroppedOut("dropped out", fields, setback=setback, detail=detail, stays_out=stays_out)
+def dropped_out(reason: DropOutReason, detail: str, *, stays_out: bool) -> DroppedOut:
+    fields: dict[str, object] = {"reason": reason.name.lower(), "detail": detail}
+    return DroppedOut("dropped out", fields, reason=reason, detail=detail, stays_out=stays_out)
 
 
 def refused(message: Refused) -> Log:

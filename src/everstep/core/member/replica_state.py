@@ -213,7 +213,7 @@ class ReplicaState:
     @property
     def stays_out(self) -> bool:
         """Whether this group has given up joining."""
-        return bool(self.joining.setbacks.stays_out_for)
+        return bool(self.joining.drop_outs.stays_out_for)
 
     @property
     def full_members(self) -> tuple[MemberId, ...]:
@@ -496,7 +496,7 @@ class ReplicaState:
             patience_s=self.patience_s,
             may_hold_joiners=self._proposals.may_hold_joiners,
             is_away=self._must_not_be_proposed,
-            stays_out_for=self.joining.setbacks.stays_out_for,
+            stays_out_for=self.joining.drop_outs.stays_out_for,
             lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),
             heard_preempted=self.departure.preempted,
         )

@@ -32,7 +32,7 @@ import torch
 import xxhash
 from torch.utils.data import RandomSampler
 
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.member.replica_events import DropOut
 from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
@@ -318,7 +318,7 @@ class Evaluation:
         if may_drop_out and self._peers.quorum is not None:
             self.times_dropped_out += 1
             why = _EVALUATES_ALONE.format(timeout_s)
-            runtime.feed(DropOut(self._peers.quorum.id, Setback.LATE, why))
+            runtime.feed(DropOut(self._peers.quorum.id, DropOutReason.LATE, why))
         return False
 
     def _exchange_shares(self, own: Share, timeout_s: float) -> dict[int, Share]:

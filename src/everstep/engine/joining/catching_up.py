@@ -26,7 +26,7 @@ import time
 from collections.abc import Sequence
 
 from everstep.core.member.attempts import Beginning, Outcome
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.member.moves import Recover
 from everstep.core.member.replica_events import DropOut
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
@@ -281,7 +281,7 @@ class CatchUp:
                 check.donors_state = fetch.run()
         except NotLent as error:
             # The donor could not prepare its state for sending.
-            self._drop_out(begun.quorum_id, Setback.NOT_SERVED, str(error))
+            self._drop_out(begun.quorum_id, DropOutReason.NOT_SERVED, str(error))
         except (RecoveryFailed, RemoteProtocolError) as error:
             donors_place_in_quorum = begun.donors[begun.rank]
             raise PeerLost(f"recovery: {first_line(error)}", donors_place_in_quorum) from None
@@ -328,7 +328,7 @@ class CatchUp:
         progress.lacking_steps += 1
         if progress.lacking_steps >= LACKING_STEPS_MAX:
             detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
-            self._drop_out(quorum_id, Setback.ELSEWHERE, detail)
+            self._drop_out(quorum_id, DropOutReason.ELSEWHERE, detail)
 
     def _update_stage(
         self, progress: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
@@ -351,7 +351,9 @@ class CatchUp:
                 self.stage = CatchUpStage.FULL
         elif progress.was_repaired and progress.has_stepped:
             # The weights were repaired once, and this rank's own step has made them differ again.
-            self._drop_out(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
+            self._drop_out(
+                quorum_id, DropOutReason.UNSETTLED, _UNSETTLED.format(path=faults[0].path)
+            )
         else:
             # The weights are repaired now. A check after the next update shows if they stay equal.
             progress.was_repaired = True
@@ -386,5 +388,5 @@ class CatchUp:
 
     # ---- what entry, sweeps and check have in common
 
-    def _drop_out(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
-        self._runtime.feed(DropOut(quorum_id, setback, detail))
+    def _drop_out(self, quorum_id: QuorumId, reason: DropOutReason, detail: str) -> None:
+        self._runtime.feed(DropOut(quorum_id, reason, detail))

@@ -10,7 +10,7 @@ for them. The bytes travel on the transport's own threads (recovery/transport.py
 
 import time
 
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.member.moves import Recover
 from everstep.core.member.replica_events import CollectiveFailed, DropOut, StateRecovered
 from everstep.core.recovery import RecoveryReport
@@ -78,7 +78,7 @@ class Fetcher:
                 self._fetch_whole(move)
         except NotLent as error:
             # The donor has sent a refusal in place of its state.
-            runtime.feed(DropOut(quorum_id, Setback.NOT_SERVED, str(error)))
+            runtime.feed(DropOut(quorum_id, DropOutReason.NOT_SERVED, str(error)))
             return
         except StepInterrupted:
             # A failure round has begun, and the machine has left this quorum already.

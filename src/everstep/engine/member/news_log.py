@@ -9,7 +9,7 @@ import dataclasses
 import logging
 
 from everstep.core.member.follower import Follower
-from everstep.core.member.learners import Setback
+from everstep.core.member.learners import DropOutReason
 from everstep.core.member.news import (
     DroppedOut,
     JoinedWithinIteration,
@@ -88,7 +88,7 @@ class NewsLog:
                     record.detail,
                     record.reprieve_s,
                 )
-            case DroppedOut(setback=Setback.LATE):
+            case DroppedOut(reason=DropOutReason.LATE):
                 self._log.info("this group drops out: %s", record.detail)
             case DroppedOut(stays_out=False):
                 self._log.warning("this group cannot join, and will retry: %s", record.detail)

@@ -13,7 +13,7 @@ import torch
 
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.member.replica_events import DropOut, ReadyToJoin
 from everstep.core.types import Quorum
 from everstep.engine.divergence.first_difference import TEXT_BYTES
@@ -160,11 +160,11 @@ class CatchUpHooks(NoLearners):
                 self.has_differed = False
         self._begun = None
 
-    def drop_out(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+    def drop_out(self, detail: str, reason: DropOutReason = DropOutReason.ELSEWHERE) -> None:
         """Take this learner out of the quorum, usually because its script differs."""
         assert self._begun is not None
         assert self._begun.quorum_id is not None
-        self._runtime.feed(DropOut(self._begun.quorum_id, setback, detail))
+        self._runtime.feed(DropOut(self._begun.quorum_id, reason, detail))
 
     def blame(self, operation: str) -> NoReturn:
         """Make a learner drop out if its next operation differs from its donor's.
@@ -195,7 +195,8 @@ class CatchUpHooks(NoLearners):
                 raise StepInterrupted("this group drops out")
         # Wait in a barrier, so that a learner that drops out opens the failure round
         # first. A round that another member opened would name the wrong cause, and would not count
-        # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.
+        # the drop-out. The round aborts the barrier. `is_patient=False` gives the barrier a
+        # timeout.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
-from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.member.learners import CatchUpStage, DropOutReason
 from everstep.core.types import Quorum
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import MemberRuntime
@@ -55,7 +55,7 @@ class NoLearners:
     def step_ended(self, outcome: Outcome) -> None:
         self._recovery.server.step_ended(is_state_requested=outcome.is_asked)
 
-    def drop_out(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+    def drop_out(self, detail: str, reason: DropOutReason = DropOutReason.ELSEWHERE) -> None:
         raise NotImplementedError
 
     def blame(self, operation: str) -> NoReturn:
