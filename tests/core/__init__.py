@@ -1,1 +1,1 @@
-"""Tests of src/everstep/core/: the state machines, without processes or torch."""
+"""Tests of src/everstep/core/: the state machines, driven event by event."""

@@ -1,1 +1,1 @@
-"""Tests that the manual and the examples are correct, and that `everstep help` prints the manual."""
+"""Tests that the manual and the examples are correct, and that `everstep help` prints each page."""
