@@ -1,6 +1,7 @@
 """The lighthouse under many members: real links, the server in a process on one core, members simulated in this one.
 
-    python bench/lighthouse.py [--members 1000] [--failures 10] [--quiet-s 5] [--pages 0] [--json]
+    python bench/lighthouse.py [--members 1000] [--failures 10] [--quiet-s 5] [--dashboards 0]
+    [--json]
 
 Every failure closes one member's link (it connects again as a fresh process afterwards). Prints milliseconds (min /
 median / max): the last Notice after the first, the last Grant after the last Ready; the server's CPU share for the
@@ -142,7 +143,7 @@ class Bench:
         await self._all_notified.wait()
 
     async def run(
-        self, address: str, server: int, failures: int, quiet_s: float, pages: int = 0
+        self, address: str, server: int, failures: int, quiet_s: float, dashboards: int = 0
     ) -> dict[str, Any]:
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         target = LinkTarget(url=f"http://{address}", credentials=Credentials(job_id="bench"))
@@ -164,7 +165,7 @@ class Bench:
             }
             found["memory_kb_a_member"] = round((memory_of(server) - before) / 1024 / self.count, 1)
             beats = asyncio.create_task(self._beat(members))
-            tasks += [asyncio.create_task(self._watch(session, address)) for _ in range(pages)]
+            tasks += [asyncio.create_task(self._watch(session, address)) for _ in range(dashboards)]
             await asyncio.sleep(1.0)
             cpu, began_at = processor_s(server), time.perf_counter()
             await asyncio.sleep(quiet_s)
@@ -205,7 +206,7 @@ class Bench:
                 await asyncio.sleep(HEARTBEAT_S / slots)
 
     async def _watch(self, session: aiohttp.ClientSession, address: str) -> None:
-        """As an open web page does."""
+        """As an open dashboard does."""
         async with session.get(f"http://{address}/api/v1/watch?job=bench") as response:
             async for _ in response.content.iter_any():
                 pass
@@ -232,7 +233,9 @@ def main() -> None:
     parser.add_argument(
         "--quiet-s", type=float, default=5.0, help="how long only heartbeats are measured"
     )
-    parser.add_argument("--pages", type=int, default=0, help="web pages that are open meanwhile")
+    parser.add_argument(
+        "--dashboards", type=int, default=0, help="dashboards that are open meanwhile"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -247,7 +250,7 @@ def main() -> None:
         os.sched_setaffinity(0, cores[1:] or cores)
         bench = Bench(options.members)
         found = uvloop.run(
-            bench.run(address, pid, options.failures, options.quiet_s, options.pages)
+            bench.run(address, pid, options.failures, options.quiet_s, options.dashboards)
         )
     if options.json:
         print(json.dumps({"benchmark": "lighthouse"} | found))

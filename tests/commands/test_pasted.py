@@ -57,18 +57,18 @@ def test_the_commands_in_the_agents_log_run_as_they_stand(spawn: Spawner, tmp_pa
 
 
 @pytest.mark.parametrize("key", ["", "#key=secret"])
-def test_the_address_of_a_jobs_page_is_answered_with_what_to_give(key: str) -> None:
+def test_the_address_of_a_jobs_dashboard_is_answered_with_what_to_give(key: str) -> None:
     with es.Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        page = f"{lighthouse.url}/jobs/night%20run{key}"
+        dashboard = f"{lighthouse.url}/jobs/night%20run{key}"
         advice = f"give --lighthouse {lighthouse.address}, and name the job by --job 'night run'"
-        where = target(lighthouse=page)
+        where = target(lighthouse=dashboard)
         for request in (job_status, job_report, lambda where: ask(where, "stop")):
             with pytest.raises(ConfigError, match=advice):
                 request(where)
         with pytest.raises(ConfigError, match=advice), Subscription(where) as events:
             events.next()
         with pytest.raises(LighthouseRefused, match=advice):
-            es.Manager(lighthouse=page, replica_group_id=0).__enter__()
+            es.Manager(lighthouse=dashboard, replica_group_id=0).__enter__()
         with pytest.raises(ConfigError, match="is not a lighthouse: check the port, and the path"):
             job_status(target(lighthouse=f"{lighthouse.url}/metrics"))
 

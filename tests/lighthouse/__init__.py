@@ -1,1 +1,1 @@
-"""Tests of the lighthouse's server: its HTTP API, journal, metrics and status page."""
+"""Tests of the lighthouse's server: its HTTP API, journal, metrics and dashboard."""

@@ -229,7 +229,7 @@ def lines_of(lines: list[dict[str, object]], event: str) -> dict[str, object]:
     return next(line for line in lines if line.get("event") == event)
 
 
-def test_the_pages_address_has_a_key_to_read_and_one_to_operate_only_when_asked(
+def test_the_dashboards_address_has_a_key_to_read_and_one_to_operate_only_when_asked(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     token = tmp_path / "token"
@@ -241,8 +241,11 @@ def test_the_pages_address_has_a_key_to_read_and_one_to_operate_only_when_asked(
     operating = spawn(
         ["-m", "everstep.cli", "page", *where, "--token-file", str(token), "--operate"], env=CLEAN
     )
-    page = "http://gpu01:29520/jobs/night%20run"
-    assert plain.expect_line("http") == page
-    assert reading.expect_line("http") == f"{page}#key={http_key(token.read_bytes(), 'read')}"
-    assert operating.expect_line("http") == f"{page}#key={http_key(token.read_bytes(), 'operate')}"
+    dashboard = "http://gpu01:29520/jobs/night%20run"
+    assert plain.expect_line("http") == dashboard
+    assert reading.expect_line("http") == f"{dashboard}#key={http_key(token.read_bytes(), 'read')}"
+    assert (
+        operating.expect_line("http")
+        == f"{dashboard}#key={http_key(token.read_bytes(), 'operate')}"
+    )
     assert [command.wait() for command in (plain, reading, operating)] == [0, 0, 0]

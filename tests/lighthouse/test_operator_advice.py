@@ -36,7 +36,7 @@ def commands_in(text: str) -> list[str]:
     return re.findall(r"`(everstep [^`]*)`", text)
 
 
-def page_of(lighthouse: Lighthouse) -> str:
+def dashboard_of(lighthouse: Lighthouse) -> str:
     url = f"{lighthouse.url}/api/v1/report?job=night%20run%3B%20x"
     with urllib.request.urlopen(url, timeout=10.0) as response:
         return response.read().decode()
@@ -51,7 +51,7 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(ev
             drain = f"everstep drain b {where(lighthouse)}"
             _, status = everstep(f"everstep status {where(lighthouse)}")
             _, why_a = everstep(f"everstep why a {where(lighthouse)}")
-            for text in (newcomer.replica.waiting_for, status, why_a, page_of(lighthouse)):
+            for text in (newcomer.replica.waiting_for, status, why_a, dashboard_of(lighthouse)):
                 assert re.search(r"group b may hold .* unreachable since \d\d:\d\d:\d\d UTC", text)
                 assert drain in commands_in(text)
             _, why_b = everstep(f"everstep why b {where(lighthouse)}")
@@ -82,7 +82,7 @@ def test_rival_states_are_named_everywhere_with_the_commands_that_keep_them(ever
             member.events.expect("log", lambda seen: seen.value == "operator needed")
         _, status = everstep(f"everstep status {where(lighthouse)}")
         _, why = everstep(f"everstep why old {where(lighthouse)}")
-        for text in (status, why, page_of(lighthouse)):
+        for text in (status, why, dashboard_of(lighthouse)):
             assert {keep, f"everstep keep new {where(lighthouse)}"} <= set(commands_in(text))
         code, said = everstep(f"everstep keep nobody {where(lighthouse)}")
         assert code != 0

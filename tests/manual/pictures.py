@@ -120,7 +120,7 @@ async def _photograph(url: str, screen: str, directory: Path) -> None:
     async with browser(directory / "profile") as page:
         await page.go(url)
         await page.read_until("TRAINING", "3 of 3", "Input/output error")
-        await _save(page, "page.png", width=1200)
+        await _save(page, "dashboard.png", width=1200)
         await page.press("details")
         shown = await page.read_until("Traceback") + screen
         assert str(directory) not in shown, shown

@@ -202,8 +202,8 @@ def page(args: Namespace) -> None:
     from everstep.link.websocket.auth import http_key
 
     target = target_of(args)
-    looks_like_web_page = addresses.as_page(target.url) is not None
-    if looks_like_web_page:
+    looks_like_dashboard = addresses.parse_dashboard_url(target.url) is not None
+    if looks_like_dashboard:
         # This request raises a helpful error if the user has given a job's dashboard by mistake.
         # The address alone does not tell: a proxy may serve a lighthouse at /jobs/NAME too.
         lighthouse_status(target)

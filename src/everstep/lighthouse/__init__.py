@@ -12,8 +12,8 @@ Begin with app.py, and then jobs.py.
   lighthouse's own user.
 - `failover` lets the lighthouse run in any agent, and `proxy` forwards to it. `cluster_links`
   connects the agents, and `cluster_state` replicates the journal among them.
-- `event_stream` and `site` show the jobs to programs and to people. `metrics` serves Prometheus,
-  and `announcer` sends the alarms.
+- `event_stream` and `dashboard` show the jobs to programs and to people. `metrics` serves
+  Prometheus, and `announcer` sends the alarms.
 
 A job is *served* while the lighthouse runs its state machine. The lighthouse may *drop* an idle
 job, and then no longer serves it.

@@ -4,7 +4,7 @@ Its clients are members and agents.
 
     /link                           the links of members and agents (link/websocket/server.py)
     /api/v1/, /metrics, /healthz    status, events and an operator's requests (http_api.py)
-    /, /jobs/NAME                   the web page (site.py)
+    /, /jobs/NAME                   the dashboard (dashboard.py)
 
 This file puts these parts together, and starts and stops them. In a process that has an event loop,
 use `Lighthouse` as an async context manager. Otherwise `Lighthouse.in_thread` runs it on a thread
@@ -30,6 +30,7 @@ from everstep.core.failover.messages import Course, Twin
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.types import joined
 from everstep.lighthouse.announcer import announce
+from everstep.lighthouse.dashboard import Dashboard
 from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.http_api import HttpApi
 from everstep.lighthouse.job import make_machine
@@ -43,7 +44,6 @@ from everstep.lighthouse.listener import (
     refuse_foreign_pages,
 )
 from everstep.lighthouse.own_port import bind_socket, cannot_listen, tls_context
-from everstep.lighthouse.site import Site
 from everstep.link.websocket.server import LinkServer
 from everstep.net import fork_guard
 from everstep.settings.config import LighthouseSettings
@@ -218,11 +218,11 @@ class Lighthouse:
         exit_stack.callback(self._server.close)
         jobs.attach(self._server)
         exit_stack.push_async_callback(jobs.close)
-        site = Site(jobs)
-        exit_stack.push_async_callback(site.close)
+        dashboard = Dashboard(jobs)
+        exit_stack.push_async_callback(dashboard.close)
         app.router.add_get("/link", self._server.handle)
-        HttpApi(self._settings, jobs, site).add_to(app)
-        site.add_to(app)
+        HttpApi(self._settings, jobs, dashboard).add_to(app)
+        dashboard.add_to(app)
         await runner.setup()
         return runner
 

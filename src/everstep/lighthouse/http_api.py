@@ -1,12 +1,12 @@
 """The lighthouse's HTTP API: its routes, and who may use them.
 
 app.py adds these routes to the lighthouse's app. They are called by commands such as
-`everstep status` (link/operate.py), by the web page, and by agents.
+`everstep status` (link/operate.py), by the dashboard, and by agents.
 
     /api/v1/status        JSON with every job's quorum, round and members
     /api/v1/events        a job's event log, as server-sent events
-    /api/v1/watch         summaries for the web page, as server-sent events
-    /api/v1/report        ?job=: the job's web page in one file
+    /api/v1/watch         summaries for the dashboard, as server-sent events
+    /api/v1/report        ?job=: the job's dashboard in one file
     /api/v1/log           ?job=&group=: the stack traces of a group that failed, or with &now=1 the
                           latest output of its running workers
     /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
@@ -38,23 +38,23 @@ from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.core.status.alarms import Ask
+from everstep.lighthouse.dashboard import Dashboard
 from everstep.lighthouse.jobs import Jobs, NotDurable
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.same_user import is_of_this_user
-from everstep.lighthouse.site import Site
 from everstep.link.api import liveness
 from everstep.link.websocket import auth
 from everstep.settings.config import LighthouseSettings
 
 
 class HttpApi:
-    """Answers all HTTP requests except those for links and for the web page itself."""
+    """Answers all HTTP requests except those for links and for the dashboard itself."""
 
-    def __init__(self, settings: LighthouseSettings, jobs: Jobs, site: Site) -> None:
+    def __init__(self, settings: LighthouseSettings, jobs: Jobs, dashboard: Dashboard) -> None:
         self._token = settings.token
         self._own_user_reads = settings.own_user_reads
         self._jobs = jobs
-        self._site = site
+        self._dashboard = dashboard
         self._started_at = time.monotonic()
 
     def add_to(self, app: web.Application) -> None:
@@ -101,7 +101,9 @@ class HttpApi:
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
         self._require_access(request, "read")
-        return await self._site.watch(request, may_operate=self._has_access(request, "operate"))
+        return await self._dashboard.watch(
+            request, may_operate=self._has_access(request, "operate")
+        )
 
     async def _log(self, request: web.Request) -> web.Response:
         wants_live_output = "now" in request.query
@@ -121,7 +123,9 @@ class HttpApi:
             raise web.HTTPNotFound(
                 text=f"no job {job!r} here; jobs: {', '.join(self._jobs.names()) or 'none'}\n"
             )
-        return web.Response(text=self._site.report(summary, self._jobs.streams.all_last_words(job)))
+        return web.Response(
+            text=self._dashboard.report(summary, self._jobs.streams.all_last_words(job))
+        )
 
     async def _admit_group(self, request: web.Request) -> web.Response:
         """Answer /api/v1/admit, a request of release 0.1.0 that no longer has any effect."""

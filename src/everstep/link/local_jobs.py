@@ -1,6 +1,6 @@
 """Collects the status summaries of this user's running and ended jobs on this machine.
 
-local_lighthouses.py has the addresses of running jobs, and the saved web pages of ended jobs.
+local_lighthouses.py has the addresses of running jobs, and the saved dashboards of ended jobs.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import job_token
 
 STATUS_TIMEOUT_S = 3.0
-# A saved web page holds its data, as JSON, in this element (lighthouse/site.py).
+# A saved dashboard holds its data, as JSON, in this element (lighthouse/dashboard.py).
 _REPORT_DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
 
 Summary = dict[str, Any]

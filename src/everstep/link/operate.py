@@ -87,7 +87,7 @@ def job_status(target: LinkTarget) -> dict[str, Any]:
 
 
 def job_report(target: LinkTarget) -> str:
-    """Return a snapshot of the job's web page, as a single HTML file that needs no lighthouse.
+    """Return a snapshot of the job's dashboard, as a single HTML file that needs no lighthouse.
 
     Raises as `ask` does.
     """

@@ -41,8 +41,8 @@ class Address(NamedTuple):
     port: int | None
 
 
-class Page(NamedTuple):
-    """The two parts of the URL of a job's web page: the lighthouse's URL, and the job's id."""
+class DashboardUrl(NamedTuple):
+    """The two parts of the URL of a job's dashboard: the lighthouse's URL, and the job's id."""
 
     lighthouse: str
     job_id: str
@@ -122,13 +122,13 @@ def warn_of_missing_ports(text: str, default_port: int, where: str) -> None:
         )
 
 
-def as_page(url: str) -> Page | None:
-    """Return the lighthouse and the job if the URL has the form of a job's web page.
+def parse_dashboard_url(url: str) -> DashboardUrl | None:
+    """Return the lighthouse and the job if the URL has the form of a job's dashboard.
 
-    A match does not prove that the URL is a web page: a proxy may serve a lighthouse at that path.
+    A match does not prove that the URL is a dashboard: a proxy may serve a lighthouse at that path.
     """
     found = re.fullmatch(r"(https?://[^/,]+(?:/[^,]*)?)/jobs/([^/,]+)", url)
-    return Page(found[1], unquote(found[2])) if found else None
+    return DashboardUrl(found[1], unquote(found[2])) if found else None
 
 
 def shortest(url: str) -> str:
@@ -142,7 +142,7 @@ def without_secrets(text: str) -> str:
 
 
 def _lighthouse_url(text: str, default_port: int) -> str:
-    # The URL of a job's web page may end in `#key=...`, which only the browser needs.
+    # The URL of a job's dashboard may end in `#key=...`, which only the browser needs.
     url = text.partition("#key=")[0]
     has_scheme = "://" in url
     parts = urlsplit(url if has_scheme else f"http://{url}")

@@ -495,7 +495,7 @@ def test_a_group_that_cannot_join_stays_out_and_costs_the_others_no_step(iterati
 
 
 def kept_out_for(manager):
-    """Return what `everstep status` and the page are told of each group."""
+    """Return what `everstep status` and the dashboard are told of each group."""
     settings = manager._engine.participant.settings()
     credentials = Credentials(job_id=settings.job_id, token=settings.token)
     status = job_status(LinkTarget(url=settings.lighthouse, credentials=credentials))

@@ -59,9 +59,9 @@ def test_the_advice_for_a_job_with_a_token_file_works_when_it_is_pasted(spawn, t
     agent = start_buggy(spawn, tmp_path, "1", "--token-file", str(token), then="signal.pause()")
     agent.expect_line("up", PATIENCE_S)
     wait_until(lambda: last_job(spawn, tmp_path)["groups"][-1]["is_given_up"], PATIENCE_S)
-    on_the_page = last_job(spawn, tmp_path)["groups"][1]["next"]
+    on_the_dashboard = last_job(spawn, tmp_path)["groups"][1]["next"]
     (restart,) = re.findall("`everstep (restart [^`]*)`", everstep(spawn, tmp_path, "why"))
-    assert restart in on_the_page
+    assert restart in on_the_dashboard
     everstep(spawn, tmp_path, *shlex.split(restart))
     agent.expect_line("up", PATIENCE_S)
     agent.kill(signal.SIGTERM)

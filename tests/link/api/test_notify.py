@@ -46,7 +46,7 @@ def test_teams_gets_a_card_of_plain_runs_and_discord_is_told_to_mention_nobody()
     assert payload("https://discord.com/api/webhooks/1", TOLD)["allowed_mentions"] == {"parse": []}
 
 
-def test_a_long_text_keeps_the_address_of_the_page():
+def test_a_long_text_keeps_the_address_of_the_dashboard():
     long = Notification(ALARM, "x" * 10_000 + "\npage: here")
     text = payload("http://127.0.0.1:1", long)["text"]
     assert len(text) < 4000

@@ -1,8 +1,8 @@
 """Builds advice for the operator: a text with gaps for options such as `--lighthouse`.
 
-The commands in such a text need these options to reach the lighthouse. But only the web page or the
-terminal that shows the text knows their values. So an `Advice` is the text cut into pieces, with a
-gap between any two. The code that shows it joins the pieces with the options:
+The commands in such a text need these options to reach the lighthouse. But only the dashboard or
+the terminal that shows the text knows their values. So an `Advice` is the text cut into pieces,
+with a gap between any two. The code that shows it joins the pieces with the options:
 
     pieces   ("run `everstep restart 3 ", "` now")
     shown    run `everstep restart 3 --lighthouse node0:29400` now

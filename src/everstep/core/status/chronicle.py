@@ -1,6 +1,6 @@
 """Follows a job's events, and keeps each replica group's state, timeline and failures.
 
-The web page and the commands `status`, `top` and `why` show this. The events do not tell
+The dashboard and the commands `status`, `top` and `why` show this. The events do not tell
 everything: after a restart of the lighthouse, no event lists the existing members. So call
 `Chronicle.reconcile` with the lighthouse's current state before showing a chronicle.
 

@@ -1,6 +1,6 @@
 """Builds the summary of a job from its raw status and events, to answer an operator's questions.
 
-Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
+Does it train, how fast, who is missing, why, and what happens next? The dashboard and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
 The summary has two sources. The chronicle (chronicle.py) has a record for each group, built from

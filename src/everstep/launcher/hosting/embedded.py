@@ -1,7 +1,7 @@
 """Runs the job's lighthouse on a thread of the agent, if no separate lighthouse is given.
 
 An embedded lighthouse dies with its agent. The next lighthouse rebuilds its view of the job from
-what the clients report. When the job ends, its web page is saved for `everstep report`.
+what the clients report. When the job ends, its dashboard is saved for `everstep report`.
 
 This file also chooses the job's default token, and the URL by which workers reach the lighthouse.
 """
@@ -173,7 +173,7 @@ def _log_how_to_watch(settings: JobSettings, url: str) -> None:
     public = ",".join(f"http://{endpoint}" for endpoint in settings.endpoints.given)
     shown = target_of(settings, public or settings.endpoints.lighthouse or url)
     log.info("to see this job's status, run: %s", shown.command("status"))
-    # With a token the page needs a key, which `everstep page` prints.
+    # With a token the dashboard needs a key, which `everstep page` prints.
     if settings.token is None:
         log.info("dashboard of this job: %s/jobs/%s", url, quote(settings.job_id, safe=""))
     else:
@@ -181,7 +181,7 @@ def _log_how_to_watch(settings: JobSettings, url: str) -> None:
 
 
 def finish_hosting(hosted: Hosted, target: LinkTarget) -> None:
-    """Wait briefly for the other nodes to learn that the job has ended, and save its web page."""
+    """Wait briefly for the other nodes to learn of the job's end, and save its dashboard."""
     _wait_for_disconnects(hosted, DISCONNECT_TIMEOUT_S)
     # The lighthouse knows no job, and has no report, if no script has made a Manager.
     with contextlib.suppress(ConfigError, LighthouseUnreachable):

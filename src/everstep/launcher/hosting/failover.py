@@ -281,7 +281,7 @@ class Access:
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:
-        """If this agent leads, let the others learn of the job's end, and save its web page."""
+        """If this agent leads, let the others learn of the job's end, and save its dashboard."""
         if node.leads:
             embedded.finish_hosting(node, embedded.target_of(self._settings, node.url))
 

@@ -26,7 +26,7 @@ from everstep.launcher.config.launched import script_line
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.hosting.embedded import Hosted
 from everstep.lighthouse.failover import FailoverNode
-from everstep.link.api.notify import Notification, Sender, explained, page_line
+from everstep.link.api.notify import Notification, Sender, dashboard_line, explained
 from everstep.link.operate import due_alarms
 from everstep.link.websocket.dial import LinkTarget
 
@@ -222,7 +222,7 @@ class Notifier:
         if self._last_answer is not None and self._outage_since is not None:
             last = explanation.headline(self._last_answer.summary)
             paragraphs.append(f"The lighthouse last reported:\n{last}")
-        return "\n\n".join([*paragraphs, page_line(self._target)])
+        return "\n\n".join([*paragraphs, dashboard_line(self._target)])
 
     # ---- the end
 

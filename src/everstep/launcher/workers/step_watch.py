@@ -1,7 +1,7 @@
 """Watches the optimizer steps of a script that has no es.Manager, and reports when they stall.
 
 The watch runs in the agent. It sends the step count to the lighthouse, for `everstep status` and
-the web page. It kills no worker, unless `--restart-on-hang` is given.
+the dashboard. It kills no worker, unless `--restart-on-hang` is given.
 
 A stall may be harmless, such as a long validation, so at first it is only reported.
 `--restart-on-hang` acts once the stall is overdue: no rank has been busy for a while, or it has

@@ -13,9 +13,9 @@ file itself, a full disk would end it with an OSError. With the pipe the worker 
 and the agent warns once. If the disk cannot keep up, the pipe fills and the worker blocks.
 
 If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
-That lets the agent record the worker's last words, even without a log file. The lighthouse's web
-page and the report of a failure show them. With several replica groups, each line on the terminal
-begins with the group's name.
+That lets the agent record the worker's last words, even without a log file. The lighthouse's
+dashboard and the report of a failure show them. With several replica groups, each line on the
+terminal begins with the group's name.
 
 This file opens the streams, and output_stream.py has the threads that copy them.
 """

@@ -57,7 +57,7 @@ log = logging.getLogger("everstep.notify")
 
 class Notification(NamedTuple):
     alarm: Alarm
-    # This explains the job as `everstep why` does, and ends with the address of its page.
+    # This explains the job as `everstep why` does, and ends with the address of its dashboard.
     body: str
 
     @property
@@ -183,7 +183,7 @@ def payload(url: str, notification: Notification) -> dict[str, Any]:
 
 
 def _shortened(body: str, chars_max: int) -> str:
-    """Truncate a long text, but keep its last line, which has the address of the job's page."""
+    """Truncate a long text, but keep its last line, which has the dashboard's address."""
     if len(body) <= chars_max:
         return body
     rest, _, last_line = body.rpartition("\n")
@@ -308,17 +308,17 @@ def _run_command(command: str, text: str) -> None:
 
 
 def explained(summary: Mapping[str, Any], target: LinkTarget) -> str:
-    """Return what `everstep why` says of the job, and the address of its page."""
+    """Return what `everstep why` says of the job, and the address of its dashboard."""
     text = explanation.of_job(summary, option_words(**target.options))
-    text += f"\n\n{page_line(target)}"
+    text += f"\n\n{dashboard_line(target)}"
     if summary.get("ending"):
         report = everstep_command("report", "report.html", job=summary["job"])
         text += f"\nIf the lighthouse has ended too, `{report}` on its node saves the dashboard."
     return text
 
 
-def page_line(target: LinkTarget) -> str:
-    """Return a line with the address of the job's web page, without the secret access key."""
+def dashboard_line(target: LinkTarget) -> str:
+    """Return a line with the address of the job's dashboard, without the secret access key."""
     url = target.urls[0]
     line = f"dashboard: {url}/jobs/{quote(target.credentials.job_id, safe='')}"
     if is_loopback(urlsplit(url).hostname or ""):

@@ -6,7 +6,7 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - an entry for each agent whose lighthouse runs in another agent, named after the port and its pid;
-- the *reports* (saved web pages) of the last jobs that ended;
+- the *reports* (saved dashboards) of the last jobs that ended;
 - the files of known_nodes.py and of launcher/earlier_runs.py.
 """
 
@@ -127,9 +127,9 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
 
 
 def keep_report(job_id: str, report: str) -> None:
-    """Store the web page of a job that ends, and keep those of the last REPORTS_MAX jobs.
+    """Store the dashboard of a job that ends, and keep those of the last REPORTS_MAX jobs.
 
-    Raises ConfigError if the page cannot be written.
+    Raises ConfigError if the file cannot be written.
     """
     write_file(_report_path(job_id), report.encode())
     for old in sorted(_folder().glob("*.html"), key=_modified_at)[:-REPORTS_MAX]:
@@ -137,7 +137,7 @@ def keep_report(job_id: str, report: str) -> None:
 
 
 def kept_report(job_id: str | None) -> str:
-    """Return the stored web page of this job, or for None that of the job that ended last.
+    """Return the stored dashboard of this job, or for None that of the job that ended last.
 
     Raises ConfigError if there is none.
     """
@@ -153,7 +153,7 @@ def kept_report(job_id: str | None) -> str:
 
 
 def kept_reports() -> list[str]:
-    """Return the stored web pages of ended jobs. Raises ConfigError if the folder is unusable."""
+    """Return the stored dashboards of ended jobs. Raises ConfigError if the folder is unusable."""
     reports = []
     for path in _folder().glob("*.html"):
         # `keep_report` in another process may have just removed the file.

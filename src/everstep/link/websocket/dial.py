@@ -76,18 +76,18 @@ class LinkTarget:
 def not_a_lighthouse_message(url: str) -> str:
     """Return the error message for a URL at which something other than a lighthouse's API answers.
 
-    If the URL is that of a job's web page, the message says what to give instead.
+    If the URL is that of a job's dashboard, the message says what to give instead.
     """
-    page = addresses.as_page(url)
-    if page is None:
+    dashboard = addresses.parse_dashboard_url(url)
+    if dashboard is None:
         return (
             f"the server at {url} is not a lighthouse: check the port, and the path if it has one"
         )
-    lighthouse = option_words(lighthouse=addresses.shortest(page.lighthouse))
+    lighthouse = option_words(lighthouse=addresses.shortest(dashboard.lighthouse))
     return (
         f"{url} is the dashboard of a job, not the lighthouse's own address: give {lighthouse}, "
-        f"and name the job by {option_words(job=page.job_id)}, or for `everstep run` by "
-        f"{option_words(rdzv_id=page.job_id)}, or by EVERSTEP_JOB_ID"
+        f"and name the job by {option_words(job=dashboard.job_id)}, or for `everstep run` by "
+        f"{option_words(rdzv_id=dashboard.job_id)}, or by EVERSTEP_JOB_ID"
     )
 
 
@@ -158,7 +158,7 @@ async def _dial_one(
         )
     except aiohttp.WSServerHandshakeError as error:
         # Status 200 means that we got a web page where we asked for a WebSocket.
-        if error.status == HTTPStatus.OK and addresses.as_page(url) is not None:
+        if error.status == HTTPStatus.OK and addresses.parse_dashboard_url(url) is not None:
             raise LighthouseRefused(
                 RefusalCode.BAD_CONFIG, not_a_lighthouse_message(url)
             ) from error

@@ -1,7 +1,7 @@
 """Builds the texts that say which groups a job waits for, since when, and how to end the wait.
 
-The groups' logs, `everstep status`, `everstep why` and the web page all show the sentences that are
-built here.
+The groups' logs, `everstep status`, `everstep why` and the dashboard all show the sentences that
+are built here.
 """
 
 from collections.abc import Sequence

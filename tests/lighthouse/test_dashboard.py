@@ -1,4 +1,4 @@
-"""The web page's server side: who may read, who may operate, and what other sites get."""
+"""The dashboard's server side: who may read, who may operate, and what other sites get."""
 
 import json
 import re
@@ -38,7 +38,7 @@ def post(url: str, **headers: str) -> int:
             return error.code
 
 
-def test_the_page_shows_a_job_as_its_status_does() -> None:
+def test_the_dashboard_shows_a_job_as_its_status_does() -> None:
     with lighthouse() as running, Member(running.url, "a", job_id="my job") as member:
         expect(member, Switch)
         access, shown = watched(f"{running.url}/api/v1/watch?job=my+job")
@@ -51,7 +51,7 @@ def test_the_page_shows_a_job_as_its_status_does() -> None:
         assert watched(f"{running.url}/api/v1/watch?job=other")[1] is None
 
 
-def test_the_page_may_load_nothing_from_elsewhere_and_be_framed_by_nobody() -> None:
+def test_the_dashboard_may_load_nothing_from_elsewhere_and_be_framed_by_nobody() -> None:
     with lighthouse(token=TOKEN) as running:
         for path in ("/", "/jobs/a%2Fb", "/page.js", "/page.css"):
             with urllib.request.urlopen(running.url + path, timeout=10.0) as response:
@@ -61,7 +61,7 @@ def test_the_page_may_load_nothing_from_elsewhere_and_be_framed_by_nobody() -> N
                 assert b"http://" not in response.read().replace(b"http://www.w3.org/2000/svg", b"")
 
 
-def test_a_key_to_read_shows_the_page_and_operates_nothing() -> None:
+def test_a_key_to_read_shows_the_dashboard_and_operates_nothing() -> None:
     with lighthouse(token=TOKEN) as running, Member(running.url, "a", token=TOKEN) as member:
         expect(member, Switch)
         read, operate = http_key(TOKEN, "read"), http_key(TOKEN, "operate")

@@ -1,10 +1,10 @@
-"""The lighthouse's web page: its three files, and the stream of server-sent events that it shows.
+"""The lighthouse's dashboard: its three files, and the stream of server-sent events that it shows.
 
-    /, /jobs/NAME              the page, which holds no secret, so that anybody may load it
+    /, /jobs/NAME              the dashboard, which holds no secret, so anybody may load it
     /api/v1/watch?job=NAME     a summary of the job about once a second; without `job`, of all jobs
 
-However many pages are open, each job's summary is built at most once a second. Building takes at
-most CPU_SHARE_MAX of one core, so with very many groups the pages are updated less often.
+However many dashboards are open, each job's summary is built at most once a second. Building takes
+at most CPU_SHARE_MAX of one core, so with very many groups the dashboards are updated less often.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
 CPU_SHARE_MAX = 0.01
-# The page shows at most this many groups of one job, those in trouble first.
+# The dashboard shows at most this many groups of one job, those in trouble first.
 ROWS_MAX = 100
 JOBS_MAX = 100
 READERS_MAX = 200
@@ -38,27 +38,27 @@ HEADERS = {
 }
 
 
-class Site:
-    """Serves the web page and its stream of summaries. Use it on the server's loop only."""
+class Dashboard:
+    """Serves the dashboard and its stream of summaries. Use it on the server's loop only."""
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
-        folder = resources.files("everstep.lighthouse") / "page"
+        folder = resources.files("everstep.lighthouse") / "dashboard_files"
         self._files = {name: (folder / name).read_bytes() for name in FILES}
-        # How many pages watch each job. The key "" stands for the list of all jobs.
+        # How many dashboards watch each job. The key "" stands for the list of all jobs.
         self._readers: collections.Counter[str] = collections.Counter()
         # The newest summary for each of these keys, in JSON.
         self._summaries: dict[str, bytes] = {}
-        # This future is resolved and replaced whenever the summaries are rebuilt. Each page's
+        # This future is resolved and replaced whenever the summaries are rebuilt. Each dashboard's
         # stream waits for it, and then sends the new summary.
         self._next_rebuild: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._rebuild_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
     def add_to(self, app: web.Application) -> None:
-        app.router.add_get("/", self._page)
-        app.router.add_get("/jobs/{job:.+}", self._page)
-        app.router.add_get("/{file:page\\.js|page\\.css}", self._page)
+        app.router.add_get("/", self._serve_file)
+        app.router.add_get("/jobs/{job:.+}", self._serve_file)
+        app.router.add_get("/{file:page\\.js|page\\.css}", self._serve_file)
 
     async def close(self) -> None:
         """End every stream."""
@@ -67,40 +67,42 @@ class Site:
             self._rebuild_task.cancel()
             await asyncio.wait({self._rebuild_task})
 
-    async def _page(self, request: web.Request) -> web.Response:
+    async def _serve_file(self, request: web.Request) -> web.Response:
         name = request.match_info.get("file", "page.html")
         return web.Response(
             body=self._files[name], content_type=FILES[name], charset="utf-8", headers=HEADERS
         )
 
     def report(self, summary: Mapping[str, object], last_words: Mapping[str, str]) -> str:
-        """Return a snapshot of one job's page, as a single HTML file that needs no lighthouse.
+        """Return a snapshot of one job's dashboard, as a single HTML file that needs no lighthouse.
 
         `last_words` has the stack traces of each group's last failure.
         """
-        page = self._files["page.html"].decode()
+        document = self._files["page.html"].decode()
         script = self._files["page.js"].decode()
         style = self._files["page.css"].decode()
         data = msgspec.json.encode({"summary": summary, "words": last_words}).decode()
         # With "<" escaped, no text from a training script can end the element that holds the data.
         data = data.replace("<", "\\u003c")
-        page = page.replace(
+        document = document.replace(
             "<title>Everstep</title>", f"<title>{html.escape(str(summary['job']))}</title>"
         )
-        page = page.replace('<link rel="stylesheet" href="/page.css">', f"<style>{style}</style>")
-        page = page.replace('    <script src="/page.js" defer></script>\n', "")
+        document = document.replace(
+            '<link rel="stylesheet" href="/page.css">', f"<style>{style}</style>"
+        )
+        document = document.replace('    <script src="/page.js" defer></script>\n', "")
         scripts = (
             f'<script type="application/json" id="report">{data}</script><script>{script}</script>'
         )
-        return page.replace("</body>", f"{scripts}</body>")
+        return document.replace("</body>", f"{scripts}</body>")
 
     # ---- the stream
 
     async def watch(self, request: web.Request, *, may_operate: bool) -> web.StreamResponse:
-        """Stream summaries to one page until it goes away.
+        """Stream summaries to one browser until it disconnects.
 
-        `may_operate` says whether the page is authorized to send an operator's requests, such as
-        `stop`. If so, it shows its buttons.
+        `may_operate` says whether the browser is authorized to send an operator's requests, such as
+        `stop`. If so, the dashboard shows its buttons.
         """
         job_id = request.query.get("job", "")
         if self._readers.total() >= READERS_MAX:
@@ -136,7 +138,7 @@ class Site:
         return response
 
     async def _rebuild_periodically(self) -> None:
-        """Periodically rebuild the summaries and wake the streams, while any page is open."""
+        """Periodically rebuild the summaries and wake the streams, while any dashboard is open."""
         took_s = 0.0
         try:
             while self._readers:
@@ -149,7 +151,7 @@ class Site:
                 self._next_rebuild = asyncio.get_running_loop().create_future()
                 rebuild.set_result(None)
         finally:
-            # Wake the streams that still wait. They end if the site is closed, and otherwise they
+            # Wake the streams that still wait. They end if `close` was called, and otherwise they
             # start this task again.
             self._next_rebuild.set_result(None)
 

@@ -1,4 +1,4 @@
-"""The web page in a real browser, beside a real job whose groups fail: what it shows is what happened."""
+"""The dashboard in a real browser, beside a real job whose groups fail: what it shows is what happened."""
 
 import asyncio
 import base64
@@ -84,7 +84,9 @@ async def read_axes(page: Page) -> None:
     assert ":" in axes[0][0]
 
 
-def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: Spawner) -> None:
+def test_the_dashboard_alone_says_why_a_group_does_not_train(
+    tmp_path: Path, spawn: Spawner
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
         where = [
             "--lighthouse",
@@ -172,7 +174,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
         agent.wait()
 
 
-def test_the_page_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: Spawner) -> None:
+def test_the_dashboard_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: Spawner) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
         path = script(tmp_path, ONE_PROCESS, "train.py")
         where = ["--lighthouse", running.url, "--rdzv-id", "plain", "--no-standby"]
@@ -193,7 +195,7 @@ def test_the_page_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: Spawne
         assert agent.wait() == 0
 
 
-def test_the_page_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) -> None:
+def test_the_dashboard_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) -> None:
     loop = msgspec.structs.replace(RESUMED, steps_to_replay=40)
     with job_that_reports(Heartbeat(step=43, last_step=3503, loop=loop)) as running:
 
@@ -215,7 +217,7 @@ def test_the_page_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) 
         in_browser(tmp_path, look)
 
 
-def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: Path) -> None:
+def test_the_dashboard_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: Path) -> None:
     with lighthouse(token=TOKEN) as running, Member(running.url, "a", token=TOKEN) as member:
         expect(member, Switch)
 
@@ -244,7 +246,9 @@ def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: 
         in_browser(tmp_path, look)
 
 
-def test_the_page_names_a_lost_node_and_counts_the_spares(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_dashboard_names_a_lost_node_and_counts_the_spares(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     path = script(tmp_path, "import signal; print('up', flush=True); signal.pause()")
     with lighthouse() as running:
         options = ("--lighthouse", running.url, "--rdzv-id", "night", "--no-standby")
@@ -263,7 +267,7 @@ def test_the_page_names_a_lost_node_and_counts_the_spares(spawn: Spawner, tmp_pa
         spare.wait()
 
 
-def test_the_page_follows_a_job_without_groups_through_the_loss_of_a_node(
+def test_the_dashboard_follows_a_job_without_groups_through_the_loss_of_a_node(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     async def look(page: Page) -> None:

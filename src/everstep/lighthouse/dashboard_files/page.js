@@ -1,7 +1,7 @@
-// The lighthouse's page. It shows what /api/v1/watch sends, about once a second, and computes nothing but times.
+// The lighthouse's dashboard. It shows what /api/v1/watch sends, about once a second, and computes nothing but times.
 "use strict";
 
-// A page of `everstep report` contains all its data, and sends no requests.
+// A dashboard saved by `everstep report` contains all its data, and sends no requests.
 const report = JSON.parse(document.getElementById("report")?.textContent ?? "null");
 const JOB_PATH = "/jobs/";
 const jobInPath = () =>
