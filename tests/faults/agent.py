@@ -28,7 +28,7 @@ class StandInAgent:
             target, "", NodeSpec(node_id="stand-in", nonce=f"stand-in {os.getpid()}")
         )
         self.client.on_fence = self._fence
-        self.client.vouch = self._vouch
+        self.client.vouch = self._read_process_state
         self._pids: dict[str, int] = {}
         self.asked: list[tuple[str, str]] = []  # (worker, state that was answered)
         self.fenced: list[str] = []
@@ -63,7 +63,7 @@ class StandInAgent:
 
     # ---- the link's thread
 
-    def _vouch(self, worker: str) -> str:
+    def _read_process_state(self, worker: str) -> str:
         state = ""
         with contextlib.suppress(OSError):
             state = (

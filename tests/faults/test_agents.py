@@ -61,7 +61,7 @@ def test_a_death_that_an_agent_reports_is_noticed_at_once_while_the_process_stil
 
 @pytest.mark.soak
 @pytest.mark.parametrize("stall_s", [2.0, 5.0])
-def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_evicts_nobody_if_an_agent_vouches(
+def test_a_call_that_holds_the_gil_past_the_timeout_evicts_nobody_whom_an_agent_confirms_alive(
     stall_s: float,
 ) -> None:
     timeout_s = 2.0 if stall_s > 2.0 else 1.0

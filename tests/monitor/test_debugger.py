@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.core.member.group_messages import RankBeat
-from everstep.core.member.vouching import Vouching
+from everstep.core.member.group_reporter import GroupReporter
 from everstep.core.messages import Activity, Heartbeat
 from tests.kit.agents import script, start_agent, stderr_of
 
@@ -83,9 +83,9 @@ def test_restart_on_hang_spares_a_session_and_ends_a_hang_that_follows_it(spawn,
 
 
 def test_a_rank_that_has_waited_for_a_session_in_torchs_collective_has_not_stood_still():
-    vouching = Vouching([1], now=0.0)
-    vouching.beats[1] = RankBeat(Activity.COMPUTING, 600.0, "debugger")
-    vouching.heartbeat(Heartbeat(activity=Activity.COMPUTING, activity_s=600.0), now=600.0)
-    vouching.beats[1] = RankBeat(Activity.COMPUTING, 1.0)
-    after = vouching.heartbeat(Heartbeat(activity=Activity.COMPUTING, activity_s=601.0), now=601.0)
+    reporter = GroupReporter([1], now=0.0)
+    reporter.beats[1] = RankBeat(Activity.COMPUTING, 600.0, "debugger")
+    reporter.heartbeat(Heartbeat(activity=Activity.COMPUTING, activity_s=600.0), now=600.0)
+    reporter.beats[1] = RankBeat(Activity.COMPUTING, 1.0)
+    after = reporter.heartbeat(Heartbeat(activity=Activity.COMPUTING, activity_s=601.0), now=601.0)
     assert after.activity_s == 1.0

@@ -1,7 +1,8 @@
 """Agents in the virtual world: one for each place (a rank of a replica group), whatever process runs there.
 
-A death is reported after a while of its own: before the link's end is noticed, or after. An agent vouches for what runs
-at its place, ends it when it is told to, loses its link, and dies, and its process with it.
+A death is reported after a while of its own: before the link's end is noticed, or after. An agent
+reports the state of what runs at its place, ends it when it is told to, loses its link, and dies,
+and its process with it.
 """
 
 import random

@@ -145,7 +145,7 @@ class Faults:
     crash_loop: int = 0  # a group dies again and again, soon after each start
     switch: int = 0  # all links deliver nothing for a while, together
     # With agents.
-    hold: int = 0  # a C call holds the GIL of a process, whose agent vouches for it
+    hold: int = 0  # a C call holds the GIL of a process, whose agent confirms that it is alive
     agent_link: int = 0  # an agent's link is lost
     agent_stall: int = 0  # it answers and reports late
     kill_agent: int = 0  # and what it runs with it

@@ -47,7 +47,7 @@ class Confirmations:
             return self.confirmed + len(self._unconfirmed)
 
     def stop(self) -> None:
-        """Vouch for no further kernel. This must be called before the communicator is aborted."""
+        """Confirm no further kernel. This must be called before the communicator is aborted."""
         with self._changed:
             self._is_stopped = True
             self._unconfirmed.clear()

@@ -801,7 +801,7 @@ class Agent:
             self._workers[group].note_cause(worker, why) if group in self._workers else None
         )
         rendezvous.vouch = lambda worker: (
-            self._workers[group].vouch(worker) if group in self._workers else ""
+            self._workers[group].read_process_state(worker) if group in self._workers else ""
         )
         # It also says when it times a slow worker itself.
         rendezvous.on_spare = lambda worker, seconds: (

@@ -1,4 +1,4 @@
-"""Agents in the virtual world: they report deaths, vouch, fence, and fail; the checkers are those of every schedule."""
+"""Simulated agents report deaths and process states, kill workers, and fail. All checkers apply."""
 
 import msgspec
 import pytest
@@ -19,7 +19,7 @@ def test_mixed_faults_of_members_and_agents_end_well(ranks: int) -> None:
         assert outcome.is_ok, str(outcome)
 
 
-def test_a_held_gil_opens_no_round_while_an_agent_vouches() -> None:
+def test_a_held_gil_opens_no_round_while_an_agent_confirms_that_the_process_is_alive() -> None:
     for seed in range(10):
         # ten times as long as may be silent
         hold = Trigger(point="VoteEnded", fault="hold", nth=9, seconds=0.9)

@@ -102,7 +102,7 @@ def test_a_stopped_follower_gets_its_group_evicted_and_it_comes_back(nth: int) -
 
 
 def test_followers_are_heard_often_enough_for_short_heartbeat_timeouts() -> None:
-    """80 ms: the leader vouches for its group only while it hears every rank within the interval of 20 ms."""
+    """80 ms: the leader reports for its group only while it hears every rank within the interval of 20 ms."""
     for seed in range(2):
         conditions = {"climate": HASTY, "is_sharded": False}
         world = World(seed, groups=3, steps=20, faults=Faults(), ranks=2, **conditions)  # type: ignore[arg-type]

@@ -38,7 +38,7 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
     """A follower's heartbeat to its leader. The fields mean the same as in Heartbeat.
 
     Heartbeat (core/messages.py) is what the leader sends to the lighthouse for the whole group.
-    While one rank is silent, the leader sends none (vouching.py).
+    While one rank is silent, the leader sends none (group_reporter.py).
     """
 
     activity: Activity = Activity.STARTING

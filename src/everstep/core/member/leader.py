@@ -8,7 +8,7 @@ rules of replica.py for the whole group:
     vote                                is cast when all ballots are in, and is ok if they all are
     collective failed, drain, drop-out  counts at once, whichever rank reports it
     Ready (in a failure round)          is sent when all ranks have aborted their collectives
-    heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
+    heartbeat, Hello                    is sent only while no rank is silent (group_reporter.py)
     Goodbye                             is sent when the script has ended on all ranks
 
 The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
@@ -40,6 +40,7 @@ from everstep.core.member.group_messages import (
     ToLeader,
     View,
 )
+from everstep.core.member.group_reporter import GroupReporter
 from everstep.core.member.moves import (
     Apply,
     Ballot,
@@ -70,7 +71,6 @@ from everstep.core.member.replica_events import (
     TrainAlone,
     UnitReduced,
 )
-from everstep.core.member.vouching import Vouching
 from everstep.core.messages import (
     Activity,
     Effect,
@@ -106,7 +106,7 @@ class Leader(Replica):
         self._step_key: StepKey | None = None
         # This tracks the followers' heartbeats, and holds back messages to the lighthouse while the
         # leader cannot speak for every rank.
-        self._vouching = Vouching(range(1, group_size), now)
+        self._reporter = GroupReporter(range(1, group_size), now)
         # This group trains without a lighthouse.
         self._is_alone = False
         # The newest quorum whose collectives all ranks must abort.
@@ -129,14 +129,14 @@ class Leader(Replica):
 
     def heartbeat(self, now: float) -> Heartbeat:
         """Return the heartbeat of the whole group."""
-        return self._vouching.heartbeat(super().heartbeat(now), now)
+        return self._reporter.heartbeat(super().heartbeat(now), now)
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
         return self._adapt_to_group(super().show_recovery(report, now), now)
 
     def _computing_s(self, now: float) -> float:
         """Return the longest time that any rank's script has computed without a collective."""
-        beats = self._vouching.beats.values()
+        beats = self._reporter.beats.values()
         of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
         return max([super()._computing_s(now), *of_followers])
 
@@ -273,12 +273,12 @@ class Leader(Replica):
             raise LocalProtocolError(
                 f"a message from rank {rank} in a group of {self.group_size} ranks"
             )
-        self._vouching.heard_at[rank] = now
+        self._reporter.heard_at[rank] = now
         match message:
             case RankBeat():
-                self._vouching.beats[rank] = message
+                self._reporter.beats[rank] = message
             case RankFroze(round_):
-                self._vouching.froze(rank, round_)
+                self._reporter.froze(rank, round_)
             case RankDid(Compared() | CollectiveFailed() as event, key) if event.detail:
                 # `detail` is a text for people. Add which rank it comes from.
                 with_rank = msgspec.structs.replace(event, detail=f"rank {rank}: {event.detail}")
@@ -400,11 +400,11 @@ class Leader(Replica):
         if self._held_release is not None and not self._is_comparison_on_its_way:
             release, self._held_release = self._held_release, None
             effects = [*effects, *super().receive(release, now)]
-        self._vouching.interval_s = self._link.beat_interval_s
+        self._reporter.interval_s = self._link.beat_interval_s
         self._forget_what_is_over()
         out: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Send) and not self._vouching.may_send(effect, now):
+            if isinstance(effect, Send) and not self._reporter.may_send(effect, now):
                 continue
             if isinstance(effect, Sever):
                 self._note_severed(effect.up_to)
@@ -422,9 +422,9 @@ class Leader(Replica):
         if not self._link.is_up:
             return []
         out: list[Effect] = []
-        if self._vouching.pop_due_ready(self.round):
+        if self._reporter.pop_due_ready(self.round):
             out += self._link.send(Ready(self.round, self.report()))
-        if self._vouching.pop_due_hello(now):
+        if self._reporter.pop_due_hello(now):
             # replica.py answers LinkUp with a Hello.
             out += super().receive(LinkUp(), now)
         return out

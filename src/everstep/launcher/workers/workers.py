@@ -101,8 +101,8 @@ class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `fence`, `vouch` and `output_tails`. The node's `on_gone` is called for every worker, even for
-    one that could not be started, unless `replaced` has ended it.
+    `fence`, `read_process_state` and `output_tails`. The node's `on_gone` is called for every
+    worker, even for one that could not be started, unless `replaced` has ended it.
 
     If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
     to print, flush and clean up, and gets no signal in that time.
@@ -301,7 +301,7 @@ class GroupWorkers:
         if worker is not None:
             self._node.monitor.spare(worker.monitor_id, seconds)
 
-    def vouch(self, name: str) -> str:
+    def read_process_state(self, name: str) -> str:
         """Answer the lighthouse's question whether the named worker's process still lives.
 
         Return its state letter from /proc, such as R, S or D, or "" if it is gone.

@@ -3,8 +3,8 @@
 An agent starts the workers of its node, and helps the lighthouse to tell who has failed:
 
 - It reports that a worker has ended. That is certain, and opens a failure round at once.
-- When a member is silent on an open link, its agent is asked to *vouch* that the process lives. A
-  running process is not dead, however long it is silent: a C call may hold the GIL. progress.py
+- When a member is silent on an open link, its agent is asked to confirm that the process is alive.
+  A running process is not dead, however long it is silent: a C call may hold the GIL. progress.py
   decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
   agent does not answer either, the member is suspected for its silence.
 
@@ -114,7 +114,7 @@ class Agents:
             case WorkerEnded():
                 return self._worker_ended(message, now)
             case Vouched(worker, process_state):
-                return self._vouched(worker, process_state, now)
+                return self._handle_process_state(worker, process_state, now)
 
     # ---- a worker has ended
 
@@ -219,20 +219,20 @@ class Agents:
             if agent_link is None:
                 return []
             questions.append(SendToNodes(VouchFor(worker), (agent_link,)))
-        peer.unvouched = OrderedSet(peer.hello.workers)
+        peer.unconfirmed_workers = OrderedSet(peer.hello.workers)
         return questions
 
-    def _vouched(self, worker: str, process_state: str, now: float) -> list[Effect]:
+    def _handle_process_state(self, worker: str, process_state: str, now: float) -> list[Effect]:
         """Act on an agent's answer about the process of a silent member."""
         peer = self._roster.running_as(worker)
-        if peer is None or peer.link is None or worker not in peer.unvouched:
+        if peer is None or peer.link is None or worker not in peer.unconfirmed_workers:
             return []
         if not self._detector.is_doubted(peer.member):
             # The member has been heard meanwhile, or the answer comes too late.
             return []
         if process_state in ALIVE_STATES:
-            del peer.unvouched[worker]
-            return self._judge_silent_member(peer, now) if not peer.unvouched else []
+            del peer.unconfirmed_workers[worker]
+            return self._judge_silent_member(peer, now) if not peer.unconfirmed_workers else []
         if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
             why = f"it is unresponsive, and its process is stopped (state {process_state})"

@@ -46,7 +46,7 @@ class Peer(msgspec.Struct):
     is_away: bool = False
     # The workers that their agents have yet to confirm as alive. The lighthouse asks the agents
     # when the peer falls silent (agents.py).
-    unvouched: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
+    unconfirmed_workers: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
     # The job trained on while this joiner was kept out, so the joiner's checkpoint may be outdated.

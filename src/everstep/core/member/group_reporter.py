@@ -30,7 +30,7 @@ from everstep.core.types import NO_ROUND, FailureRound
 SILENT_AFTER_S = 0.5
 
 
-class Vouching:
+class GroupReporter:
     """Holds the leader's messages back while it cannot speak for every rank of the group."""
 
     def __init__(self, ranks: Iterable[int], now: float) -> None:
