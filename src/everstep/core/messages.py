@@ -299,7 +299,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     place: str = ""
     # The member takes part in steps, but is still fetching the state of `step`
     # (member/learners.py).
-    is_partial: bool = False
+    is_learner: bool = msgspec.field(default=False, name="is_partial")
     # The group has left the quorum as stuck or after a failed join, and must not be let in yet.
     is_away: bool = False
     # The reason why the group has stopped trying to join, or "" if it has not.

@@ -271,9 +271,7 @@ class GoesByTheStages(Follower):
 
 
 @pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStages, "P3")])
-def test_no_rank_of_a_partial_group_claims_the_state_when_too_few_whole_groups_stay(
-    follower, verdict
-):
+def test_no_rank_of_a_learner_claims_the_state_when_too_few_whole_groups_stay(follower, verdict):
     triggers = (*A_RETURN, at("Switch", "drain", "g0", nth=2, by="g1"))
     world = world_of(0, triggers, ranks=2, follower_type=follower)
     assert world.lighthouse.config.min_replicas == 2

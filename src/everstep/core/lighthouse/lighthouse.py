@@ -407,13 +407,13 @@ class LighthouseMachine:
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
         # A Hello or a Ready says whether the member holds the training state. If the member gets
         # that state afterwards, the lighthouse learns of it only from a heartbeat.
-        if beat.step > 0 and not beat.is_partial:
+        if beat.step > 0 and not beat.is_learner:
             peer.holds_state = True
         is_leaver_held = begins_to_hold and peer.member in state.leaving
         if is_leaver_held or (has_become_ready and peer.member in self._joiners):
             out += self._proposer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
-        shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_partial
+        shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_learner
         if (
             shows_pace
             and state.quorums.current is not None

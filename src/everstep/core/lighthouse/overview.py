@@ -202,7 +202,7 @@ def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[s
         "kept_out_for": peer.kept_out_for or beat.stays_out_for or (pause.why if pause else ""),
         "cannot_rejoin": False,
         # Whether the group is catching up.
-        "runs_along": beat.is_partial,
+        "runs_along": beat.is_learner,
         "spent_ms": msgspec.structs.asdict(beat.spent),
     }
 

@@ -492,7 +492,7 @@ class ReplicaState:
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.
             may_overrun=self.departure.counts_by_itself and self.has_returned,
-            is_partial=self.is_learner,
+            is_learner=self.is_learner,
             patience_s=self.patience_s,
             may_hold_joiners=self._proposals.may_hold_joiners,
             is_away=self._must_not_be_proposed,

@@ -94,7 +94,7 @@ class StuckMembers:
         peers = [
             peer
             for peer in map(self._roster.of, members)
-            if peer is not None and peer is not newcomer and not peer.heartbeat.is_partial
+            if peer is not None and peer is not newcomer and not peer.heartbeat.is_learner
         ]
         minimums = [self._state.config.min_replicas, *(peer.hello.min_replicas for peer in peers)]
         return len(peers) >= max(minimums)
