@@ -20,10 +20,10 @@ import torch
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.state.generators import BorrowedGenerators
 from everstep.engine.suspects.diagnosis import Diagnosis
 from everstep.engine.suspects.divergence_watch import DivergenceWatch
 from everstep.engine.suspects.probes import Probes
+from everstep.recovery.generators import TemporarySeed
 from everstep.train import optimizer as optimizer_module
 from everstep.train.data.exactness import Exactness
 
@@ -33,7 +33,7 @@ WATCHING = {
     DivergenceWatch: ("step_committed",),
     optimizer_module: ("are_finite",),
 }
-BEING_EXACT = {BorrowedGenerators: ("seed", "give_back"), Exactness: ("objection", "step_decided")}
+BEING_EXACT = {TemporarySeed: ("seed", "give_back"), Exactness: ("objection", "step_decided")}
 watched_s: list[float] = []
 exact_s: list[float] = []
 

@@ -22,8 +22,9 @@ from everstep.memory.loaders.iterators import IteratorOptions, IteratorPosition,
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
 from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.memory.objects import Objects
-from everstep.memory.random_state import get_states, global_generators, set_states
+from everstep.memory.random_state import get_states, set_states
 from everstep.recovery.batch_checksum import checksum_of
+from everstep.recovery.generators import global_generators
 from everstep.settings.worker_environment import memory_server_address
 from tests.memory.loader_kinds import KINDS, LOADS, SAMPLES
 

@@ -33,11 +33,11 @@ from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.sample_sources import LeftOut, Samples
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.script_exit import leave_at_exit, was_asked_to_end
-from everstep.engine.state.generators import BorrowedGenerators
 from everstep.engine.state.late_entries import LateEntries
 from everstep.engine.state.registry import Part, Rollback, WrappedOptimizer
 from everstep.engine.suspects.sources import StreamTracker, Tracker
 from everstep.engine.world import World
+from everstep.recovery.generators import TemporarySeed
 from everstep.recovery.layout import check_travels as check_travels
 
 
@@ -141,7 +141,7 @@ class EngineApi:
         self.step_so_far = engine.step_so_far
         self.probes = engine.diagnosis.probes
         self.pass_watch: PassWatch = engine.warnings.same_batches
-        self.generators = BorrowedGenerators()
+        self.generators = TemporarySeed()
 
         # These go straight to a part of the engine, which documents them.
         self.start = engine.start

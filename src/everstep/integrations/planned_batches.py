@@ -12,8 +12,6 @@ shorter one begins again.
 import array
 import contextlib
 import itertools
-import random
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -22,6 +20,7 @@ import xxhash
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 
 from everstep.errors import ConfigError
+from everstep.recovery.generators import TemporarySeed, cpu_generators
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.manager import Manager
 from everstep.train.sampler import DistributedSampler
@@ -172,12 +171,9 @@ def _samplers_in(sampler: Any) -> Iterator[Any]:
 @contextlib.contextmanager
 def _seeded(seed: int) -> Iterator[None]:
     """Seed the random numbers of torch's CPU, numpy and Python, and restore them afterwards."""
-    with contextlib.ExitStack() as restore:
-        restore.callback(torch.set_rng_state, torch.get_rng_state())
-        torch.default_generator.manual_seed(seed)
-        restore.callback(random.setstate, random.getstate())
-        random.seed(seed)
-        if (numpy := sys.modules.get("numpy")) is not None:
-            restore.callback(numpy.random.set_state, numpy.random.get_state())
-            numpy.random.seed(seed)
+    generators = TemporarySeed(cpu_generators)
+    generators.seed(seed)
+    try:
         yield
+    finally:
+        generators.restore()

@@ -14,6 +14,7 @@ from everstep.memory.contents.adapters import Adapter, adapter_of, has_state_dic
 from everstep.memory.contents.differences import OnDifference, refuse
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of
+from everstep.recovery.generators import global_generators
 from everstep.recovery.layout import check_travels
 from everstep.recovery.manifest import SCALARS, Tagged
 
@@ -35,7 +36,7 @@ class Objects:
             for name, it in self.by_name.items()
             if random_state.is_generator(it)
         }
-        return random_state.global_generators() | given
+        return global_generators() | given
 
     def state(self, without: Collection[object]) -> dict[str, object]:
         """Return the state of all other objects, except for the generators, for state_files.py."""

@@ -1,4 +1,4 @@
-"""Reads and sets the states of the random number generators of Python, NumPy and torch.
+"""Finds the random number generators in a script's objects, and encodes their states.
 
 A state is plain bytes, so that a DataLoader's worker can send it cheaply with each batch.
 """
@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy
 import torch
+
+from everstep.recovery.generators import get_generator_state, set_generator_state
 
 # These bound the search for generators within a dataset or a sampler.
 DEPTH_MAX = 8
@@ -29,15 +31,6 @@ def is_generator(value: object) -> bool:
     # `isinstance` would ask the object for its class, and a proxy may raise then.
     kind = type(value)
     return issubclass(kind, _GENERATORS) and not issubclass(kind, random.SystemRandom)
-
-
-def global_generators() -> dict[str, Any]:
-    """Return the process's generators by name. Two modules stand for their hidden generators."""
-    generators = {"torch": torch.default_generator, "python": random, "numpy": numpy.random}
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        on_gpus: tuple[torch.Generator, ...] = torch.cuda.default_generators
-        generators |= {f"cuda:{index}": generator for index, generator in enumerate(on_gpus)}
-    return generators
 
 
 def generators_in(**roots: object) -> dict[str, Any]:
@@ -78,25 +71,15 @@ def set_states(generators: Mapping[str, Any], states: States) -> None:
 
 
 def get_state(generator: Any) -> bytes:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes()
-    if isinstance(generator, numpy.random.Generator):
-        state: object = generator.bit_generator.state
-    elif hasattr(generator, "getstate"):
-        state = generator.getstate()
-    else:
-        state = generator.get_state(legacy=False)
+    state = get_generator_state(generator, legacy=False)
+    if isinstance(state, torch.Tensor):
+        return state.numpy().tobytes()
     # Unlike MessagePack, JSON has NumPy's 128-bit integers.
     return json.dumps(state, default=lambda array: array.tolist()).encode()
 
 
 def set_state(generator: Any, state: bytes) -> None:
     if isinstance(generator, torch.Generator):
-        generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
-    elif isinstance(generator, numpy.random.Generator):
-        generator.bit_generator.state = json.loads(state)
-    elif hasattr(generator, "setstate"):
-        version, words, next_gaussian = json.loads(state)
-        generator.setstate((version, tuple(words), next_gaussian))
+        set_generator_state(generator, torch.frombuffer(bytearray(state), dtype=torch.uint8))
     else:
-        generator.set_state(json.loads(state))
+        set_generator_state(generator, json.loads(state))

@@ -6,7 +6,12 @@ from typing import Any
 import xxhash
 
 from everstep.compat.releases import say_outdated
-from everstep.engine.state.generators import generators
+from everstep.recovery.generators import (
+    current_generators,
+    get_generator_state,
+    seed_generator,
+    set_generator_state,
+)
 from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
 
@@ -32,7 +37,7 @@ class RngState:
             manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:
-        states = {generator.name: generator.get_state() for generator in generators()}
+        states = {name: get_generator_state(it) for name, it in current_generators().items()}
         return formats.RNG.write({"owner": self._owner} | states)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -42,15 +47,15 @@ class RngState:
         this_rank = self._owner
         if this_rank is None or state["owner"] in (None, this_rank):
             # A restarted process may not have used its GPU yet, but needs that state all the same.
-            for generator in generators(with_unused_gpu="cuda" in state):
-                if generator.name in state:
-                    generator.set_state(state[generator.name])
+            for name, generator in current_generators(with_unused_gpu="cuda" in state).items():
+                if name in state:
+                    set_generator_state(generator, state[name])
             return
         seed_source = repr((this_rank, state["python"], state["torch"].tolist()))
         seed = xxhash.xxh3_64_intdigest(seed_source.encode())
-        for generator in generators():
+        for generator in current_generators().values():
             # NumPy accepts only seeds of 32 bits.
-            generator.seed(seed % (1 << 32))
+            seed_generator(generator, seed % (1 << 32), with_all_gpus=True)
 
     @property
     def _owner(self) -> str | None:

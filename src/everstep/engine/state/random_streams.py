@@ -13,7 +13,12 @@ from typing import Any
 import torch
 import xxhash
 
-from everstep.engine.state.generators import generators
+from everstep.recovery.generators import (
+    current_generators,
+    get_generator_state,
+    seed_generator,
+    set_generator_state,
+)
 
 _NAMES = ("torch", "cuda", "python", "numpy")
 # Python and NumPy use a Mersenne Twister, whose key changes after each block of this many words.
@@ -36,7 +41,7 @@ class RandomStreams:
 
     def digests(self) -> torch.Tensor:
         """Return a digest of each generator, and its negation, for a minimum over all ranks."""
-        own = {each.name: _digest(each.get_state()) for each in generators()}
+        own = {name: _digest(get_generator_state(it)) for name, it in current_generators().items()}
         digests = torch.tensor([own.get(name, 0) for name in _NAMES], device="cpu")
         return torch.stack([digests, -digests], dim=1)
 
@@ -45,16 +50,19 @@ class RandomStreams:
         self._shared = {name for name, (lowest, negated) in rows if lowest == -negated}
 
     def state_dict(self) -> dict[str, object]:
-        return {each.name: _without_arrays(each.get_state()) for each in generators()}
+        return {
+            name: _without_arrays(get_generator_state(it))
+            for name, it in current_generators().items()
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for generator in generators():
-            if generator.name not in state:
+        for name, generator in current_generators().items():
+            if name not in state:
                 continue
-            if generator.name in self._shared:
-                generator.set_state(state[generator.name])
+            if name in self._shared:
+                set_generator_state(generator, state[name])
             else:
-                generator.seed(_digest((self._rank, state[generator.name])))
+                seed_generator(generator, _digest((self._rank, state[name])), with_all_gpus=True)
         self._loaded = {name: state[name] for name in self._shared & state.keys()}
         self._loaded_seed = torch.initial_seed()
         self._has_checked_seeds = False
@@ -67,15 +75,15 @@ class RandomStreams:
         if self._has_checked_seeds:
             return
         self._has_checked_seeds = True
-        for generator in generators():
-            if generator.name not in self._loaded:
+        for name, generator in current_generators().items():
+            if name not in self._loaded:
                 continue
-            if generator.name in ("torch", "cuda"):
+            if name in ("torch", "cuda"):
                 has_same_seed = torch.initial_seed() == self._loaded_seed
             else:
-                has_same_seed = _leads_to(self._loaded[generator.name], generator.get_state())
+                has_same_seed = _leads_to(self._loaded[name], get_generator_state(generator))
             if not has_same_seed:
-                del self._loaded[generator.name]
+                del self._loaded[name]
 
     def restore_shared(self) -> None:
         """Give the shared generators their loaded states again.
@@ -84,9 +92,9 @@ class RandomStreams:
         loader draws up to the job's batch.
         """
         self.release_reseeded()
-        for generator in generators():
-            if generator.name in self._loaded:
-                generator.set_state(self._loaded[generator.name])
+        for name, generator in current_generators().items():
+            if name in self._loaded:
+                set_generator_state(generator, self._loaded[name])
 
 
 def _leads_to(earlier: Any, later: Any) -> bool:

@@ -24,9 +24,9 @@ from everstep.memory.random_state import (
     States,
     generators_in,
     get_states,
-    global_generators,
     set_states,
 )
+from everstep.recovery.generators import global_generators
 from everstep.recovery.loader_batches import loader_like
 
 PARENT_POLL_S = 1.0

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 
 from everstep.engine.api import EngineApi
-from everstep.engine.state.generators import seed_generators
 from everstep.errors import ConfigError
+from everstep.recovery.generators import current_generators, seed_generators
 from everstep.train.data.exact_limits import ExactLimits
 from everstep.train.data.rank_blocks import RankBlocks
 
@@ -46,12 +46,12 @@ class BatchSeeds:
     def read(self, batches: Iterator[Any], default: object) -> Any:
         """Return the loader's next batch, and undo the seeding that `for_loader` has done for it."""
         # Between two batches of a step the generators stay borrowed: keeping their state is slow.
-        was_borrowed = self._generators.are_borrowed
+        was_borrowed = self._generators.is_active
         try:
             return next(batches, default)
         finally:
             if not was_borrowed:
-                self._generators.give_back()
+                self._generators.restore()
 
     # ---- a batch is computed
 
@@ -85,9 +85,9 @@ class BatchSeeds:
 
     def end(self) -> None:
         """Give the script its generators back, if it is within a batch."""
-        if self._generators.are_borrowed:
+        if self._generators.is_active:
             self.limits.batch_ends()
-            self._generators.give_back()
+            self._generators.restore()
 
 
 class SeededIndices(list[int]):
@@ -108,5 +108,5 @@ class SeededIndices(list[int]):
 
 def _arrive(indices: list[int], seed: int) -> list[int]:
     if torch.utils.data.get_worker_info() is not None:
-        seed_generators(seed)
+        seed_generators(current_generators(), seed)
     return indices
