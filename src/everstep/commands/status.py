@@ -16,8 +16,8 @@ from everstep.core.commands import option_words
 from everstep.core.job_mode import WORLD
 from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
-from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import headline, span
+from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.errors import ConfigError, LighthouseUnreachable

@@ -22,7 +22,7 @@ import msgspec
 from aiohttp import web
 
 from everstep.core.events import EventLog, JobEvent
-from everstep.core.status.chronicle import Chronicle
+from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
 
 READERS_MAX = 1000
@@ -42,13 +42,13 @@ class Feed:
         # This is None if a reader has subscribed before the job has started.
         self.log: EventLog | None = None
         # Each group's state, timeline and failures, as derived from the events.
-        self.chronicle = Chronicle()
+        self.tracker = GroupTracker()
         self.readers = 0
         self._next_change: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def append(self, event: JobEvent) -> None:
         assert self.log is not None
-        self.chronicle.hear(self.log.append(event, time.time()))
+        self.tracker.hear(self.log.append(event, time.time()))
         self.wake()
 
     async def changed(self, timeout_s: float) -> bool:
@@ -93,22 +93,22 @@ class EventStreams:
 
     def note_restart(self, job_id: str, group: str) -> None:
         """Note that an operator restarts a group of a served job."""
-        self._feeds[job_id].chronicle.note_restart(group, time.time())
+        self._feeds[job_id].tracker.note_restart(group, time.time())
 
     def left_behind(self, job_id: str) -> set[str]:
         """Return the stuck groups that have neither come back nor been killed yet."""
-        records = self._feeds[job_id].chronicle.groups.values()
+        records = self._feeds[job_id].tracker.groups.values()
         return {record.name for record in records if record.is_left_behind}
 
     def summary(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:
         """Return what people are shown of a served job. `status` is as in /api/v1/status."""
-        return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
+        return summary(job_id, status, self._feeds[job_id].tracker, time.time(), rows_max)
 
     def take_replaced(self, job_id: str) -> list[str]:
         """Return the groups that `summary` has found to be replaced since the last call."""
-        return self._feeds[job_id].chronicle.take_replaced()
+        return self._feeds[job_id].tracker.take_replaced()
 
     def last_words(self, job_id: str, group: str) -> str:
         """Return the stack traces of the group's last failure.
@@ -116,7 +116,7 @@ class EventStreams:
         Raises LookupError if the job or the group is unknown.
         """
         feed = self._feeds.get(job_id)
-        record = feed.chronicle.groups.get(group) if feed is not None else None
+        record = feed.tracker.groups.get(group) if feed is not None else None
         if record is None:
             raise LookupError(f"no group {group!r} is known in job {job_id!r}")
         return record.last_words
@@ -124,7 +124,7 @@ class EventStreams:
     def all_last_words(self, job_id: str) -> dict[str, str]:
         """Return the stack traces of each group's last failure. The job must be served."""
         return {
-            name: record.last_words for name, record in self._feeds[job_id].chronicle.groups.items()
+            name: record.last_words for name, record in self._feeds[job_id].tracker.groups.items()
         }
 
     def forget(self, job_id: str) -> None:

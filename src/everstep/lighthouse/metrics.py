@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from everstep.core.job_mode import JobMode
-from everstep.core.status.chronicle import GroupState
+from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.overall_state import STEPPING_STATES
 
 UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)

@@ -24,7 +24,7 @@ from everstep.core.restarts.restart_events import (
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import RestartMachine
-from everstep.core.status.chronicle import Chronicle, GroupState
+from everstep.core.status.group_tracker import GroupState, GroupTracker
 
 
 def agent():
@@ -70,12 +70,12 @@ def test_the_code_and_not_the_reason_says_whether_a_group_is_shown_as_failed(clo
     lighthouse = RendezvousMachine(RendezvousConfig(group="", life="first"))
     lighthouse.start(0.0)
     lighthouse.receive(NodeMessage(1, hello("a")), 0.0)
-    chronicle = Chronicle()
-    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED))
+    tracker = GroupTracker()
+    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED))
     for effect in lighthouse.receive(NodeMessage(1, close), 0.0):
         if isinstance(effect, Publish):
-            chronicle.hear(effect.event)
-    assert chronicle.groups[""].state is state
+            tracker.hear(effect.event)
+    assert tracker.groups[""].state is state
 
 
 def test_another_node_ends_with_the_code_whatever_the_reason_says():

@@ -3,7 +3,7 @@
 from typing import Any
 
 from everstep.core.events import EventKind, JobEvent
-from everstep.core.status.chronicle import Chronicle
+from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
 from everstep.core.types import Cause
 
@@ -47,10 +47,10 @@ def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
 
 
 def seen(status: dict[str, Any], *events: JobEvent, rows_max: int | None = None) -> Any:
-    chronicle = Chronicle()
+    tracker = GroupTracker()
     for event in events:
-        chronicle.hear(event)
-    return summary("night", status, chronicle, 100.0, rows_max)
+        tracker.hear(event)
+    return summary("night", status, tracker, 100.0, rows_max)
 
 
 def died(name: str) -> JobEvent:

@@ -6,7 +6,7 @@ import pytest
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.messages import Heartbeat, SendToNodes
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.status.chronicle import Chronicle
+from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
 from tests.core.agent_stage import AgentStage
 from tests.core.status.statuses import died, job, joined, member, seen
@@ -19,7 +19,7 @@ class Job(AgentStage):
 
     def __init__(self):
         super().__init__()
-        self.chronicle = Chronicle()
+        self.tracker = GroupTracker()
         self.log = []
         self.do("groups 2; agents a b; lighthouse start; start a b; build a b; recover b")
         self.do("step a b; doing a computing; wait 1")
@@ -50,7 +50,7 @@ class Job(AgentStage):
     def _lighthouse_did(self, effects):
         for effect in effects:
             if isinstance(effect, Publish):
-                self.chronicle.hear(msgspec.structs.replace(effect.event, at=self.now))
+                self.tracker.hear(msgspec.structs.replace(effect.event, at=self.now))
             elif isinstance(effect, SendToNodes) and isinstance(effect.message, Incident):
                 self.log.append(effect.message.text)
         super()._lighthouse_did(effects)
@@ -59,7 +59,7 @@ class Job(AgentStage):
     def shown(self):
         assert self.lighthouse is not None
         status = self.lighthouse.status(self.now) | {"rendezvous": {}, "excluded_nodes": {}}
-        return summary("job", status, self.chronicle, self.now)
+        return summary("job", status, self.tracker, self.now)
 
     @property
     def steps(self):

@@ -4,7 +4,7 @@ from typing import Any
 
 from everstep.commands.status import why
 from everstep.core.events import EventKind, JobEvent
-from everstep.core.status.chronicle import Chronicle
+from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
 from everstep.link.subscribe import target
 from tests.core.status.statuses import PACE, died, job, joined, member, seen
@@ -52,10 +52,10 @@ def test_commands_can_be_pasted_whatever_the_jobs_name() -> None:
     gone = JobEvent(
         kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action="no restarts (--max-restarts)"
     )
-    chronicle = Chronicle()
-    chronicle.hear(died("1"))
-    chronicle.hear(gone)
-    row: Any = summary("night run", job(member("0")), chronicle, 100.0)["groups"]
+    tracker = GroupTracker()
+    tracker.hear(died("1"))
+    tracker.hear(gone)
+    row: Any = summary("night run", job(member("0")), tracker, 100.0)["groups"]
     assert "--rdzv-id 'night run' --replica-group-id 1" in row[1]["next"]
 
 
@@ -114,22 +114,22 @@ def test_a_machine_that_dies_before_its_first_step_is_forgotten_with_the_one_it_
 
 def test_a_group_that_restarts_is_replaced_only_once_its_node_is_gone() -> None:
     restarts = JobEvent(kind=EventKind.GROUP_FAILED, at=97.1, replica_id="b", is_restarted=True)
-    chronicle = Chronicle()
+    tracker = GroupTracker()
     for event in (died("b"), restarts, joined("c", 98.0)):
-        chronicle.hear(event)
+        tracker.hear(event)
     for nodes, wanted in ((1, 3), (0, 2)):
         status = job(member("a"), member("c"), rendezvous={"b": {"nodes": nodes}})
-        assert summary("night", status, chronicle, 100.0, rows_max=0)["wanted"] == wanted
+        assert summary("night", status, tracker, 100.0, rows_max=0)["wanted"] == wanted
 
 
 def test_a_starting_group_has_failed_for_as_long_as_its_node_is_gone() -> None:
-    chronicle = Chronicle()
-    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0, group="1"))
-    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_DISSOLVED, at=55.0, group="1"))
+    tracker = GroupTracker()
+    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0, group="1"))
+    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_DISSOLVED, at=55.0, group="1"))
 
     def row_with(nodes: int) -> Any:
         status = job(member("0"), rendezvous={"1": {"nodes": nodes, "closed": None}})
-        shown: Any = summary("night", status, chronicle, 100.0)
+        shown: Any = summary("night", status, tracker, 100.0)
         return shown["groups"][1]
 
     lost = row_with(nodes=0)

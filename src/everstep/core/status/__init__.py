@@ -2,6 +2,6 @@
 
 Begin with summary.py. alarms.py decides when somebody is notified.
 
-A group's *state* is one word for people, such as TRAINING or FAILED. The *chronicle* follows the
-job's events, and keeps what has become of each group. core/hangs/ explains stalls.
+A group's *state* is one word for people, such as TRAINING or FAILED. group_tracker.py derives it
+from the job's events. core/hangs/ explains stalls.
 """

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from everstep.core.job_mode import WORLD, JobMode
-from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import exact_span
+from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.core.types import BoundedDict, BoundedSet
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
-from everstep.core.status.chronicle import GroupState
+from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 

@@ -2,7 +2,7 @@
 
 summary.py calls `group_row` for each group that it lists. The functions here share these arguments:
 
-    record   what the events have told of the group (chronicle.py)
+    record   what the events have told of the group (group_tracker.py)
     job      the job's raw status, whose entries the header of summary.py explains
     member   the group's row in the raw status, or None if it is not connected
     report   what the group's agents have reported (node_book.py)
@@ -30,8 +30,8 @@ from everstep.core.status.advice import (
     how_to_start_again,
     restart_command,
 )
-from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
 from everstep.core.status.event_sentences import name_groups
+from everstep.core.status.group_tracker import WELL_STATES, GroupRecord, GroupState
 from everstep.core.status.restarts import attempts_of
 
 TIMELINE_MAX = 30

@@ -1,8 +1,8 @@
 """Reads the groups' states from a job's raw status, since the job's events do not tell everything.
 
-The chronicle (chronicle.py) derives each group's state from the events. summary.py corrects the
-chronicle with the states found here. The raw status, called `job`, is what the lighthouse knows of
-the job right now. The header of summary.py explains its entries.
+The GroupTracker (group_tracker.py) derives each group's state from the events. summary.py corrects
+the tracker with the states found here. The raw status, called `job`, is what the lighthouse knows
+of the job right now. The header of summary.py explains its entries.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
-from everstep.core.status.chronicle import Chronicle, GroupRecord, GroupState
+from everstep.core.status.group_tracker import GroupRecord, GroupState, GroupTracker
 from everstep.core.status.restarts import attempts_of
 
 DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
@@ -23,7 +23,7 @@ Row = Mapping[str, Any]
 
 
 def known_states(
-    job: Job, present: Mapping[str, Row], chronicle: Chronicle
+    job: Job, present: Mapping[str, Row], tracker: GroupTracker
 ) -> dict[str, GroupState]:
     """Return the groups' states from the raw status, where they should override the events.
 
@@ -33,18 +33,18 @@ def known_states(
     # Five loops fill `states`, and a later loop overwrites what an earlier one has set. A group
     # that ends up with None is left out of the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
-    for name, record in chronicle.groups.items():
+    for name, record in tracker.groups.items():
         # No event tells of the end of a stuck group that has no agent.
         if record.is_left_behind and record.state is GroupState.WAITING and name not in present:
             states[name] = GroupState.FAILED
     for name in missed:
         # A missed group is SILENT, unless the events show it as dead, which tells people more.
-        is_dead = name in chronicle.groups and chronicle.groups[name].state in DEAD_STATES
+        is_dead = name in tracker.groups and tracker.groups[name].state in DEAD_STATES
         if not is_dead:
             states[name] = GroupState.SILENT
     for name, report in job.get("agents", {}).get("groups", {}).items():
-        if name in chronicle.groups and name not in missed:
-            states[name] = _state_by_agents(report, chronicle.groups[name].state)
+        if name in tracker.groups and name not in missed:
+            states[name] = _state_by_agents(report, tracker.groups[name].state)
         elif (report["step"] is not None or attempts_of(job)) and name not in missed:
             # The workers have started under an earlier lighthouse, so no event has told of them.
             states[name] = GroupState.RUNNING
@@ -63,7 +63,7 @@ def known_states(
 def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
     """Return the record to show. A group that loses all its nodes while it starts has failed.
 
-    Such a group is no member, so no event reports a failure. The chronicle's own record stays as it
+    Such a group is no member, so no event reports a failure. The tracker's own record stays as it
     is, because a node that has only lost its link continues to start the group.
     """
     is_starting = record.state in (GroupState.STARTING, GroupState.RESTARTING)

@@ -12,8 +12,8 @@ import msgspec
 
 from everstep.core.job_mode import WORLD
 from everstep.core.status.attempts import Cost
-from everstep.core.status.chronicle import GroupRecord, GroupState, Incident
 from everstep.core.status.explanation import exact_span
+from everstep.core.status.group_tracker import GroupRecord, GroupState, Incident
 
 PHASE_NAMES = {
     "detection": "detection",

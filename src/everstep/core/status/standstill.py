@@ -10,8 +10,8 @@ from typing import Any
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.job_mode import WORLD
 from everstep.core.status.advice import Advice, advice, as_entries
-from everstep.core.status.chronicle import GroupRecord, GroupState
 from everstep.core.status.explanation import exact_span
+from everstep.core.status.group_tracker import GroupRecord, GroupState
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import STEPS_ENOUGH
 

@@ -3,9 +3,9 @@
 Does it train, how fast, who is missing, why, and what happens next? The dashboard and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
-The summary has two sources. The chronicle (chronicle.py) has a record for each group, built from
-the events. The raw status, called `job` here, is what the lighthouse knows of the job right now.
-Its less obvious entries are:
+The summary has two sources. The GroupTracker (group_tracker.py) has a record for each group, built
+from the events. The raw status, called `job` here, is what the lighthouse knows of the job right
+now. Its less obvious entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
     agents    what the agents have reported (node_book.py)
@@ -25,10 +25,10 @@ import msgspec
 from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.ledger import JobTime
 from everstep.core.status import restarts, standstill
-from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import failed_if_without_nodes, known_states
+from everstep.core.status.group_tracker import WELL_STATES, GroupRecord, GroupState, GroupTracker
 from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.loop_position import about_counts, about_replay
 from everstep.core.status.memory_book import about_memory
@@ -46,7 +46,7 @@ Job = Mapping[str, Any]
 
 
 def summary(
-    job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: int | None = None
+    job_id: str, job: Job, tracker: GroupTracker, at: float, rows_max: int | None = None
 ) -> dict[str, object]:
     """Return the summary of a job as plain JSON values.
 
@@ -55,13 +55,13 @@ def summary(
     """
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     missed = {row["group"]: row for row in job["missed"]}
-    # The events do not tell everything, so correct the chronicle's states from the raw status.
-    chronicle.reconcile(known_states(job, present, chronicle), at)
+    # The events do not tell everything, so correct the tracker's states from the raw status.
+    tracker.reconcile(known_states(job, present, tracker), at)
     with_nodes = [name for name, rendezvous in job["rendezvous"].items() if rendezvous["nodes"]]
-    chronicle.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
-    mode = _mode_of(job, chronicle)
+    tracker.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
+    mode = _mode_of(job, tracker)
     attempts = restarts.attempts_of(job)
-    known = [restarts.shown_record(record, job, at) for record in _groups_of(chronicle)]
+    known = [restarts.shown_record(record, job, at) for record in _groups_of(tracker)]
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(
         (failed_if_without_nodes(record, job) for record in known),
@@ -77,7 +77,7 @@ def summary(
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
-    state, why = _job_state(job, mode, records, training, chronicle.groups.get(WORLD))
+    state, why = _job_state(job, mode, records, training, tracker.groups.get(WORLD))
     is_finished = state is OverallState.FINISHED
     pace = dict(_pace_of(job))
     # The summary leaves out the points of the graph. Readers get them from `history()` below.
@@ -90,9 +90,9 @@ def summary(
         pace["steps_per_s"] = 0.0
     if not training:
         # The last groups may have died some steps after their last heartbeats.
-        died_at = [r.step for r in records if r.step and r.failed_at > chronicle.founded_at]
+        died_at = [r.step for r in records if r.step and r.failed_at > tracker.founded_at]
         pace["step"] = max([pace["step"], *died_at])
-    chronicle.note_pauses(job.get("pauses", {}))
+    tracker.note_pauses(job.get("pauses", {}))
     entries = {
         "job": job_id,
         "at": round(at, 3),
@@ -104,13 +104,13 @@ def summary(
         "wanted": 0
         if is_finished or not mode.has_groups
         else max(len(wanted), job["expected_groups"]),
-        "failures": chronicle.failures,
-        "node_failures": chronicle.node_failures,
+        "failures": tracker.failures,
+        "node_failures": tracker.node_failures,
         **_spares(job),
         "has_stepped": _has_stepped(job, training),
         "is_busy": standstill.is_busy(state, job),
         "has_twin": job.get("has_twin", False),
-        "resumed": msgspec.to_builtins(chronicle.resumed),
+        "resumed": msgspec.to_builtins(tracker.resumed),
         **pace,
         "about_steps": [*about_counts(pace), *about_steps(pace)],
         "memory": memory,
@@ -118,8 +118,8 @@ def summary(
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
-        "incidents": _newest_incidents(chronicle, job, at),
-        "incidents_since": chronicle.began_at,
+        "incidents": _newest_incidents(tracker, job, at),
+        "incidents_since": tracker.began_at,
     }
     entries |= condition(entries, job, {record.state for record in records})
     has_ended = is_finished or entries["ending"] is not None
@@ -145,8 +145,8 @@ def summary(
     return entries | _goodput_entries(job_time, until)
 
 
-def _mode_of(job: Job, chronicle: Chronicle) -> JobMode:
-    names = {*chronicle.groups, *job["rendezvous"]}
+def _mode_of(job: Job, tracker: GroupTracker) -> JobMode:
+    names = {*tracker.groups, *job["rendezvous"]}
     attempts = restarts.attempts_of(job)
     # `--rdzv-conf group=NAME` gives a name to workers that are no replica group.
     if job["members"] or (names != {WORLD} and attempts is None):
@@ -174,7 +174,7 @@ def _has_stepped(job: Job, training: int) -> bool:
     return any(report["step"] for report in job.get("agents", {}).get("groups", {}).values())
 
 
-def _newest_incidents(chronicle: Chronicle, job: Job, at: float) -> list[dict[str, object]]:
+def _newest_incidents(tracker: GroupTracker, job: Job, at: float) -> list[dict[str, object]]:
     return [
         {
             "at": incident.at,
@@ -185,7 +185,7 @@ def _newest_incidents(chronicle: Chronicle, job: Job, at: float) -> list[dict[st
             "is_ordered": incident.is_ordered,
             "is_node_lost": incident.is_node_lost,
         }
-        for incident in list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
+        for incident in list(reversed(tracker.incidents))[:INCIDENTS_MAX]
     ]
 
 
@@ -230,13 +230,13 @@ def history(job: Job) -> object:
     return _pace_of(job)["history"]
 
 
-def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
+def _groups_of(tracker: GroupTracker) -> list[GroupRecord]:
     """Return the groups' records.
 
     A job without replica groups has a single record, named WORLD. If the job's nodes later become
-    replica groups, that record stays in the chronicle as FINISHED. It is then left out here.
+    replica groups, that record stays in the tracker as FINISHED. It is then left out here.
     """
-    records = list(chronicle.groups.values())
+    records = list(tracker.groups.values())
     if len(records) == 1:
         return records
     return [record for record in records if record.name or record.state is not GroupState.FINISHED]
@@ -247,7 +247,7 @@ def _job_state(
 ) -> tuple[OverallState, str]:
     """Return the job's state in a word, and the reason for it.
 
-    `world` is the chronicle's record of a job without replica groups.
+    `world` is the tracker's record of a job without replica groups.
     """
     if job["ended"] or (records and all(record.state is GroupState.FINISHED for record in records)):
         return OverallState.FINISHED, ""

@@ -11,7 +11,7 @@ from everstep.core.lighthouse.state.worker_book import KEPT_MAX, WorkerBook
 from everstep.core.messages import Close, Effect
 from everstep.core.rendezvous.node import ENDED_KEPT_MAX, NodeMachine
 from everstep.core.rendezvous.node_messages import NodeHello, NodeSpec, WorkerEnded, WorkersRunning
-from everstep.core.status.chronicle import Chronicle
+from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.types import WORKERS_MAX, Cause, MemberId
 from tests.core.agent_stage import AgentStage
 
@@ -123,12 +123,12 @@ class _Told(AgentStage):
 
     def __init__(self) -> None:
         super().__init__()
-        self.chronicle = Chronicle()
+        self.tracker = GroupTracker()
 
     def _lighthouse_did(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Publish):
-                self.chronicle.hear(msgspec.structs.replace(effect.event, at=self.now))
+                self.tracker.hear(msgspec.structs.replace(effect.event, at=self.now))
         super()._lighthouse_did(effects)
 
 
@@ -143,7 +143,7 @@ def test_a_failure_while_no_lighthouse_led_is_told_by_the_next_as_the_agent_saw_
     """
     for line in script.strip().splitlines():
         print(stage.run(line))
-    (incident,) = stage.chronicle.incidents
-    group = stage.chronicle.groups["c"]
+    (incident,) = stage.tracker.incidents
+    group = stage.tracker.groups["c"]
     assert incident.sentence.startswith("group c failed: SIGKILL; others continue")
     assert (group.failure, group.restarts) == ("SIGKILL", 1)

@@ -2,15 +2,15 @@
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.messages import LEFT_WITHOUT_ERROR
-from everstep.core.status.chronicle import Chronicle, GroupState
+from everstep.core.status.group_tracker import GroupState, GroupTracker
 from everstep.core.types import Cause
 
 
-def told(*events: JobEvent) -> Chronicle:
-    chronicle = Chronicle()
+def told(*events: JobEvent) -> GroupTracker:
+    tracker = GroupTracker()
     for event in events:
-        chronicle.hear(event)
-    return chronicle
+        tracker.hear(event)
+    return tracker
 
 
 FOUNDED = JobEvent(
@@ -50,27 +50,27 @@ BACK = JobEvent(kind=EventKind.QUORUM_CHANGED, at=201.1, joined=("1#3",))
 
 
 def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return() -> None:
-    chronicle = told(FOUNDED, FAILED, WENT_ON, AGENT_SAYS)
-    (incident,) = chronicle.incidents
+    tracker = told(FOUNDED, FAILED, WENT_ON, AGENT_SAYS)
+    (incident,) = tracker.incidents
     assert incident.sentence == (
         "group 1 failed: ValueError: bad, train.py:48, gpu02; others went on after 4 ms, 0 steps lost; restart 2 of 10"
     )
-    chronicle.hear(BACK)
+    tracker.hear(BACK)
     assert incident.sentence.endswith("0 steps lost; back after 1.1 s")
 
 
 def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None:
-    chronicle = told(FOUNDED, FAILED, WENT_ON)
-    group = chronicle.groups["1"]
+    tracker = told(FOUNDED, FAILED, WENT_ON)
+    group = tracker.groups["1"]
     assert (group.state, group.since, group.step) == (GroupState.FAILED, 200.0, 7)
-    chronicle.hear(AGENT_SAYS)
+    tracker.hear(AGENT_SAYS)
     assert (group.state, group.since, group.host, group.restarts) == (
         GroupState.RESTARTING,
         200.0,
         "gpu02",
         2,
     )
-    assert chronicle.groups["0"].state is GroupState.TRAINING
+    assert tracker.groups["0"].state is GroupState.TRAINING
 
 
 def test_an_agent_that_gives_up_leaves_the_group_failed() -> None:
@@ -89,18 +89,18 @@ def test_a_silent_group_has_failed_once_the_others_went_on_without_it() -> None:
         cause=Cause.SILENT,
         evidence="nothing heard for 2 s",
     )
-    chronicle = told(FOUNDED, silent)
-    group = chronicle.groups["1"]
+    tracker = told(FOUNDED, silent)
+    group = tracker.groups["1"]
     assert group.state is GroupState.SILENT
-    chronicle.hear(WENT_ON)
+    tracker.hear(WENT_ON)
     assert (group.state, group.failure) == (GroupState.FAILED, "nothing heard for 2 s")
 
 
 def test_a_group_that_leaves_on_purpose_is_no_incident() -> None:
     goodbye = JobEvent(kind=EventKind.MEMBER_FAILED, at=9.0, replica_id="1", cause=Cause.LEFT)
-    chronicle = told(FOUNDED, JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id="1"), goodbye)
-    assert not chronicle.incidents
-    assert chronicle.groups["1"].state is GroupState.LEFT
+    tracker = told(FOUNDED, JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id="1"), goodbye)
+    assert not tracker.incidents
+    assert tracker.groups["1"].state is GroupState.LEFT
 
 
 def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_has() -> None:
@@ -108,15 +108,15 @@ def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_
         JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id=n, evidence=why)
         for n, why in (("0", LEFT_WITHOUT_ERROR), ("1", ""))
     ]
-    chronicle = told(FOUNDED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
-    assert [chronicle.groups[name].state for name in "01"] == [GroupState.FINISHED, GroupState.LEFT]
+    tracker = told(FOUNDED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
+    assert [tracker.groups[name].state for name in "01"] == [GroupState.FINISHED, GroupState.LEFT]
 
 
 def test_what_the_machine_knows_counts_more_than_the_events() -> None:
-    chronicle = told()
-    chronicle.reconcile({"0": GroupState.TRAINING}, 300.0)
-    chronicle.reconcile({"0": GroupState.TRAINING}, 400.0)
-    assert (chronicle.groups["0"].state, chronicle.groups["0"].since) == (
+    tracker = told()
+    tracker.reconcile({"0": GroupState.TRAINING}, 300.0)
+    tracker.reconcile({"0": GroupState.TRAINING}, 400.0)
+    assert (tracker.groups["0"].state, tracker.groups["0"].since) == (
         GroupState.TRAINING,
         300.0,
     )

@@ -2,7 +2,7 @@
 
 The dashboard and the commands `status`, `top` and `why` show this. The events do not tell
 everything: after a restart of the lighthouse, no event lists the existing members. So call
-`Chronicle.reconcile` with the lighthouse's current state before showing a chronicle.
+`GroupTracker.reconcile` with the lighthouse's current state before showing the records.
 
 In a job without replica groups, all workers count as one group, named WORLD.
 """
@@ -178,7 +178,7 @@ class Resumed(msgspec.Struct, frozen=True):
     step: int | None
 
 
-class Chronicle:
+class GroupTracker:
     """The records of a job's groups, and its latest incidents.
 
     Pass every event of the job to `hear`, in order. An event costs O(groups that it names).
