@@ -82,7 +82,7 @@ class Node:
             recovery=urls[0],
             expected_replicas=nodes,
             workers=self.workers,
-            lends_at=urls,
+            serves_at=urls,
         )
         await self.send(hello)
         self.member = (await self.receive(Welcome)).member

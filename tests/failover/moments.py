@@ -78,7 +78,7 @@ MOMENTS = {
     "vote": lose_while_it_waits_for_one_at("reduced"),
     "optimizer": lose_at("optimizer"),
     "between": lose_at("between"),
-    "lending": lose_while_another_joins,
+    "serving": lose_while_another_joins,
     "joining": lose_while_it_joins,
     "round": lose_in_a_failure_round,
 }

@@ -102,7 +102,7 @@ def test_a_rank_killed_while_its_group_recovers_costs_nobody_a_step() -> None:
         assert len(parts) == 2
         assert all(
             any(line.startswith("sent step=") for line in member.logs) for member in survivors
-        ), "it was lent"
+        ), "the state was served"
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
 

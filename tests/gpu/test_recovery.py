@@ -149,7 +149,7 @@ def test_ranks_that_fetch_slices_need_no_more_of_their_gpus_than_those_that_trai
 def test_a_relay_passes_on_what_has_landed_on_its_gpu(store: str) -> None:
     theirs, own = make_state(1, has_stepped=True), make_state(2, has_stepped=False)
     with serving() as (relay, url), Running(fetching(url)) as reader:
-        fetch("http", store, theirs, RelayedArrival(own, relay.lend, in_place=True))
+        fetch("http", store, theirs, RelayedArrival(own, relay.serve, in_place=True))
         assert_equal(reader.wait().state, theirs)
 
 

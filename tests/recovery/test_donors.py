@@ -100,7 +100,7 @@ def test_a_donor_of_another_layout_is_not_used() -> None:
 
         def offer_late(done: int, _total: int) -> None:
             if done == CHUNK_BYTES:
-                late.lend(Snapshot.lend(other))
+                late.serve(Snapshot.lend(other))
 
         fetch = fetching(first, second, expected=blank_of(MIB), on_progress=offer_late)
         assert_same(fetch.run(), state)

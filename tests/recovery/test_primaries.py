@@ -27,7 +27,7 @@ def test_a_primary_that_is_lost_before_anybody_else_offers_has_an_heir() -> None
         )
         with Running(fetch) as running:
             wait_until(lambda: first_url in fetch.report.lost)
-            second.lend(Snapshot.lend(state, CHUNK_BYTES))
+            second.serve(Snapshot.lend(state, CHUNK_BYTES))
             running.wait()
     assert running.state is not None, running.error
     assert_same(running.state, state)
@@ -52,11 +52,11 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(
         Proxy(slow_url, hold) as proxy,
     ):
         with serving() as (late, late_url):
-            lent = Snapshot.lend(second, CHUNK_BYTES)
+            second_snapshot = Snapshot.lend(second, CHUNK_BYTES)
 
             def offer(_done: int, _total: int) -> None:
                 if late.offered(KEY) is None:
-                    late.lend(lent)
+                    late.serve(second_snapshot)
 
             fetch = fetching(
                 proxy.url, late_url, expected=blank_of(4) | {"rng": None}, on_progress=offer
@@ -95,14 +95,14 @@ def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(
                 if "is slow" in caplog.text and not is_lost.is_set():
                     is_lost.set()
                     first.withdraw(KEY)
-                    second.lend(Snapshot.lend(state, CHUNK_BYTES))
+                    second.serve(Snapshot.lend(state, CHUNK_BYTES))
 
             fetch = fetching(
                 proxy.url, first_url, second_url, retries=0, on_progress=lose_the_first
             )
             with Running(fetch) as running:
                 wait_until(held.is_set, what="the slow one has chunks to send")
-                first.lend(Snapshot.lend(state, CHUNK_BYTES))  # not before: it would send them all
+                first.serve(Snapshot.lend(state, CHUNK_BYTES))  # not before: it would send them all
                 wait_until(is_lost.is_set, what="the slow one is robbed, and the other lost")
                 go_on.set()
                 running.wait()

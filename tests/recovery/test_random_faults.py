@@ -79,7 +79,7 @@ def striking(
             done_with.add(number)
             server, state = offered[number]
             if what == "again":
-                server.lend(Snapshot.lend(state, CHUNK_BYTES))
+                server.serve(Snapshot.lend(state, CHUNK_BYTES))
             elif what == "withdraw":
                 server.withdraw(KEY)
                 state["model"]["w"].fill_(-1)

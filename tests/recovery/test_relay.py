@@ -30,7 +30,7 @@ def test_a_relay_passes_on_what_it_has_and_its_reader_waits_for_the_rest():
         serving() as (relay, url),
         Proxy(holder, stopping_halfway(goes_on)) as slow,
         Proxy(url, lambda _, data: answers.append(data) or data) as watched,
-        Running(fetching(slow.url, arrival=RelayedArrival(None, relay.lend))),
+        Running(fetching(slow.url, arrival=RelayedArrival(None, relay.serve))),
         Running(fetching(watched.url, retries=0)) as reader,
     ):
         wait_until(lambda: reader.fetch.report.done_bytes and b" 404 " in answers[-1], DEADLINE_S)
@@ -48,7 +48,7 @@ def test_a_relay_that_loses_its_primary_takes_no_other_groups_state():
         Running(fetching(doomed.url, url, arrival=RelayedArrival(None, offers.append))) as relay,
     ):
         wait_until(lambda: offers, DEADLINE_S)
-        other.lend(snapshot_for_relays(state_of(1) | {"lr": 1.0}))
+        other.serve(snapshot_for_relays(state_of(1) | {"lr": 1.0}))
         goes_on.set()
         assert isinstance(relay.wait().error, RecoveryFailed)
 

@@ -107,7 +107,7 @@ def test_who_asks_before_the_offer_gets_it_as_soon_as_it_is_made() -> None:
     with serving() as (server, url), Running(fetching(url)) as running:
         wait_until(partial(_connections, server), DEADLINE_S)
         offered_at = time.monotonic()
-        server.lend(Snapshot.lend(state_of()))
+        server.serve(Snapshot.lend(state_of()))
         running.wait()
     assert running.state is not None
     assert running.ended_at - offered_at < AT_ONCE_S
@@ -117,7 +117,7 @@ def test_who_asks_before_the_offer_gets_it_as_soon_as_it_is_made() -> None:
 @pytest.mark.timed
 def test_a_key_that_is_never_offered_fails_at_the_deadline() -> None:
     with serving() as (server, url):
-        server.lend(Snapshot.lend(state_of()), "another")
+        server.serve(Snapshot.lend(state_of()), "another")
         began_at = time.monotonic()
         with pytest.raises(RecoveryFailed):
             fetched(url, 0.2)
@@ -238,7 +238,7 @@ def test_the_source_ends_it_in_the_middle(how: str) -> None:
         acts: dict[str, Callable[[], None]] = {
             "close": server.close,
             "withdraw": partial(server.withdraw, KEY),
-            "replace": partial(server.lend, Snapshot.lend({}), "newer"),
+            "replace": partial(server.serve, Snapshot.lend({}), "newer"),
         }
 
         def act(done: int, total: int) -> None:

@@ -51,7 +51,7 @@ def transfer(rank: int = 0, key: str = KEY) -> Transfer:
 class Donor(HttpTransport):
     """Offers by key alone."""
 
-    def lend(self, snapshot: Snapshot, key: str = KEY) -> None:
+    def serve(self, snapshot: Snapshot, key: str = KEY) -> None:
         self.offer(snapshot, [transfer(key=key)])
 
 
@@ -62,7 +62,7 @@ def serving(
     with contextlib.closing(Donor(**options)) as donor:
         url = donor.open(Place(host=host, token=token))
         if snapshot is not None:
-            donor.lend(snapshot)
+            donor.serve(snapshot)
         yield donor, url
 
 

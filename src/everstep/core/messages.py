@@ -143,7 +143,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     drain_grace_s: Seconds = 0.0
     # For each rank, the address at which it serves its state while it trains. A new group reads the
     # state there before joining (see AskDonor). This is empty if the member does not offer that.
-    lends_at: tuple[str, ...] = ()
+    serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The member knows the message Death, which release 0.3 lacks.
     hears_deaths: bool = False
     # The member knows `Refused.reprieve_s`. Release 0.3 would ignore it, and hang for ever.
@@ -314,8 +314,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     full_pace: FullPace = FullPace()
     # By its schedule, the job should have a checkpoint that is at most this old. 0 says nothing.
     save_expected_s_ago: Seconds = 0.0
-    # As `Hello.lends_at`, from a member that has allowed catching up only after its first Hello.
-    lends_at: tuple[str, ...] = ()
+    # As `Hello.serves_at`, from a member that has allowed catching up only after its first Hello.
+    serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
     troubles: Troubles = Troubles()

@@ -83,8 +83,8 @@ class HttpTransport:
 
     - An *offer* is what every transport has: the donor calls `offer` and pauses, and the joiner
       calls `fetch`. There is one offer at a time, so a new one replaces the old one.
-    - A *live offer* is read while the donor trains (pieces.py): the donor calls `lend`, and the
-      joiner calls `read`. Several may be open at once. Only this transport has them.
+    - A *live offer* is read while the donor trains (pieces.py): the donor calls `offer_live`, and
+      the joiner calls `read`. Several may be open at once. Only this transport has them.
 
     `withdraw` ends either kind.
     """
@@ -100,7 +100,7 @@ class HttpTransport:
         # make. With this lock one thread makes it, and the others find it cached.
         self._manifest_lock = threading.Lock()
         self._offer: _Offer | None = None
-        # The snapshots of `lend`, by key. They are served in addition to the offer.
+        # The snapshots of `offer_live`, by key. They are served in addition to the offer.
         self._live_offers: dict[str, Snapshot] = {}
         # Maps each joiner's connection to the key that it may ask for, and its serving thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
@@ -144,7 +144,7 @@ class HttpTransport:
                 self._live_offers.pop(key).revoke()
                 self._disconnect(lambda other: other == key)
 
-    def lend(self, key: str, snapshot: Snapshot) -> None:
+    def offer_live(self, key: str, snapshot: Snapshot) -> None:
         """Serve this snapshot under `key` until it is withdrawn. Other snapshots stay available."""
         with self._changed:
             self._live_offers[key] = snapshot

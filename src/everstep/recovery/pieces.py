@@ -67,7 +67,7 @@ class Role(NamedTuple):
 Roles = Mapping[int, Role]
 
 
-class NotLent(StateMismatch):
+class StateNotServed(StateMismatch):
     """The donor could not prepare its state for sending. The message gives the reason."""
 
 
@@ -211,7 +211,7 @@ class Pieces(Arrival):
     def _check(self, peer_state: Mapping[str, object]) -> None:
         # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
         if REFUSAL in peer_state:
-            raise NotLent(str(peer_state[REFUSAL])[:WHY_CHARS_MAX])
+            raise StateNotServed(str(peer_state[REFUSAL])[:WHY_CHARS_MAX])
         self.unknown_parts = [name for name in peer_state if name not in (self.expected or {})]
         if self._must_fit:
             super()._check(peer_state)

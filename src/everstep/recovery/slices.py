@@ -28,7 +28,7 @@ from everstep.recovery.snapshot import Snapshot
 class Server(Protocol):
     """What serves this rank's slice (http_transport.py)."""
 
-    def lend(self, key: str, snapshot: Snapshot) -> None: ...
+    def offer_live(self, key: str, snapshot: Snapshot) -> None: ...
 
     def withdraw(self, key: str) -> None: ...
 
@@ -82,7 +82,7 @@ class Slices:
         stale = {chunk for chunk in own_slice.difference(wanted) if not arrival.may_have(chunk)}
         offered = _without_samples(manifest, stale)
         self._snapshot = ArrivingSnapshot(offered, arrival, own_slice - stale, pending=wanted)
-        self._server.lend(self.key, self._snapshot)
+        self._server.offer_live(self.key, self._snapshot)
         return group_peer_of
 
     def numbers_in(self, group_peers_manifest: Manifest) -> dict[int, int]:

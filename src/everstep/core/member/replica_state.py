@@ -465,7 +465,7 @@ class ReplicaState:
             reentry_s=config.reentry_s,
             backend=config.backend,
             tells_pauses=self.config.tells_pauses,
-            lends_at=self.joining.serves_at if self.joining.allows_catch_up else (),
+            serves_at=self.joining.serves_at if self.joining.allows_catch_up else (),
         )
 
     def heartbeat(self, now: float) -> Heartbeat:
@@ -497,7 +497,7 @@ class ReplicaState:
             may_hold_joiners=self._proposals.may_hold_joiners,
             is_away=self._must_not_be_proposed,
             stays_out_for=self.joining.drop_outs.stays_out_for,
-            lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),
+            serves_at=self.joining.serves_at if self.joining.has_allowed_late else (),
             heard_preempted=self.departure.preempted,
         )
 

@@ -46,7 +46,7 @@ from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, first
 from everstep.recovery import Peer
 from everstep.recovery.arrival import ChunkName
 from everstep.recovery.fit import NAMED_MAX
-from everstep.recovery.pieces import NotLent, Pieces, Repair
+from everstep.recovery.pieces import Pieces, Repair, StateNotServed
 
 # After one step, a difference of up to this many units of the weights' precision counts as mere
 # rounding (rounding.py).
@@ -279,7 +279,7 @@ class CatchUp:
         try:
             with self._runtime.fetching(fetch, begun.quorum_id):
                 check.donors_state = fetch.run()
-        except NotLent as error:
+        except StateNotServed as error:
             # The donor could not prepare its state for sending.
             self._drop_out(begun.quorum_id, DropOutReason.NOT_SERVED, str(error))
         except (RecoveryFailed, RemoteProtocolError) as error:

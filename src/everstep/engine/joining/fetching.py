@@ -24,7 +24,7 @@ from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
 from everstep.recovery import Arrival
 from everstep.recovery.arrival import Allocations
-from everstep.recovery.pieces import NotLent
+from everstep.recovery.pieces import StateNotServed
 from everstep.recovery.relay import RelayedArrival
 
 # The pause after a failed fetch doubles with each failure, between these bounds.
@@ -76,7 +76,7 @@ class Fetcher:
                 self._fetch_as_learner(move)
             else:
                 self._fetch_whole(move)
-        except NotLent as error:
+        except StateNotServed as error:
             # The donor has sent a refusal in place of its state.
             runtime.feed(DropOut(quorum_id, DropOutReason.NOT_SERVED, str(error)))
             return

@@ -258,16 +258,16 @@ class Recovery:
         if joiner in plan.learners:
             # A learner needs a snapshot that it can read in chunks.
             return self.server.snapshot()
-        lend = functools.partial(
+        make_snapshot = functools.partial(
             snapshot_for_relays if plan.is_tree else Snapshot.lend,
             trained=trained_tensors(self._state.registry),
         )
         is_before_first_step = lineage == genesis(lineage.history, lineage.step)
         if is_before_first_step and not self._state.rank_values.is_rerun:
             # There is no training to lose yet, so an error here is simply raised.
-            return lend(self._state.save())
+            return make_snapshot(self._state.save())
         # `LiveState.serve` turns an error into a refusal, so that this rank trains on.
-        return self._state.serve(lend)
+        return self._state.serve(make_snapshot)
 
 
 @contextlib.contextmanager

@@ -127,7 +127,9 @@ class StateServer:
     def step_begun(self, begun: Beginning) -> None:
         if self._was_requested and not self._is_pre_join_offer_open and self._transport is not None:
             self._is_pre_join_offer_open = True
-            self._transport.lend(self._pre_join_key, self._state.serve(self._sampled_snapshot))
+            self._transport.offer_live(
+                self._pre_join_key, self._state.serve(self._sampled_snapshot)
+            )
         if begun.learners:
             self._serve_to(CatchUpStage.FETCHING, begun, Moment.PASS)
 
@@ -152,7 +154,7 @@ class StateServer:
             return
         assert begun.quorum_id is not None
         self._offer_key = offer_key(begun.quorum_id, begun.attempt_id, moment)
-        self._transport.lend(self._offer_key, self.snapshot())
+        self._transport.offer_live(self._offer_key, self.snapshot())
 
     def _end_offer(self) -> None:
         if self._offer_key and self._transport is not None:

@@ -55,7 +55,7 @@ _REPLACED = (
 )
 _UNREADABLE = "the state of %r cannot be read, so no group can copy it from this one for now: %s"
 # Under this key, a joiner's state lists the parts of which it has only some entries.
-_LENT = "lends_changes"
+_CHANGES_ONLY = "lends_changes"
 # Under these keys, a state has the number of the group that it comes from, and `_passed_on`.
 _SOURCE = "rank_values_of"
 _PASSED_ON = "rank_values_for"
@@ -281,16 +281,16 @@ class RankValues:
         """Return this result of `LiveState.save` without the entries that a joiner keeps."""
         names = [name for name in self._names if self._was_read(name, state[name])]
         for name in names:
-            state[name] = {key: it for key, it in state[name].items() if self._is_lent(name, key)}
+            state[name] = {key: it for key, it in state[name].items() if self._is_served(name, key)}
         if names:
-            state["everstep"][_LENT] = names
+            state["everstep"][_CHANGES_ONLY] = names
         return state
 
     def _was_read(self, name: str, state: Mapping[str, object]) -> bool:
         is_small = len(state) <= ENTRIES_MAX
         return is_small and all(self._number(name, key) in self._latest for key in state)
 
-    def _is_lent(self, name: str, key: object) -> bool:
+    def _is_served(self, name: str, key: object) -> bool:
         number = self._number(name, key)
         return number in self._jobs and number not in self._own
 
@@ -312,11 +312,13 @@ class RankValues:
     def loading(self, name: str, state: Mapping[str, Any]) -> Iterator[dict[str, object]]:
         """Yield what this part should load of the job's `state`, and note the result."""
         loaded = state[name]
-        if name in state.get("everstep", {}).get(_LENT, ()):
+        if name in state.get("everstep", {}).get(_CHANGES_ONLY, ()):
             own = self._registry.parts[name].save()
             # An entry that the job has changed and does not send was deleted.
             kept = {
-                key: it for key, it in own.items() if key in loaded or not self._is_lent(name, key)
+                key: it
+                for key, it in own.items()
+                if key in loaded or not self._is_served(name, key)
             }
             loaded = kept | loaded
         if name in self._names and self._own:

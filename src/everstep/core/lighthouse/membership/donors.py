@@ -69,7 +69,7 @@ class Donors:
                 has_holders = not fitting and any(self._stays(it, request) for it in holders)
                 return Donor(are_all_busy=bool(fitting), has_holders=has_holders)
         self._readers[request.replica_id] = _Reader(donor.member, now)
-        return Donor(str(donor.member), donor.lends_at)
+        return Donor(str(donor.member), donor.serves_at)
 
     def _kept_donor(self, request: AskDonor, now: float) -> Peer | None:
         """Return a reader's donor if that still fits. Most requests end here, without a search."""
@@ -123,5 +123,5 @@ class Donors:
 
 
 def _fits(holder: Peer, request: AskDonor) -> bool:
-    # `lends_at` has one address for each rank, or none if the member does not serve its state.
-    return len(holder.lends_at) == request.ranks and holder.hello.releases == request.releases
+    # `serves_at` has one address for each rank, or none if the member does not serve its state.
+    return len(holder.serves_at) == request.ranks and holder.hello.releases == request.releases

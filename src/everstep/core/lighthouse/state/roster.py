@@ -59,9 +59,9 @@ class Peer(msgspec.Struct):
         return Member(self.member, self.hello.store, self.hello.recovery)
 
     @property
-    def lends_at(self) -> tuple[str, ...]:
+    def serves_at(self) -> tuple[str, ...]:
         """For each rank, the address at which it serves its state while it trains, if it does."""
-        return self.hello.lends_at or self.heartbeat.lends_at
+        return self.hello.serves_at or self.heartbeat.serves_at
 
 
 class Roster:
