@@ -18,7 +18,11 @@ from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
 
-pytest_plugins = ["tests.support.parallel", "tests.support.sampling"]
+pytest_plugins = [
+    "tests.support.clean_checkout",
+    "tests.support.parallel",
+    "tests.support.sampling",
+]
 
 # pytest shows the values in a failed `assert` only in test files, and in these modules.
 pytest.register_assert_rewrite(

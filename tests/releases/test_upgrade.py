@@ -107,6 +107,12 @@ print(f"sum {sum(int(array[-1]) for array in own['replay'])}")
 """
 
 
+@pytest.fixture(autouse=True)
+def _run_outside_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An agent may write `everstep-final-*` to its working directory."""
+    monkeypatch.chdir(tmp_path)
+
+
 class Cluster:
     def __init__(self, spawn: Spawner, folder: Path) -> None:
         self._spawn = spawn

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import IO
 
 from tests.support import proc
-from tests.support.fork_server import ForkingPopen
+from tests.support.fork_server import ROOT, ForkingPopen
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0  # for a process that imports torch, on a machine that does other things, too
@@ -164,6 +164,7 @@ class Spawner:
 
     def __init__(self, folder: Path, dying_s: float = DYING_S) -> None:
         self._folder = folder
+        self.working_directory = folder / "cwd"
         self._dying_s = dying_s
         self._spawned: list[tuple[Spawned, bool]] = []
 
@@ -180,6 +181,9 @@ class Spawner:
         fails when one is left; `until_teardown` is for a server that may simply be killed afterwards.
 
         The process is forked with torch imported (fork_server.py), unless the test has the marker `cold`.
+
+        If `env` puts the checkout on PYTHONPATH, as `start_agent` does, the process runs in
+        `working_directory` rather than in the checkout. A test's own `chdir` takes precedence.
         """
         number = len(self._spawned)
         stdout_path = self._folder / f"child{number}.stdout"
@@ -191,6 +195,7 @@ class Spawner:
         with stderr_path.open("wb") as stderr:
             process = ForkingPopen(
                 [sys.executable, "-u", *argv],
+                cwd=self._prepare_directory(env or {}),
                 env=environment,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -201,6 +206,15 @@ class Spawner:
         self._spawned.append((spawned, until_teardown))
         spawned.start_reading()
         return spawned
+
+    def _prepare_directory(self, env: Mapping[str, str | None]) -> Path | None:
+        """Return the working directory for a new process, or None if it inherits ours."""
+        # Without the checkout on its path, a process finds `tests` through its working directory.
+        can_import_tests = str(ROOT) in (env.get("PYTHONPATH") or "").split(os.pathsep)
+        if not (can_import_tests and ROOT.samefile(".")):
+            return None
+        self.working_directory.mkdir(exist_ok=True)
+        return self.working_directory
 
     def __enter__(self) -> "Spawner":
         return self

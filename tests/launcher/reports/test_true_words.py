@@ -1,7 +1,6 @@
 """Real jobs whose figures are compared with what happened, and whose advice is pasted."""
 
 import json
-import os
 import re
 import secrets
 import shlex
@@ -45,7 +44,7 @@ def test_the_advice_after_a_failed_job_starts_it_again(spawn, tmp_path):
     text = everstep(spawn, tmp_path, "why") + everstep(spawn, tmp_path, "why", "1")
     (command,) = set(re.findall("`([^`]*)`", text))
     words = shlex.split(command)
-    assert words[:5] == ["cd", os.getcwd(), "&&", "everstep", "run"]
+    assert words[:5] == ["cd", str(spawn.working_directory), "&&", "everstep", "run"]
     again = start_agent(spawn, tmp_path, *words[5:])
     assert again.wait(PATIENCE_S) == 0
     assert again.stdout_path.read_text().count("up") == 2
