@@ -22,7 +22,7 @@ from everstep.commands.job_options import JOB_OPTIONS
 from everstep.core import events, messages, types
 from everstep.core.lighthouse.failures import agents
 from everstep.core.lighthouse.failures.decision import resolve
-from everstep.core.lighthouse.state import roster, worker_book
+from everstep.core.lighthouse.state import roster, worker_registry
 from everstep.core.member import replica
 from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
@@ -250,7 +250,7 @@ def _limits() -> Iterator[str]:
         (agents, "WORKERS_MAX", "workers of one agent"),
         (nodes, "ENDED_KEPT_MAX", "worker exits that a node repeats after reconnecting"),
         (
-            worker_book,
+            worker_registry,
             "KEPT_MAX",
             "exited or evicted workers that the lighthouse remembers for a job",
         ),

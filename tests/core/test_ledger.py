@@ -22,22 +22,22 @@ def test_every_instant_is_on_one_account() -> None:
     assert ledger.spent(14.0).total_ms == 4000
 
 
-def test_the_wait_that_a_failure_struck_is_booked_as_detecting_after_all() -> None:
+def test_the_wait_that_a_failure_struck_is_counted_as_detecting_after_all() -> None:
     ledger = Ledger()
     ledger.begin(0.0)
     ledger.enter(Account.TRAINING, 1.0)
-    ledger.rebook(Account.DETECTING, 5.0, 7.0)
+    ledger.reassign(Account.DETECTING, 5.0, 7.0)
     ledger.enter(Account.RECONFIGURING, 7.0)
     assert ledger.spent(8.0) == Spent(
         training_ms=4000, detecting_ms=2000, reconfiguring_ms=1000, waiting_ms=1000
     )
 
 
-def test_a_wait_that_began_under_another_account_is_rebooked_from_its_change_only() -> None:
+def test_a_wait_that_began_under_another_account_is_reassigned_from_its_change_only() -> None:
     ledger = Ledger()
     ledger.begin(0.0)
     ledger.enter(Account.TRAINING, 6.0)
-    ledger.rebook(Account.DETECTING, 5.0, 7.0)
+    ledger.reassign(Account.DETECTING, 5.0, 7.0)
     assert ledger.spent(7.0) == Spent(detecting_ms=1000, waiting_ms=6000)
 
 

@@ -18,7 +18,7 @@ from everstep.core.messages import (
     Switch,
     Waiting,
 )
-from everstep.core.status.books import Books
+from everstep.core.status.group_ledgers import GroupLedgers
 from tests.link.parties import hello
 
 OLD, NEW = "0.3.0", "0.4.0"
@@ -162,13 +162,13 @@ def test_a_stop_or_a_signal_waits_for_nobody_not_even_for_another_release(
 
 
 def test_the_ledger_adds_up_a_groups_processes_and_the_time_between_them() -> None:
-    books = Books()
-    books.heard("a", "first", Spent(training_ms=1000), now=11.0)
-    books.heard("a", "first", Spent(training_ms=3000, waiting_ms=1000), now=14.0)
-    books.heard("a", "second", Spent(training_ms=500, recovering_ms=1500), now=20.0)
+    ledgers = GroupLedgers()
+    ledgers.heard("a", "first", Spent(training_ms=1000), now=11.0)
+    ledgers.heard("a", "first", Spent(training_ms=3000, waiting_ms=1000), now=14.0)
+    ledgers.heard("a", "second", Spent(training_ms=500, recovering_ms=1500), now=20.0)
     spent = {"training_s": 3.5, "waiting_s": 1.0, "recovering_s": 1.5}
     unused = {"detecting_s": 0.0, "reconfiguring_s": 0.0}
-    assert books.status() == {"a": spent | unused | {"absent_s": 4.0, "wall_s": 10.0}}
+    assert ledgers.status() == {"a": spent | unused | {"absent_s": 4.0, "wall_s": 10.0}}
 
 
 def test_heartbeats_fill_the_ledger_of_the_status() -> None:

@@ -47,7 +47,7 @@ class Process(Trainer):
         self._hand_over(self.replica.units)
         has_everything = len(self._seen) == self._world.script.units_of(self.replica.step)
         move = self.replica.next_move(at_vote=has_everything)
-        self.replica.book(move, self._world.now)
+        self.replica.choose_account(move, self._world.now)
         match move:
             case Build(quorum, claim):
                 self._world.faults.reached("Build", self)

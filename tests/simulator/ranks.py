@@ -105,7 +105,7 @@ class RankParty(GroupRank):
 
     def _follow(self, move: Move) -> bool:
         replica = self.replica
-        replica.book(move, self._world.now)
+        replica.choose_account(move, self._world.now)
         if isinstance(move, Apply):
             self._apply()
             return False

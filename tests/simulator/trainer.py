@@ -515,7 +515,7 @@ class Trainer(Party):
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)
-        replica.book(replica.next_move(), self._world.now)
+        replica.choose_account(replica.next_move(), self._world.now)
         return self._keep_still(quorum, [quorum.members[rank].id for rank in plan.source_of])
 
     def _keep_still(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:

@@ -78,11 +78,11 @@ class Ledger(msgspec.Struct):
         if self._balance.current is not account:
             self._balance = _Balance(self._totals_at(now), account, now)
 
-    def rebook(self, account: Account, since: float, now: float) -> None:
+    def reassign(self, account: Account, since: float, now: float) -> None:
         """Move the time from `since` until now to `account`. The current account does not change.
 
         A wait in a collective counts as TRAINING at first. If a failure turns out to be its cause,
-        this moves it to DETECTING. Time before the last `enter` or `rebook` is never moved.
+        this moves it to DETECTING. Time before the last `enter` or `reassign` is never moved.
         """
         totals, current, began_at = self._balance
         since = min(max(since, began_at), now)
@@ -107,7 +107,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     """The seconds since the job's first step, split by what they were spent on.
 
     A second in which 3 of 4 groups train adds 0.75 s to `training_s`, and 0.25 s to `missing_s`.
-    If those 3 groups book the second on an account other than TRAINING, the 0.75 s go into
+    If those 3 groups charge the second to an account other than TRAINING, the 0.75 s go into
     `disturbed_s` instead.
 
     These three totals may add up to less than the wall time. They leave out the time in which the
@@ -147,7 +147,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         time of the second snapshot, `current`.
         """
         total_s = (current.total_ms - before.total_ms) / 1e3
-        # This can be negative: `before` may have counted a wait as training, which `rebook` has
+        # This can be negative: `before` may have counted a wait as training, which `reassign` has
         # later moved to DETECTING.
         training_s = (current.training_ms - before.training_ms) / 1e3
         return JobTime(

@@ -45,7 +45,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     # A rank still moves through its code, computes, or does I/O, as in a validation or an upload.
     is_busy: bool = False
     # The stall has lasted long enough for `--restart-on-hang`, judging by this node alone. The
-    # lighthouse checks whether the group's other nodes agree (node_book.py).
+    # lighthouse checks whether the group's other nodes agree (node_registry.py).
     is_overdue: bool = False
     stacks: str = ""
     # No step has been counted, and no earlier attempt shows how long that may take. Such a stall

@@ -160,7 +160,7 @@ class Jobs:
         if replaced := set(self.streams.take_replaced(job_id)):
             self._jobs[job_id].machine.forget_groups(replaced)
             for group in replaced:
-                self.orders(job_id).book.forget(group)
+                self.orders(job_id).registry.forget(group)
                 self.rendezvous.forget_group(job_id, group)
         return summary
 
@@ -201,7 +201,7 @@ class Jobs:
             **job.machine.status(now),
             "links": len(job.open_links),
             "doors": list(self._proxies()),
-            "agents": self.orders(job_id).book.status(now),
+            "agents": self.orders(job_id).registry.status(now),
             "rendezvous": self.rendezvous.status(job_id),
             "excluded_nodes": self.rendezvous.excluded(job_id),
         }
@@ -228,7 +228,7 @@ class Jobs:
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name)
                 return answer
-            case "drain" if not members_and_absent and orders.book.groups() == [WORLD]:
+            case "drain" if not members_and_absent and orders.registry.groups() == [WORLD]:
                 raise LookupError(
                     f"job {job_id!r} has no replica groups. To take a node out of it, send SIGTERM "
                     "to that node's `everstep run`"
@@ -270,7 +270,7 @@ class Jobs:
                 for group in members_and_absent:
                     job.receive(DrainGroup(group, is_stop=True))
                 answer = "every group leaves at a step boundary, and the job ends"
-                groups_with_agents = orders.book.groups()
+                groups_with_agents = orders.registry.groups()
                 if not members_and_absent and groups_with_agents:
                     answer = "the workers are asked to exit, and the job ends"
                     if status["agents"]["memory"] is not None:

@@ -19,7 +19,7 @@ from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.status.node_book import NodeBook
+from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.summary import stall_of_members
 
 # One job's status, as in the `jobs` of /api/v1/status. Despite its name, the list "members" in
@@ -45,7 +45,7 @@ class Orders:
 
     def __init__(self, send: Send) -> None:
         # What the agents have reported, and the links of each group.
-        self.book = NodeBook()
+        self.registry = NodeRegistry()
         self._send = send
         self._job_ended_timer: asyncio.TimerHandle | None = None
         self._drain_timers: dict[str, asyncio.TimerHandle] = {}
@@ -63,10 +63,10 @@ class Orders:
     def on_news(self, link: int, news: NodeNews) -> None:
         """Record an agent's news. If its node is to blame for a hang, answer with END_HUNG."""
         now = time.monotonic()
-        self.book.heard(link, news, now)
+        self.registry.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
             return
-        hung = self.book.link_of_hung(link, now)
+        hung = self.registry.link_of_hung(link, now)
         if hung is None:
             return
         group, blamed_link = hung
@@ -77,7 +77,7 @@ class Orders:
 
     def on_ranks(self, link: int, ranks: NodeRanks) -> None:
         """Record the states of a node's ranks, and tell its group's nodes what follows."""
-        if (due := self.book.heard_ranks(link, ranks, time.monotonic())) is not None:
+        if (due := self.registry.heard_ranks(link, ranks, time.monotonic())) is not None:
             self._send(*due)
 
     # ---- one group
@@ -101,12 +101,12 @@ class Orders:
 
         Raises LookupError if the job is stopped, and in the same cases as `kill`.
         """
-        if self.book.is_stopped:
+        if self.registry.is_stopped:
             raise LookupError(f"{STOPPED}: run its command again to resume")
         why = "an operator is restarting it"
         # An agent closes the link of a group that has ended. If that agent still runs other groups,
         # the order reaches it over the link of one of them.
-        if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
+        if not self.registry.links_of(name) and (links := self.registry.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
             return f"{_display_name(name)}: restarting now, with the restart count reset"
         links = self._require_links(name, status)
@@ -127,7 +127,7 @@ class Orders:
         Do nothing and return None if `name` is empty, if the group has no connected agent, or if it
         is a stranger, whose state the job may still need.
         """
-        links = self.book.links_of(name)
+        links = self.registry.links_of(name)
         if not name or not links or name in _strangers(status):
             return None
         order = Order(OrderKind.END, name, DRAINED, _outsider_grace_s(status, grace_s))
@@ -143,13 +143,13 @@ class Orders:
         learner, and hangs while it still copies the state. It then drops out of the quorum,
         and never reaches that boundary. Its processes stay until its agents are told to end them.
         """
-        links = self.book.links_of(name)
+        links = self.registry.links_of(name)
 
         def end_if_it_lingers() -> None:
             del self._drain_timers[name]
             status = get_status()
             # If the group's links have changed, it has left, and may have been started again.
-            if status is None or self.book.links_of(name) != links:
+            if status is None or self.registry.links_of(name) != links:
                 return
             if _holds_no_state(name, status) and name not in _strangers(status):
                 self._send(Order(OrderKind.END, name, DRAINED, within_s=0.0), links)
@@ -160,20 +160,20 @@ class Orders:
             )
 
     def _require_links(self, name: str, status: Status) -> list[int]:
-        links = self.book.links_of(name)
+        links = self.registry.links_of(name)
         if links:
             return links
-        rows: Any = self.book.status(time.monotonic())["groups"]
+        rows: Any = self.registry.status(time.monotonic())["groups"]
         if name in rows:
-            # The book has the group's `everstep run` command in pieces (core/status/advice.py).
+            # The registry has the group's `everstep run` command in pieces (core/status/advice.py).
             command = status["lighthouse_options"].join(rows[name]["command"])
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has exited. On its node or another, "
                 f"run: {command}"
             )
-        if self.book.groups() == [WORLD]:
+        if self.registry.groups() == [WORLD]:
             raise LookupError(f"this job has no replica groups: leave out {name!r}")
-        known = ", ".join(filter(None, self.book.groups())) or "none"
+        known = ", ".join(filter(None, self.registry.groups())) or "none"
         if not name:
             raise LookupError(f"specify a group; `everstep run` manages these groups: {known}")
         raise LookupError(f"no `everstep run` manages a group {name!r}; managed groups: {known}")
@@ -188,14 +188,14 @@ class Orders:
         workers with signals.
         """
         # If the job is stalled when it is first stopped, keep that fact for the status.
-        if not self.book.is_stopped:
-            self.book.last_stall = stall_of_members(status)
-        # The job counts as stopped only if an agent is connected to get the order. The book clears
-        # `is_stopped` when the job is started again with new agents.
-        if self.book.groups():
-            self.book.is_stopped = True
+        if not self.registry.is_stopped:
+            self.registry.last_stall = stall_of_members(status)
+        # The job counts as stopped only if an agent is connected to get the order. The registry
+        # clears `is_stopped` when the job is started again with new agents.
+        if self.registry.groups():
+            self.registry.is_stopped = True
         state_holders = {*members, *_strangers(status)}
-        for name in self.book.groups():
+        for name in self.registry.groups():
             # A *plain script* has no Manager, so it will not end by itself. Agents count the steps
             # of plain scripts only, so a group whose agents report a "step" runs one. A job without
             # replica groups (an empty `name`) also counts as a plain script.
@@ -209,24 +209,24 @@ class Orders:
                 order = Order(OrderKind.LET_END, name, STOPPED)
             else:
                 order = Order(OrderKind.END, name, STOPPED, _outsider_grace_s(status, grace_s))
-            self._send(order, self.book.links_of(name))
+            self._send(order, self.registry.links_of(name))
 
     def restart_all(self) -> list[str]:
         """Have all workers killed and started again, and return the groups. None of them saves."""
-        groups = [] if self.book.is_stopped else list(self.book.groups())
+        groups = [] if self.registry.is_stopped else list(self.registry.groups())
         for name in groups:
             order = Order(OrderKind.RESTART, name, ROLLED_BACK, within_s=0.0)
-            self._send(order, self.book.links_of(name))
+            self._send(order, self.registry.links_of(name))
         return groups
 
     def discard_memory_checkpoints(self) -> bool:
         """Have agents discard theirs, and restart. Return False for a job with replica groups."""
-        has_reported = self.book.status(time.monotonic())["memory"] is not None
+        has_reported = self.registry.status(time.monotonic())["memory"] is not None
         # `--rdzv-conf group` may have given such a job a name.
-        names = [name for name in self.book.groups() if has_reported or not name]
+        names = [name for name in self.registry.groups() if has_reported or not name]
         for name in names:
             order = Order(OrderKind.RESTART, name, DISCARDED, 0.0, discards_checkpoints=True)
-            self._send(order, self.book.links_of(name))
+            self._send(order, self.registry.links_of(name))
         return bool(names)
 
     def job_ended(
@@ -266,7 +266,7 @@ class Orders:
             is_computing = row["activity"] not in ("starting", "waiting")
             if row["connected"] and not row["holds_state"] and is_computing:
                 order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)
-                self._send(order, self.book.links_of(name))
+                self._send(order, self.registry.links_of(name))
 
 
 def _display_name(name: str) -> str:

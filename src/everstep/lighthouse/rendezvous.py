@@ -292,12 +292,12 @@ class RendezvousServer:
         # The job sends news of failures (Incident) only to agents that have reported their workers.
         # We make up an empty report, so that an agent without workers gets that news too.
         self._pass_to_job(link, WorkersRunning((), nonce=hello.node.nonce))
-        # `book` records the job's agents: which group each runs, and what it has launched.
-        book = self._jobs.orders(self._job_of[link]).book
-        if book.came(link, hello.group, hello.node):
+        # `registry` records the job's agents: which group each runs, and what it has launched.
+        registry = self._jobs.orders(self._job_of[link]).registry
+        if registry.came(link, hello.group, hello.node):
             for each in self._all_of(self._job_of[link]):
                 each.receive(NewRun())
-        if options := book.take_differing_limits(hello.node):
+        if options := registry.take_differing_limits(hello.node):
             log.warning(
                 "the job's nodes differ in %s, as seen when %s joined. Only the settings of the "
                 "lighthouse's node apply, and a failover changes that node: give all nodes the "
@@ -318,7 +318,7 @@ class RendezvousServer:
         was_registered = self._worker_reports.pop(link, None) is not None
         if was_registered and job_id is not None:
             self._jobs.on_agent_event(job_id, LinkClosed(link))
-            self._jobs.orders(job_id).book.gone(link, time.monotonic())
+            self._jobs.orders(job_id).registry.gone(link, time.monotonic())
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
             rendezvous.open_links.discard(link)

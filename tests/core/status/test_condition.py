@@ -11,7 +11,7 @@ from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
-from everstep.core.status.node_book import NodeBook
+from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.summary import stall_of_members
 from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.metrics import exposition
@@ -33,13 +33,13 @@ def job(*members, pace=PACE, **fields):
     return statuses.job(*members, pace=pace, **fields)
 
 
-def book_of(*groups, one_agent=True):
+def registry_of(*groups, one_agent=True):
     """Each group has the link of its place in `groups`."""
-    book = NodeBook()
+    registry = NodeRegistry()
     for link, group in enumerate(groups):
         node = "gpu00" if one_agent else f"gpu0{link}"
-        book.came(link, group, NodeSpec(node_id=node, nonce="n", launched=LAUNCHED))
-    return book
+        registry.came(link, group, NodeSpec(node_id=node, nonce="n", launched=LAUNCHED))
+    return registry
 
 
 def given_up(name):
@@ -74,7 +74,7 @@ def test_a_job_with_a_slow_group_says_how_to_go_on_without_it():
 
 
 def test_a_job_that_is_well_says_so():
-    shown = seen(job(member("0"), member("1"), agents=book_of("0", "1").status(0.0)))
+    shown = seen(job(member("0"), member("1"), agents=registry_of("0", "1").status(0.0)))
     text = explanation.of_job(shown, HERE)
     assert text.startswith("job night: train.py --lr 3, started 1 min ago\nTRAINING  2 of 2 groups")
     assert text.endswith("The job is healthy. No action is needed.")
@@ -82,14 +82,14 @@ def test_a_job_that_is_well_says_so():
 
 def test_a_group_that_is_given_up_gets_the_whole_command_and_a_restart_while_its_agent_lives():
     for one_agent in (True, False):
-        book = book_of("0", "1", one_agent=one_agent)
-        book.heard(1, NodeNews(exit_code=93, why="boom"), 0.0)
+        registry = registry_of("0", "1", one_agent=one_agent)
+        registry.heard(1, NodeNews(exit_code=93, why="boom"), 0.0)
         text = explanation.of_job(
-            seen(job(member("0"), agents=book.status(0.0)), *given_up("1")), HERE
+            seen(job(member("0"), agents=registry.status(0.0)), *given_up("1")), HERE
         )
         assert f"`everstep run {HERE} train.py --lr 3`" in text
         assert (f"`everstep restart 1 --job night {HERE}`" in text) == one_agent
-        assert book.former_links_of("1") == ([0] if one_agent else [])
+        assert registry.former_links_of("1") == ([0] if one_agent else [])
 
 
 def test_a_group_that_came_back_and_hangs_is_not_called_ready():
@@ -108,32 +108,32 @@ def test_a_group_that_trains_another_state_is_no_waiting_one():
 
 
 def test_of_several_nodes_that_stand_still_the_one_with_the_odd_rank_is_named_and_ended():
-    book = book_of("", "", one_agent=False)
+    registry = registry_of("", "", one_agent=False)
     common = Stall(for_s=70.0, where="all", line="train.py:21", ranks=8, is_overdue=True)
     odd = Stall(for_s=70.0, where="rank 9 hangs", line="train.py:17", ranks=1, is_overdue=True)
-    book.heard(0, NodeNews(steps=50, stall=common), 1.0)
-    book.heard(1, NodeNews(steps=50, stall=odd), 1.0)
-    shown = seen(job(pace=NO_PACE, agents=book.status(1.0), expected_groups=0), WORLD_RUNS)
+    registry.heard(0, NodeNews(steps=50, stall=common), 1.0)
+    registry.heard(1, NodeNews(steps=50, stall=odd), 1.0)
+    shown = seen(job(pace=NO_PACE, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
     assert (shown["state"], shown["step"]) == ("stalled", 50)
     assert shown["why"] == "no step for 70 s: on gpu01, rank 9 hangs"
-    assert book.link_of_hung(0, 1.0) == ("", 1)
+    assert registry.link_of_hung(0, 1.0) == ("", 1)
 
 
 def test_of_nodes_with_equally_odd_ranks_the_one_with_fewer_steps_is_ended():
-    book = book_of("", "", one_agent=False)
+    registry = registry_of("", "", one_agent=False)
     for link, steps in enumerate((30, 29)):
         stall = Stall(for_s=70.0, where="", line=f"a.py:{link}", steps=steps, is_overdue=True)
-        book.heard(link, NodeNews(steps=steps, stall=stall), 1.0)
-    assert book.link_of_hung(0, 1.0) == ("", 1)
+        registry.heard(link, NodeNews(steps=steps, stall=stall), 1.0)
+    assert registry.link_of_hung(0, 1.0) == ("", 1)
 
 
 def test_a_node_that_waits_for_a_busy_one_ends_nobody():
-    book = book_of("", "", one_agent=False)
+    registry = registry_of("", "", one_agent=False)
     busy = Stall(for_s=70.0, where="rank 0 is busy", line="train.py:40", ranks=1, is_busy=True)
-    book.heard(0, NodeNews(steps=50, stall=busy), 1.0)
-    book.heard(1, NodeNews(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0)
-    assert book.link_of_hung(1, 1.0) is None
-    shown = seen(job(pace=NO_PACE, agents=book.status(1.0), expected_groups=0), WORLD_RUNS)
+    registry.heard(0, NodeNews(steps=50, stall=busy), 1.0)
+    registry.heard(1, NodeNews(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0)
+    assert registry.link_of_hung(1, 1.0) is None
+    shown = seen(job(pace=NO_PACE, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
     assert (shown["state"], shown["why"]) == (
         "running",
         "no step for 70 s: on gpu00, rank 0 is busy",
@@ -142,12 +142,12 @@ def test_a_node_that_waits_for_a_busy_one_ends_nobody():
 
 def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_is_lost():
     def ending(code):
-        book = book_of("")
+        registry = registry_of("")
         if code is None:
-            book.gone(0, 0.0)
+            registry.gone(0, 0.0)
         else:
-            book.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
-        return seen(job(agents=book.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
+            registry.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+        return seen(job(agents=registry.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
 
     assert ending(1) == {"outcome": "failed", "why": "the reason"}
     assert ending(92) == {"outcome": "stopped", "why": "the reason"}
@@ -182,13 +182,15 @@ def test_a_group_that_has_come_back_tells_of_its_last_failure():
 @pytest.mark.parametrize("by_operator", [True, False])
 def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
     def why(last_step):
-        book = book_of("")
+        registry = registry_of("")
         stall = Stall(for_s=70.0, where="rank 1 hangs at train.py:10")
-        book.heard(0, NodeNews(steps=50, stall=stall), 1.0)
-        book.is_stopped = by_operator
-        book.heard(0, NodeNews(steps=last_step), 2.0)
-        book.heard(0, NodeNews(exit_code=92, why="SIGTERM"), 3.0)
-        return seen(job(agents=book.status(3.0), expected_groups=0), WORLD_RUNS)["ending"]["why"]
+        registry.heard(0, NodeNews(steps=50, stall=stall), 1.0)
+        registry.is_stopped = by_operator
+        registry.heard(0, NodeNews(steps=last_step), 2.0)
+        registry.heard(0, NodeNews(exit_code=92, why="SIGTERM"), 3.0)
+        return seen(job(agents=registry.status(3.0), expected_groups=0), WORLD_RUNS)["ending"][
+            "why"
+        ]
 
     assert why(50).endswith("; before that, no step for 70 s: rank 1 hangs at train.py:10")
     assert "hangs" not in why(51)
@@ -196,26 +198,26 @@ def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
 
 @pytest.mark.parametrize(("is_stopped", "word"), [(True, "STOPPING"), (False, "FINISHING")])
 def test_a_job_whose_steps_are_over_is_not_called_finished_while_its_agents_work(is_stopped, word):
-    book = book_of("0", "1")
-    book.is_stopped = is_stopped
-    shown = seen(job(agents=book.status(0.0), ended=True))
+    registry = registry_of("0", "1")
+    registry.is_stopped = is_stopped
+    shown = seen(job(agents=registry.status(0.0), ended=True))
     assert explanation.headline(shown).startswith(word)
 
 
 def test_a_stop_keeps_the_line_at_which_a_member_hung():
     orders = Orders(lambda order, links: None)
-    orders.book = book_of("0", "1")
+    orders.registry = registry_of("0", "1")
     members = member("0") | {"activity": "waiting"}, member("1") | {"place": "train.py:23"}
-    status = job(*members, pace=PACE | {"step_s_ago": 40.0}, agents=orders.book.status(0.0))
+    status = job(*members, pace=PACE | {"step_s_ago": 40.0}, agents=orders.registry.status(0.0))
 
     async def stop():
         orders.stop(["0", "1"], status, 1.0)
         orders.close()
 
     asyncio.run(stop())
-    orders.book.gone(0, 0.0)
-    orders.book.gone(1, 0.0)
-    why = seen(job(agents=orders.book.status(0.0)))["ending"]["why"]
+    orders.registry.gone(0, 0.0)
+    orders.registry.gone(1, 0.0)
+    why = seen(job(agents=orders.registry.status(0.0)))["ending"]["why"]
     assert why.endswith("no step for 40 s: the others wait for group 1 at train.py:23")
 
 
@@ -229,15 +231,15 @@ def test_no_error_text_passes_for_a_line_of_ours():
 
 
 def test_the_next_run_under_the_same_name_is_not_stopped_though_the_last_agent_was_lost():
-    book = book_of("0")
-    book.is_stopped = True
-    book.gone(0, 0.0)
-    book.came(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
-    assert book.is_stopped
-    book.gone(1, 0.0)
+    registry = registry_of("0")
+    registry.is_stopped = True
+    registry.gone(0, 0.0)
+    registry.came(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
+    assert registry.is_stopped
+    registry.gone(1, 0.0)
     later = Launched(script="other.py", command=("everstep run other.py",), started_at=90.0)
-    book.came(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
-    assert (book.is_stopped, book.status(0.0)["script"]) == (False, "other.py")
+    registry.came(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
+    assert (registry.is_stopped, registry.status(0.0)["script"]) == (False, "other.py")
 
 
 def test_starting_up_is_no_loss_in_the_goodput():
@@ -275,16 +277,16 @@ def test_after_the_jobs_end_a_group_that_starts_anew_is_not_taken_for_hung():
 
 def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
     orders = Orders(lambda order, links: None)
-    orders.book = book_of("0")
+    orders.registry = registry_of("0")
 
     async def stop():
-        orders.stop(["0"], job(member("0"), agents=orders.book.status(0.0)), 1.0)
+        orders.stop(["0"], job(member("0"), agents=orders.registry.status(0.0)), 1.0)
         orders.close()
 
     asyncio.run(stop())
-    orders.book.gone(0, 0.0)
+    orders.registry.gone(0, 0.0)
     asyncio.run(stop())
-    assert orders.book.is_stopped
+    assert orders.registry.is_stopped
 
 
 @pytest.mark.parametrize(
@@ -302,11 +304,11 @@ def test_a_first_step_of_minutes_is_no_stall(silence_s, waited_s, is_stalled):
 
 def ended_with(code, saved_s_ago):
     """The job has trained for 40 s without a loss, and its last group has died 7 s later."""
-    book = book_of("0")
-    book.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+    registry = registry_of("0")
+    registry.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
     pace = PACE | {"step_s_ago": 10.0, "saved_s_ago": saved_s_ago}
     pace["time"] = pace["time"] | {"missing_s": 0.0}
-    return seen(job(agents=book.status(0.0), pace=pace), died("0"))
+    return seen(job(agents=registry.status(0.0), pace=pace), died("0"))
 
 
 @pytest.mark.parametrize(("saved_s_ago", "lost_s"), [(40.0, 37.0), (5.0, 7.0)])
@@ -340,34 +342,36 @@ def test_all_is_well_only_while_the_steps_come_on_time(silence_s, usual_s, says)
     assert says in text.splitlines()[-1]
 
 
-def plain_job(book, *events, now=1.0):
-    return seen(job(pace=NO_PACE, expected_groups=0, agents=book.status(now)), *events)
+def plain_job(registry, *events, now=1.0):
+    return seen(job(pace=NO_PACE, expected_groups=0, agents=registry.status(now)), *events)
 
 
 def test_the_steps_of_an_earlier_attempt_are_no_evidence():
-    book = book_of("")
-    book.heard(0, NodeNews(round="1", steps=60), 0.5)
-    assert "The job is healthy" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
-    book.heard(0, NodeNews(round="2"), 0.9)
-    assert "No step of the running workers" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
+    registry = registry_of("")
+    registry.heard(0, NodeNews(round="1", steps=60), 0.5)
+    assert "The job is healthy" in explanation.of_job(plain_job(registry, WORLD_RUNS), HERE)
+    registry.heard(0, NodeNews(round="2"), 0.9)
+    assert "No step of the running workers" in explanation.of_job(
+        plain_job(registry, WORLD_RUNS), HERE
+    )
 
 
 def test_a_new_lighthouse_knows_that_an_unchanged_script_runs():
-    book = book_of("")
-    book.heard(0, NodeNews(round="1", steps=60), 0.5)
-    assert plain_job(book)["state"] == "running"
+    registry = registry_of("")
+    registry.heard(0, NodeNews(round="1", steps=60), 0.5)
+    assert plain_job(registry)["state"] == "running"
 
 
 def test_a_node_without_steps_hangs_only_while_no_other_is_through_its_start():
-    book = book_of("", "", one_agent=False)
+    registry = registry_of("", "", one_agent=False)
     waits = Stall(for_s=99.0, where="waits", is_overdue=True)
     hangs = Stall(for_s=99.0, where="hangs", line="train.py:9", is_overdue=True)
-    book.heard(0, NodeNews(round="2", steps=1, stall=waits), 0.5)
-    book.heard(1, NodeNews(round="2", stall=hangs), 0.5)
-    assert book.link_of_hung(1, 1.0) == ("", 1)
-    book.heard(0, NodeNews(round="2", steps=50), 0.6)
-    assert book.link_of_hung(1, 1.0) is None
-    assert plain_job(book, WORLD_RUNS)["why"] == ""
+    registry.heard(0, NodeNews(round="2", steps=1, stall=waits), 0.5)
+    registry.heard(1, NodeNews(round="2", stall=hangs), 0.5)
+    assert registry.link_of_hung(1, 1.0) == ("", 1)
+    registry.heard(0, NodeNews(round="2", steps=50), 0.6)
+    assert registry.link_of_hung(1, 1.0) is None
+    assert plain_job(registry, WORLD_RUNS)["why"] == ""
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -380,7 +384,7 @@ def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
     ]
     events = [event for part in [[peer], lost][::order] for event in part]
     forming = {"": {"stage": "forming", "closed": None, "here": 1, "nodes": 1}}
-    status = job(pace=NO_PACE, agents=book_of("").status(1.0), rendezvous=forming)
+    status = job(pace=NO_PACE, agents=registry_of("").status(1.0), rendezvous=forming)
     shown = seen(status, WORLD_RUNS, *events)
     assert (shown["state"], shown["failures"], shown["node_failures"]) == ("waiting", 1, 1)
     assert shown["incidents"][0]["text"] == "node birch was lost, and 1 more; waits"
@@ -388,9 +392,9 @@ def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
 
 
 def test_the_metrics_show_a_stalled_script_as_down():
-    book = book_of("")
-    book.heard(0, NodeNews(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5)
-    status = job(doors=[]) | {"summary": plain_job(book, WORLD_RUNS)}
+    registry = registry_of("")
+    registry.heard(0, NodeNews(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5)
+    status = job(doors=[]) | {"summary": plain_job(registry, WORLD_RUNS)}
     assert 'everstep_group_up{job="night",job_id="night",group=""} 0' in exposition(
         {"night": status}
     )

@@ -31,7 +31,7 @@ class Job(AgentStage):
     def do_look(self, name):
         """Its training thread asks for its next move."""
         replica = self.actors[name].replica
-        replica.book(replica.next_move(), self.now)
+        replica.choose_account(replica.next_move(), self.now)
 
     def do_restart(self, name, step="0"):
         """Its agent reports that it starts the group again."""

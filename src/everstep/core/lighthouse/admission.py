@@ -18,7 +18,7 @@ from everstep.core.lighthouse.state.eviction import evict_without_event
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import (
     Close,
     Effect,
@@ -60,7 +60,7 @@ class Admission:
         state: JobState,
         rounds: FailureRounds,
         proposer: Proposer,
-        workers: WorkerBook,
+        workers: WorkerRegistry,
         strangers: Strangers,
     ) -> None:
         self._strangers = strangers

@@ -30,7 +30,7 @@ from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Activity, Effect, Heartbeat, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     Ending,
@@ -78,14 +78,14 @@ class Completion:
     def __init__(
         self,
         state: JobState,
-        book: WorkerBook,
+        registry: WorkerRegistry,
         founding: Founding,
         clock: JobClock,
         end: JobEnd,
         incidents: Incidents,
     ) -> None:
         self._state = state
-        self._book = book
+        self._registry = registry
         self._founding = founding
         self._clock = clock
         self._end = end
@@ -148,7 +148,7 @@ class Completion:
         is_at_end = awaits_verdict or report.is_rerun or report.loop_ended_at is not None
         _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
-            self._book.given_up.pop(report.group, None)
+            self._registry.given_up.pop(report.group, None)
         if report.ending is Ending.NEVER_JOINED and not report.is_busy:
             self._never_joined.setdefault(link, now)
         else:
@@ -200,7 +200,7 @@ class Completion:
 
     def note_goodbye(self, peer: Peer) -> None:
         """Note that a member has left on purpose, with the state."""
-        agents = map(self._book.agent_of.get, peer.hello.workers)
+        agents = map(self._registry.agent_of.get, peer.hello.workers)
         if not any(agent in self._reports for agent in agents):
             self._has_unwatched_finisher = True
 
@@ -300,7 +300,7 @@ class Completion:
         reports = self._reports.values()
         needs_group_zero = any(report.needs_group_zero for report in reports)
         needed = [*mains, *[GROUP_ZERO] * needs_group_zero]
-        if given_up := next(filter(None, map(self._book.given_up.get, needed)), None):
+        if given_up := next(filter(None, map(self._registry.given_up.get, needed)), None):
             why = f"{_UNFINISHED}: {given_up.cause}; {given_up.then}"
             return self._fail(self._clock.after_first_failure(JobFailure(why, given_up.exit_code)))
         if not all(report.may_rerun for report in reports):
@@ -317,7 +317,7 @@ class Completion:
             return self._fail(failure)
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
-        self._book.job_ended((), now)
+        self._registry.job_ended((), now)
         verdict = EndVerdict.RERUN_FROM_KEPT if groups_with_state else EndVerdict.RERUN_FROM_SAVED
         return out + self._tell_all(EndOrder(verdict, _UNFINISHED, closed_managers, step))
 
@@ -328,7 +328,7 @@ class Completion:
         is_job_running = self._state.has_holder()
         out: list[Effect] = []
         for link, since in list(self._never_joined.items()):
-            is_replacement = self._reports[link].is_restart or self._book.has_run_trained
+            is_replacement = self._reports[link].is_restart or self._registry.has_run_trained
             if is_replacement and (is_job_running or now >= since + OTHERS_EXIT_WITHIN_S):
                 verdict = EndVerdict.UNFINISHED
             elif not is_replacement or not self._busy:

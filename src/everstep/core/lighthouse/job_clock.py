@@ -31,7 +31,7 @@ import msgspec
 from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import FailedAttempt, WorkersFailed
 from everstep.core.restarts.frontier import Frontier, Position
@@ -119,10 +119,10 @@ class JobClock:
     """Follows the progress and the failures of one job. A heartbeat costs O(1)."""
 
     def __init__(
-        self, state: JobState, book: WorkerBook, founding: Founding, setup_hosts: SetupHosts
+        self, state: JobState, registry: WorkerRegistry, founding: Founding, setup_hosts: SetupHosts
     ) -> None:
         self._state = state
-        self._book = book
+        self._registry = registry
         self._founding = founding
         self._setup_hosts = setup_hosts
         # Heartbeats say only the job's step. Agents also know the loop and the epoch.
@@ -207,7 +207,7 @@ class JobClock:
         if self._of_main.repeats_mistake:
             reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
             return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)
-        has_failures = bool(self._failures or self._book.given_up)
+        has_failures = bool(self._failures or self._registry.given_up)
         if not has_failures or self._state.can_train():
             return None
         if self._stands_still_since is None:
@@ -255,7 +255,7 @@ class JobClock:
 
     def _judge_given_up(self) -> JobFailure | None:
         """End a job whose start needs a group that is no longer restarted (rule G16)."""
-        given_up = self._book.given_up
+        given_up = self._registry.given_up
         needed = self._needed_to_begin(given_up) if given_up else []
         if not needed or self._state.has_holder():
             return None
@@ -316,7 +316,9 @@ class JobClock:
         """Return the other groups that have an agent or a process here."""
         connected = (peer for peer in self._state.roster.peers() if peer.link is not None)
         with_process = (peer.member.replica_id for peer in connected)
-        return set(itertools.chain(self._book.group_of.values(), with_process)).difference(failing)
+        return set(itertools.chain(self._registry.group_of.values(), with_process)).difference(
+            failing
+        )
 
     def _min_replicas(self) -> int:
         connected = (peer for peer in self._state.roster.peers() if peer.link is not None)

@@ -49,7 +49,7 @@ from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.preemption import Preemption
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
-from everstep.core.lighthouse.overview import RecoveryBook, overview
+from everstep.core.lighthouse.overview import RecoveryTracker, overview
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.split_brain.twin_halt import TwinHalt
@@ -59,7 +59,7 @@ from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import is_busy_in_script
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.lighthouse.waits import waits
 from everstep.core.messages import (
     Activity,
@@ -83,7 +83,7 @@ from everstep.core.messages import (
 )
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.node_messages import FromAgent, WorkersFailed, WorkersRunning
-from everstep.core.status.books import Books
+from everstep.core.status.group_ledgers import GroupLedgers
 from everstep.core.status.pace import Pace, Stragglers
 from everstep.core.types import Cause, MemberId, QuorumId
 
@@ -149,7 +149,7 @@ class LighthouseMachine:
         self._proposer = Proposer(self._state)
         self._rounds = FailureRounds(self._state, self._proposer)
         self._founding = Founding(self._state)
-        self._workers = WorkerBook()
+        self._workers = WorkerRegistry()
         self._rivals = Rivals(self._state)
         self._twin_halt = TwinHalt(self._state)
         self._strangers = Strangers(self._state, self._rivals)
@@ -175,8 +175,8 @@ class LighthouseMachine:
         # These four only collect what people are shown of the job.
         self._pace = Pace()
         self._stragglers = Stragglers()
-        self._recoveries = RecoveryBook()
-        self._books = Books()
+        self._recoveries = RecoveryTracker()
+        self._ledgers = GroupLedgers()
         # When the job waits for a missing group, the lighthouse tells people why, and adds *advice*
         # on how to give that group up (operator_advice.py). Just after the lighthouse's start the
         # group may still connect, so the advice is withheld until this time.
@@ -404,7 +404,7 @@ class LighthouseMachine:
         begins_to_hold = beat.may_hold_joiners and not peer.heartbeat.may_hold_joiners
         peer.heartbeat = beat
         peer.is_away = beat.is_away
-        self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
+        self._ledgers.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
         # A Hello or a Ready says whether the member holds the training state. If the member gets
         # that state afterwards, the lighthouse learns of it only from a heartbeat.
         if beat.step > 0 and not beat.is_learner:
@@ -429,7 +429,7 @@ class LighthouseMachine:
         elif shows_pace and peer.left_history == state.quorums.history:
             self._current_pace().heard_from_leaver(beat, now)
         if shows_pace and beat.step:
-            self._books.note_step(peer.member.replica_id, beat.step)
+            self._ledgers.note_step(peer.member.replica_id, beat.step)
         out += self._incidents.lines.heard(beat.pause, now)
         is_in_quorum = peer.member in state.quorums.known_members
         out += self._recoveries.heard(peer.member, beat.recovery, is_in_quorum=is_in_quorum)
@@ -690,7 +690,7 @@ class LighthouseMachine:
         """Drop what the status shows of groups that others have replaced. They may still return."""
         self._forget_if_gone(p for p in self._roster.peers() if p.member.replica_id in groups)
         for group in groups:
-            self._books.forget(group)
+            self._ledgers.forget(group)
             self._admission.forget_group(group)
 
     def status(self, now: float) -> dict[str, object]:
@@ -701,8 +701,8 @@ class LighthouseMachine:
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
-            "ledger": self._books.status(),
-            "group_steps": self._books.steps(),
+            "ledger": self._ledgers.status(),
+            "group_steps": self._ledgers.steps(),
             "pauses": {str(key): s for key, s in self._incidents.lines.pauses.items()},
             "lighthouse_options": option_words(**self._config.options),
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups

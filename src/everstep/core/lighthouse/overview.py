@@ -4,7 +4,7 @@
 recovery. `LighthouseMachine.status` and lighthouse/jobs.py add the other entries. summary.py turns
 the whole raw status into what people are shown.
 
-A recovery is a joiner's fetch of the live state from other members, its donors. `RecoveryBook`
+A recovery is a joiner's fetch of the live state from other members, its donors. `RecoveryTracker`
 keeps each member's last recovery for `overview`, and makes the events that report its progress.
 """
 
@@ -29,7 +29,7 @@ COUNTER_EVENTS = (
 )
 
 
-class RecoveryBook:
+class RecoveryTracker:
     """Keeps each member's latest RecoveryReport from its heartbeats, and turns changes into events.
 
     A recovery makes a bounded number of events, whatever its donors do. There is one at its start,
@@ -135,7 +135,7 @@ def overview(
     state: JobState,
     roster: Roster,
     joiners: Collection[MemberId],
-    recoveries: RecoveryBook,
+    recoveries: RecoveryTracker,
     now: float,
 ) -> dict[str, object]:
     """Return the job's status as plain JSON values, with a row for each process that sent Hello."""

@@ -162,8 +162,8 @@ class ReplicaState:
 
         # -- What the heartbeats report.
         self.stopwatch = Stopwatch()
-        # The value of `self.round` at the most recent call of the method `book`.
-        self._round_booked = NO_ROUND
+        # The value of `self.round` at the most recent call of `choose_account`.
+        self._accounted_round = NO_ROUND
         self._fetch_reports = FetchReports()
 
     # ---- questions
@@ -517,17 +517,17 @@ class ReplicaState:
 
     # ---- how the member's time is counted
 
-    def book(self, move: Move, now: float) -> None:
+    def choose_account(self, move: Move, now: float) -> None:
         """Tell the stopwatch what this move's time counts as, such as training or waiting.
 
         The training thread calls this under the lock, before it makes the move.
         """
         # A whole failure round may have passed while the script computed. A new id in `self.round`
         # shows that.
-        is_new_round = self.round != self._round_booked
+        is_new_round = self.round != self._accounted_round
         if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
-        self._round_booked = self.round
+        self._accounted_round = self.round
         account = self._account_of(move)
         self.stopwatch.ledger.enter(account, now)
         if self.lineage is None:

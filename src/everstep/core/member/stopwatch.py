@@ -117,7 +117,7 @@ class Stopwatch:
             activity, since = self.doing
             # What the script has computed meanwhile is not lost.
             if activity not in SCRIPT_ACTIVITIES:
-                self.ledger.rebook(Account.DETECTING, since, now)
+                self.ledger.reassign(Account.DETECTING, since, now)
 
     def note_survival(self, round_id: FailureRound, now: float) -> None:
         """Note that the member trains again after `note_failure`, and measure its pause."""

@@ -5,7 +5,7 @@ summary.py calls `group_row` for each group that it lists. The functions here sh
     record   what the events have told of the group (group_tracker.py)
     job      the job's raw status, whose entries the header of summary.py explains
     member   the group's row in the raw status, or None if it is not connected
-    report   what the group's agents have reported (node_book.py)
+    report   what the group's agents have reported (node_registry.py)
 
 The text about what happens next is an `Advice` (advice.py): a tuple of text pieces. It is cut
 wherever a command in it needs options such as `--lighthouse`, which are inserted when it is shown:
@@ -159,7 +159,7 @@ def _overrides_if_stalled(
 
 
 def _agent_report(job: Job, name: str) -> Row:
-    """Return what the group's agents have reported (node_book.py), which may be nothing."""
+    """Return what the group's agents have reported (node_registry.py), which may be nothing."""
     report: Row = job.get("agents", {}).get("groups", {}).get(name, {})
     return report
 

@@ -1,7 +1,7 @@
 """Describes where in its script a job or a group has stalled, and whether that may be on purpose.
 
 Members report their current line of the script in heartbeats. For a script without a Manager, the
-agents report it (node_book.py).
+agents report it (node_registry.py).
 """
 
 from collections.abc import Mapping

@@ -8,7 +8,7 @@ from the events. The raw status, called `job` here, is what the lighthouse knows
 now. Its less obvious entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
-    agents    what the agents have reported (node_book.py)
+    agents    what the agents have reported (node_registry.py)
     pace      the job's step, speed, loss and checkpoints (core/status/pace.py)
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
@@ -31,7 +31,7 @@ from everstep.core.status.group_states import failed_if_without_nodes, known_sta
 from everstep.core.status.group_tracker import WELL_STATES, GroupRecord, GroupState, GroupTracker
 from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.loop_position import about_counts, about_replay
-from everstep.core.status.memory_book import about_memory
+from everstep.core.status.memory_status import about_memory
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 

@@ -246,7 +246,7 @@ class Recovery:
                 runtime.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
                 started_at = time.monotonic()
             # The machine sees the joiners in its plan, and so counts the time as waiting.
-            runtime.book_time()
+            runtime.choose_account()
             with runtime.parking:
                 self.transfers.wait_in_barrier()
         if summary:

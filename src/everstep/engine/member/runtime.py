@@ -562,10 +562,10 @@ class MemberRuntime:
             is_current = replica.quorum is not None and replica.quorum.id == quorum.id
             return replica.plan if is_current and not replica.is_frozen else None
 
-    def book_time(self) -> None:
+    def choose_account(self) -> None:
         """Let the machine choose the account to which the time from now on is added."""
         with self.changed:
-            self.timekeeper.book(self.replica.next_move())
+            self.timekeeper.choose_account(self.replica.next_move())
 
     def correct_start_step(self, claimed: Lineage, step: int) -> None:
         """Let the history that this member begins start at `step`, if its claim is still `claimed`.

@@ -58,14 +58,14 @@ class Timekeeper:
         self.stopwatch.mark(activity, time.monotonic())
         self._phases.mark(activity)
 
-    def book(self, move: Move) -> None:
+    def choose_account(self, move: Move) -> None:
         """Choose the account to which the time from now on is added.
 
         The account follows from `move`: what the member's state machine tells the thread to do
         next, such as a reduction or a recovery. Call this under `MemberRuntime.changed`, that
         machine's lock.
         """
-        self._replica.book(move, time.monotonic())
+        self._replica.choose_account(move, time.monotonic())
 
     def note_failure(self) -> None:
         """Note that a collective has failed, so that the wait for it does not count as training."""

@@ -424,7 +424,7 @@ class Stepper:
     def _next_move(self, is_reached: Callable[[Move], bool]) -> Move | _HandOver | None:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
-        self._timekeeper.book(move)
+        self._timekeeper.choose_account(move)
         # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must
         # make these moves, even if the attempt is decided or the group has left.
         units_due = self._units_to_hand_over()
@@ -495,7 +495,7 @@ class Stepper:
         if has_waited:
             self._timekeeper.mark(Activity.WAITING)
             with runtime.changed:
-                self._timekeeper.book(next_move)
+                self._timekeeper.choose_account(next_move)
 
     def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
         """Call `run`, and report a failure of its collectives to the machine instead of raising.

@@ -55,7 +55,7 @@ class LightningSaves(TrainerSaves):
             raise NotSaved
 
     def guard(self, callback: Any, share: Callable[[Outcome], object]) -> Callable[[], None]:
-        """Keep this ModelCheckpoint's files and books right. Return a function that undoes that.
+        """Keep this ModelCheckpoint's files and attributes right. Return a function to undo that.
 
         `share` passes a refusal on to the other groups, in place of an answer that they wait for.
         """
@@ -97,13 +97,13 @@ class LightningSaves(TrainerSaves):
         """Let the callback save, unless the weights have diverged. After a refusal it forgets that."""
         if self._save_if_diverged(callback):
             return
-        books = vars(callback) | {"best_k_models": copy.copy(callback.best_k_models)}
+        attributes = vars(callback) | {"best_k_models": copy.copy(callback.best_k_models)}
         was_in_callback = self._is_in_callback
         self._is_in_callback = True
         try:
             save()
         except NotSaved:
-            vars(callback).update(books)
+            vars(callback).update(attributes)
             self._refused_at[id(callback)] = self._trainer.global_step
         finally:
             self._is_in_callback = was_in_callback

@@ -68,10 +68,11 @@ class TrainerState:
             "copies_of_module": copies_of_module,
             "callbacks": self._those_that_travel(callbacks),
             # A checkpoint lacks the rest, since the ranks of Lightning's DDP never part.
+            # "books" has the attributes of callbacks that their own state lacks.
             "books": {
-                str(number): books
+                str(number): attributes
                 for number, callback in enumerate(trainer.callbacks)
-                if (books := stock.books_of(callback))
+                if (attributes := stock.extra_attributes_of(callback))
             },
             "metrics": metrics_of(trainer),
             "versions": [logger.version for logger in trainer.loggers],
@@ -112,8 +113,8 @@ class TrainerState:
         trainer = self._trainer
         for logger, version in zip(trainer.loggers, state["versions"], strict=True):
             stock.set_version(logger, version)
-        for number, books in state["books"].items():
-            vars(trainer.callbacks[int(number)]).update(books)
+        for number, attributes in state["books"].items():
+            vars(trainer.callbacks[int(number)]).update(attributes)
         # When a job resumes, all groups read one checkpoint, and then get the first group's state.
         # Some callbacks cannot yet give back what they have read.
         has_same_checkpoint = not state["has_begun"] and state["step"] == trainer.global_step > 0

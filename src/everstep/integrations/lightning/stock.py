@@ -34,7 +34,7 @@ _LOTTERY_TICKET = (
     "will differ from the others, and fail. Pass use_lottery_ticket_hypothesis=False"
 )
 # A ModelCheckpoint decides by these too, and they are not among what it loads.
-_BOOKS = (
+_EXTRA_ATTRIBUTES = (
     "dirpath",
     "_last_global_step_saved",
     "_last_checkpoint_saved",
@@ -83,12 +83,14 @@ def add_masks(trainer: Any) -> None:
                 prune.identity(module, name)  # type: ignore[no-untyped-call]
 
 
-def books_of(callback: Any) -> dict[str, object]:
+def extra_attributes_of(callback: Any) -> dict[str, object]:
     """Return the attributes that a returning group takes over, besides the callback's state."""
-    books = {name: vars(callback)[name] for name in _BOOKS if name in vars(callback)}
-    if books.get("dirpath") is not None:
-        books["dirpath"] = str(books["dirpath"])
-    return books
+    attributes = {
+        name: vars(callback)[name] for name in _EXTRA_ATTRIBUTES if name in vars(callback)
+    }
+    if attributes.get("dirpath") is not None:
+        attributes["dirpath"] = str(attributes["dirpath"])
+    return attributes
 
 
 def set_version(logger: Any, version: object) -> None:

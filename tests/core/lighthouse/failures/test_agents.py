@@ -7,7 +7,7 @@ from everstep.core.events import Publish
 from everstep.core.failure_detector import Doubt, FailureDetector, Suspicion
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.lighthouse.state.worker_book import KEPT_MAX, WorkerBook
+from everstep.core.lighthouse.state.worker_registry import KEPT_MAX, WorkerRegistry
 from everstep.core.messages import Close, Effect
 from everstep.core.rendezvous.node import ENDED_KEPT_MAX, NodeMachine
 from everstep.core.rendezvous.node_messages import NodeHello, NodeSpec, WorkerEnded, WorkersRunning
@@ -52,21 +52,21 @@ def test_a_node_keeps_a_bounded_number_of_ends() -> None:
 
 
 def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_fences() -> None:
-    book = WorkerBook()
+    registry = WorkerRegistry()
     for n in range(KEPT_MAX + 10):
-        book.condemn([f"c{n}"], "h")
-        assert book.ended(f"w{n}", "SIGKILL")
-    assert book.why_ended(["w0"]) == ""
-    assert book.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"
-    assert book.to_fence(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]
+        registry.condemn([f"c{n}"], "h")
+        assert registry.ended(f"w{n}", "SIGKILL")
+    assert registry.why_ended(["w0"]) == ""
+    assert registry.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"
+    assert registry.to_fence(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]
 
 
 def test_a_worker_whose_agent_is_back_on_another_link_outlives_the_end_of_the_first() -> None:
-    book = WorkerBook()
-    book.runs(1, ("w",))
-    book.runs(2, ("w",))
-    book.agent_gone(1)
-    assert book.agent_of["w"] == 2
+    registry = WorkerRegistry()
+    registry.runs(1, ("w",))
+    registry.runs(2, ("w",))
+    registry.agent_gone(1)
+    assert registry.agent_of["w"] == 2
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ An agent starts the workers of its node, and helps the lighthouse to tell who ha
   agent does not answer either, the member is suspected for its silence.
 
 An agent also kills the workers that the job has gone on without (fencing.py), and logs a line after
-each failure (incidents.py). worker_book.py records which agent runs which worker.
+each failure (incidents.py). worker_registry.py records which agent runs which worker.
 
 Agents speak of workers by name, and a name identifies one start of one process. A member's first
 message, Hello, lists the names of all its ranks. That is how a worker is traced to its member.
@@ -24,7 +24,7 @@ from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Close, Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     Fence,
@@ -73,7 +73,7 @@ class Agents:
         self,
         state: JobState,
         rounds: FailureRounds,
-        book: WorkerBook,
+        registry: WorkerRegistry,
         stuck: StuckMembers,
         incidents: Incidents,
     ) -> None:
@@ -81,7 +81,7 @@ class Agents:
         self._roster = state.roster
         self._detector = state.detector
         self._rounds = rounds
-        self._book = book
+        self._registry = registry
         self._stuck = stuck
         self._incidents = incidents
 
@@ -89,7 +89,7 @@ class Agents:
         if isinstance(message, WorkersFailed):
             self._incidents.note_failure(message)
             if message.exit_code:
-                self._book.given_up[message.group[:NAME_CHARS_MAX]] = message
+                self._registry.given_up[message.group[:NAME_CHARS_MAX]] = message
             # The group may have failed before it said Hello.
             self._state.ending.note_failure(message.group)
             return []
@@ -107,10 +107,10 @@ class Agents:
             return [Close(link, why)]
         match message:
             case WorkersRunning(workers):
-                self._book.runs(link, workers)
+                self._registry.runs(link, workers)
                 if message.end is not None:
-                    self._book.group_of[link] = message.end.group[:NAME_CHARS_MAX]
-                return fence_on_reconnect(self._state, self._book, workers)
+                    self._registry.group_of[link] = message.end.group[:NAME_CHARS_MAX]
+                return fence_on_reconnect(self._state, self._registry, workers)
             case WorkerEnded():
                 return self._worker_ended(message, now)
             case Vouched(worker, process_state):
@@ -119,13 +119,13 @@ class Agents:
     # ---- a worker has ended
 
     def _worker_ended(self, report: WorkerEnded, now: float) -> list[Effect]:
-        if not self._book.ended(report.worker, report.detail[:DETAIL_CHARS_MAX]):
+        if not self._registry.ended(report.worker, report.detail[:DETAIL_CHARS_MAX]):
             # The end of this worker was reported before.
             return []
         peer = self._roster.running_as(report.worker)
         fields: dict[str, object] = {
             "worker": report.worker,
-            "cause": self._book.why_ended([report.worker]),
+            "cause": self._registry.why_ended([report.worker]),
             "member": str(peer.member) if peer is not None else "none",
         }
         out: list[Effect] = [Log("worker ended", fields)]
@@ -139,7 +139,7 @@ class Agents:
             out += announce_death(self._state, peer.member, report.detail)
         # Even exit code 0 is a failure if the link has closed, since no Goodbye can come any more.
         if not report.is_clean or peer.link is None:
-            return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)
+            return out + self.fail(peer, self._registry.why_ended(peer.hello.workers), now)
         if len(peer.hello.workers) != 1:
             # One of several ranks has exited with 0. That needs no action: rank 0 says Goodbye.
             return out
@@ -170,7 +170,7 @@ class Agents:
         for member in state.return_deadlines:
             if member in state.quorums.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
-                why = self._book.why_ended([worker])
+                why = self._registry.why_ended([worker])
                 out = self._rounds.suspect(member, Cause.PROCESS_EXITED, why, now)
                 return out + self._rounds.try_grant(now)
         return []
@@ -201,7 +201,7 @@ class Agents:
         peer = self._roster.of(member)
         if peer is None or peer.has_said_goodbye:
             return None
-        return peer if self._book.why_ended(peer.hello.workers) else None
+        return peer if self._registry.why_ended(peer.hello.workers) else None
 
     # ---- a member is silent
 
@@ -215,7 +215,7 @@ class Agents:
             return []
         questions: list[Effect] = []
         for worker in peer.hello.workers:
-            agent_link = self._book.agent_of.get(worker)
+            agent_link = self._registry.agent_of.get(worker)
             if agent_link is None:
                 return []
             questions.append(SendToNodes(VouchFor(worker), (agent_link,)))
@@ -249,7 +249,9 @@ class Agents:
         silent_s = now - peer.heard_at
         if self._is_frozen(peer, silent_s, now):
             why = _FROZEN.format(seconds=silent_s)
-            agents = ((worker, self._book.agent_of.get(worker)) for worker in peer.hello.workers)
+            agents = (
+                (worker, self._registry.agent_of.get(worker)) for worker in peer.hello.workers
+            )
             return [SendToNodes(Fence(it, why), (link,)) for it, link in agents if link is not None]
         # If the member was computing or evaluating, assume that this activity goes on. Otherwise
         # assume that the member began to compute when it was last heard.

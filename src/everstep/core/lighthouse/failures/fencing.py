@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import Fence, VouchFor
 from everstep.core.types import Cause, Log, MemberId
@@ -24,18 +24,18 @@ SPARING_MARGIN_S = 10.0
 
 
 def fence_left_out(
-    state: JobState, book: WorkerBook, incidents: Incidents, now: float
+    state: JobState, registry: WorkerRegistry, incidents: Incidents, now: float
 ) -> list[Effect]:
     """Have agents kill the members that the last Grant left out, now or after a reprieve."""
-    overdue = book.end_reprieves(now)
-    out = _fence(book, book.condemn(overdue, state.quorums.history)) if overdue else []
+    overdue = registry.end_reprieves(now)
+    out = _fence(registry, registry.condemn(overdue, state.quorums.history)) if overdue else []
     for member, cause in state.suspicions.take_left_out().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
-        book.late_restarts.left_out.add(member.replica_id)
+        registry.late_restarts.left_out.add(member.replica_id)
         if cause in NOT_FENCED:
             continue
-        workers = _workers_to_kill(state, book, member)
+        workers = _workers_to_kill(state, registry, member)
         has_group_restarted = cause is Cause.SUPERSEDED
         if not has_group_restarted:
             # Tell people how the job has gone on while the group is away. If the agent of its node
@@ -43,15 +43,15 @@ def fence_left_out(
             incidents.note_how_others_went_on(member)
         stuck = state.suspicions.stuck.get(member)
         if cause is Cause.STUCK and stuck is not None and stuck.reprieve_s:
-            book.reprieve(workers, until=now + stuck.reprieve_s)
+            registry.reprieve(workers, until=now + stuck.reprieve_s)
             continue
-        # The book keeps the order to kill, in case an agent is not connected now.
-        living_workers = book.condemn(workers, state.quorums.history)
-        out += _fence(book, living_workers)
+        # The registry keeps the order to kill, in case an agent is not connected now.
+        living_workers = registry.condemn(workers, state.quorums.history)
+        out += _fence(registry, living_workers)
     return out
 
 
-def _workers_to_kill(state: JobState, book: WorkerBook, member: MemberId) -> list[str]:
+def _workers_to_kill(state: JobState, registry: WorkerRegistry, member: MemberId) -> list[str]:
     """Return the workers of a left-out member that must be killed.
 
     A worker that has since said Hello under a new incarnation is spared.
@@ -66,36 +66,38 @@ def _workers_to_kill(state: JobState, book: WorkerBook, member: MemberId) -> lis
     return [
         worker
         for worker in workers
-        if state.roster.running_as(worker) is None and worker in book.agent_of
+        if state.roster.running_as(worker) is None and worker in registry.agent_of
     ]
 
 
-def fence_on_reconnect(state: JobState, book: WorkerBook, workers: Iterable[str]) -> list[Effect]:
+def fence_on_reconnect(
+    state: JobState, registry: WorkerRegistry, workers: Iterable[str]
+) -> list[Effect]:
     """Tell a reconnected agent to kill the workers that the job has gone on without.
 
     The workers are spared if the members that went on have died since, because the job then
     needs the workers' state.
     """
-    condemned = book.to_fence(workers, state.quorums.history)
+    condemned = registry.to_fence(workers, state.quorums.history)
     if not condemned:
         return []
     job_needs_their_state = not state.quorums.ended and not state.has_holder()
-    return [] if job_needs_their_state else _fence(book, condemned)
+    return [] if job_needs_their_state else _fence(registry, condemned)
 
 
-def spare(book: WorkerBook, workers: Iterable[str], seconds: float) -> list[Effect]:
+def spare(registry: WorkerRegistry, workers: Iterable[str], seconds: float) -> list[Effect]:
     """Ask the agents not to kill these workers by learned limits, since the lighthouse will."""
     return [
-        SendToNodes(VouchFor(worker, seconds + SPARING_MARGIN_S), (book.agent_of[worker],))
+        SendToNodes(VouchFor(worker, seconds + SPARING_MARGIN_S), (registry.agent_of[worker],))
         for worker in workers
-        if worker in book.agent_of
+        if worker in registry.agent_of
     ]
 
 
-def _fence(book: WorkerBook, workers: Iterable[str]) -> list[Effect]:
+def _fence(registry: WorkerRegistry, workers: Iterable[str]) -> list[Effect]:
     out: list[Effect] = []
     for worker in workers:
-        link = book.agent_of.get(worker)
+        link = registry.agent_of.get(worker)
         if link is not None:
             out += [
                 SendToNodes(Fence(worker), (link,)),

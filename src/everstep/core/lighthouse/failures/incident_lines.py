@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, FailedRun, SendToNodes
 from everstep.core.pause import Pause, afterword, how_others_went_on
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
@@ -39,9 +39,9 @@ class Line(NamedTuple):
 class IncidentLines:
     """Keeps the lines in order. It needs no deadline, since the survivors' heartbeats drive it."""
 
-    def __init__(self, state: JobState, book: WorkerBook) -> None:
+    def __init__(self, state: JobState, registry: WorkerRegistry) -> None:
         self._state = state
-        self._book = book
+        self._registry = registry
         self._held: collections.deque[Line] = collections.deque()
         self._sent_without_pause: collections.deque[Line] = collections.deque(maxlen=KEPT_MAX)
         # The seconds for which each round has held up the first survivor to report it.
@@ -130,6 +130,6 @@ class IncidentLines:
 
     def _send(self, incident: Incident) -> Effect:
         self._sent += 1
-        # The book's `workers_of` has one key for each connected agent: that agent's link.
-        agent_links = tuple(self._book.workers_of.keys())
+        # The registry's `workers_of` has one key for each connected agent: that agent's link.
+        agent_links = tuple(self._registry.workers_of.keys())
         return SendToNodes(msgspec.structs.replace(incident, number=self._sent), agent_links)

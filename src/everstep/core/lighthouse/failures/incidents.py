@@ -21,7 +21,7 @@ from everstep.core.lighthouse.failures.incident_lines import IncidentLines, Line
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.operator_advice import awaited_groups
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.status.pace import Pace
@@ -49,15 +49,15 @@ class _Aftermath(NamedTuple):
 class Incidents:
     """Holds the reports of failures back until it is known what the other groups do."""
 
-    def __init__(self, state: JobState, book: WorkerBook) -> None:
+    def __init__(self, state: JobState, registry: WorkerRegistry) -> None:
         self._state = state
         self._roster = state.roster
-        self._book = book
+        self._registry = registry
         # These failures were reported, and have not been passed on to all agents yet.
         self._pending_failures: collections.deque[WorkersFailed] = collections.deque(
             maxlen=PENDING_FAILURES_MAX
         )
-        self.lines = IncidentLines(state, book)
+        self.lines = IncidentLines(state, registry)
         # This outlasts a history, since a start may die before it has told of its checkpoint.
         self._knows_checkpoint = False
         # The key is the failed group's name.
@@ -69,7 +69,7 @@ class Incidents:
 
     def note_failure(self, failed: WorkersFailed) -> None:
         """Keep an agent's report until `announce_failures` passes it on."""
-        self._book.has_run_trained |= failed.step > 0
+        self._registry.has_run_trained |= failed.step > 0
         self._pending_failures.append(failed)
 
     def note_how_others_went_on(self, member: MemberId) -> None:
@@ -83,11 +83,11 @@ class Incidents:
         worker_names = [name for name in self._state.workers_of(member) if name]
         if not worker_names:
             return
-        agent_of = self._book.agent_of
+        agent_of = self._registry.agent_of
         link = next((agent_of[name] for name in worker_names if name in agent_of), None)
         self._aftermaths[group] = _Aftermath(self._state.suspicions.granted_round, link)
         # No connected agent runs these workers, and no agent has reported their end.
-        is_agent_missing = link is None and not self._book.why_ended(worker_names)
+        is_agent_missing = link is None and not self._registry.why_ended(worker_names)
         if is_agent_missing and self._missing_agent_means_dead_node(member):
             self._report_node_lost(group)
 
@@ -106,7 +106,7 @@ class Incidents:
           the failover. successor.py keeps such members in `agent_not_heard_from`.
         """
         has_said_hello = self._roster.of(member) is not None
-        is_silent_since_failover = member in self._book.agent_not_heard_from
+        is_silent_since_failover = member in self._registry.agent_not_heard_from
         return has_said_hello or is_silent_since_failover
 
     def _report_node_lost(self, group: str) -> None:
@@ -176,7 +176,7 @@ class Incidents:
                 others_train=has_job_stepped and is_anybody_left and self._state.can_train(),
                 group=failed.group,
                 has_job_advanced=self._has_job_advanced_since_failure_of(failed.group),
-                has_job_trained=self._book.has_run_trained,
+                has_job_trained=self._registry.has_run_trained,
             )
             self.lines.add(Line(failed, incident, now, survived_round, about_others))
             out += self.lines.send_due(now)
@@ -193,7 +193,7 @@ class Incidents:
         ]
         self._pending_failures.clear()
         self._aftermaths.clear()
-        self._book.given_up.clear()
+        self._registry.given_up.clear()
         out: list[Effect] = []
         for failed in others:
             then = "no restart: the job ends" if failed.is_restarted else failed.then

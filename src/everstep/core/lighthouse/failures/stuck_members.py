@@ -19,7 +19,7 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import ProgressJudge
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Activity, Effect, Heartbeat, Probe, Send
 from everstep.core.types import Cause, MemberId
 
@@ -28,12 +28,12 @@ class StuckMembers:
     """Follows the members' progress, and notes in the JobState which of them are stuck."""
 
     def __init__(
-        self, state: JobState, rounds: FailureRounds, proposer: Proposer, book: WorkerBook
+        self, state: JobState, rounds: FailureRounds, proposer: Proposer, registry: WorkerRegistry
     ) -> None:
         self._state = state
         self._roster = state.roster
         self._rounds = rounds
-        self._book = book
+        self._registry = registry
         self._proposer = proposer
         self._progress = ProgressJudge(
             timeout_s=state.config.stuck_timeout_s,
@@ -77,7 +77,7 @@ class StuckMembers:
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
             kill_s = self._progress.take_charge(member)
-            return spare(self._book, peer.hello.workers, kill_s) if kill_s is not None else []
+            return spare(self._registry, peer.hello.workers, kill_s) if kill_s is not None else []
         if not peer.hello.takes_reprieve:
             stuck = msgspec.structs.replace(stuck, reprieve_s=0.0, why_killed=stuck.detail)
         state.suspicions.note_stuck(stuck)
@@ -85,7 +85,7 @@ class StuckMembers:
         if stuck.cause is Cause.STUCK:
             news += announce_death(state, member, "it hung", is_left_behind=stuck.reprieve_s > 0)
         if stuck.reprieve_s:
-            news += spare(self._book, peer.hello.workers, stuck.reprieve_s)
+            news += spare(self._registry, peer.hello.workers, stuck.reprieve_s)
         return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:

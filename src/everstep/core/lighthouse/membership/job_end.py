@@ -18,7 +18,7 @@ from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.membership.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import may_return
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, Refused
 from everstep.core.types import MemberId, OrderedSet, RefusalCode
 
@@ -28,7 +28,7 @@ ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group
 class JobEnd:
     """Decides when the job has ended, and then clears the shared JobState for a next history."""
 
-    def __init__(self, state: JobState, founding: Founding, workers: WorkerBook) -> None:
+    def __init__(self, state: JobState, founding: Founding, workers: WorkerRegistry) -> None:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
@@ -123,8 +123,9 @@ class JobEnd:
         finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
         # A group may have finished while the others trained on. It is no longer in `members`.
         earlier_finishers = state.ending.finished
-        # The worker book needs the finished groups to refuse restarts that come too late. Without
-        # `finishers` the job is only stopped, and the book gets no groups, not even earlier ones.
+        # The worker registry needs the finished groups to refuse restarts that come too late.
+        # Without `finishers` the job is only stopped, and the registry gets no groups, not even
+        # earlier ones.
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
         # The job is over, so refuse the joiners and members that still wait for the weights.
         # The exception is a joiner whose own group has finished: its script trains a second time.

@@ -12,7 +12,7 @@ import hashlib
 
 from everstep.core.lighthouse.membership.founding import JOB_FINISHED
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import AskSetupHost, Refused, SetupHost
 
 # A group asks every second, on a thread, however long its script takes.
@@ -22,7 +22,7 @@ ASKER_SILENT_S = 10.0
 class SetupHosts:
     """Knows the groups of one job that are in their setup, by their links."""
 
-    def __init__(self, state: JobState, workers: WorkerBook) -> None:
+    def __init__(self, state: JobState, workers: WorkerRegistry) -> None:
         self._state = state
         self._workers = workers
         # The first table is in the order of arrival, and the second in that of the latest request.

@@ -6,7 +6,7 @@ run must not. A *run* is one launch of the job, with all restarts of its groups.
 when its scripts do. Its run is over later, when the last agent that was connected then has gone.
 
 A process's agent shows to which run the process belongs. An agent is known by its link, which the
-WorkerBook (worker_book.py) looks up before it calls this file.
+WorkerRegistry (worker_registry.py) looks up before it calls this file.
 """
 
 from collections.abc import Iterable, Sequence, Set

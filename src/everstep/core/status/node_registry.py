@@ -1,8 +1,8 @@
 """Keeps what the agents of one job have reported for its status (node_news.py).
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
-each group has ended. NodeBook also tracks the links to each group's agents, to route an operator's
-orders. An agent has one link for each of its groups.
+each group has ended. NodeRegistry also tracks the links to each group's agents, to route an
+operator's orders. An agent has one link for each of its groups.
 
 A job may be started again under the same id after all its agents have gone. That begins a new
 *run*, and what was reported of the run before is forgotten.
@@ -22,7 +22,7 @@ from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.attempts import Attempts
-from everstep.core.status.memory_book import MemoryBook
+from everstep.core.status.memory_status import MemoryStatus
 from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 
@@ -62,7 +62,7 @@ class _Group:
     )
 
 
-class NodeBook:
+class NodeRegistry:
     """Follows the agents of one job. A report costs O(1), and times are on the monotonic clock."""
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class NodeBook:
         self._steps = 0
         self._earlier_steps = 0
         self._do_limits_differ = False
-        self._memory = MemoryBook()
+        self._memory = MemoryStatus()
         self._attempts = Attempts()
         # These links have reported attempts.
         self._attempt_links: set[int] = set()
@@ -135,7 +135,7 @@ class NodeBook:
     def _begin_run(self, launched: Launched) -> None:
         self._first_launch = launched
         self._groups.clear()
-        self._memory = MemoryBook()
+        self._memory = MemoryStatus()
         self._attempts = Attempts()
         self._ended_last = None
         self.is_stopped = False

@@ -32,7 +32,7 @@ class _Group:
         return tuple(map(sum, zip(self.earlier_ms, current_ms, strict=True)))
 
 
-class Books:
+class GroupLedgers:
     """Adds up the time of each group's processes, for the `ledger` in a job's status."""
 
     def __init__(self) -> None:

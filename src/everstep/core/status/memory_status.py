@@ -12,7 +12,7 @@ WARNINGS_MAX = 5
 TEXT_CHARS_MAX = 1000
 
 
-class MemoryBook:
+class MemoryStatus:
     """All nodes report the same, at slightly different times. Times are on the monotonic clock."""
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
 """Records which agent runs which worker, which workers have ended, and which must be killed.
 
 A worker is known by its name (`worker_name` in agents.py), and an agent by the number of its link.
-agents.py writes the agents' reports into the book, and fencing.py the orders to kill. admission.py
-consults it when a process says Hello.
+agents.py writes the agents' reports into the registry, and fencing.py the orders to kill.
+admission.py consults it when a process says Hello.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,7 +15,7 @@ from everstep.core.types import BoundedDict, MemberId
 KEPT_MAX = 10_000
 
 
-class WorkerBook:
+class WorkerRegistry:
     """The workers and agents of one job. Its size is bounded."""
 
     def __init__(self) -> None:
