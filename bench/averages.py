@@ -24,7 +24,7 @@ from throughput import PATIENCE_S, Step, Steps
 from workers.job import LOG_CHARS, Job
 
 import everstep as es
-from everstep.collectives.sockets import find_sockets, sever
+from everstep.collectives.sockets import find_sockets, shut_down
 
 REDUCTIONS_PER_STEP = 4
 STEPS_BETWEEN_FAULTS = 3
@@ -38,7 +38,7 @@ def cut_connections(*_: object) -> None:
     """Spare the link to the lighthouse, without which the group would be restarted."""
     spared = int(os.environ["EVERSTEP_LIGHTHOUSE"].rpartition(":")[2])
     connected = find_sockets(lambda ends: ends.remote is not None and ends.remote[1] != spared)
-    for duplicate in sever(connected, socket.SHUT_RDWR):
+    for duplicate in shut_down(connected, socket.SHUT_RDWR):
         duplicate.close()
 
 

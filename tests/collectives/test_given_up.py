@@ -1,4 +1,4 @@
-"""An operation that severing does not end: a debugger holds Gloo's threads, which so neither end nor fall asleep."""
+"""An operation that an abort does not end, because a debugger holds Gloo's threads."""
 
 import ctypes
 import os

@@ -435,7 +435,7 @@ def test_an_error_of_nccl_is_the_loss_of_a_peer(party: Callable[..., Party]) -> 
         members.do(0, reduced)
 
 
-def test_a_collective_that_outlives_its_timeout_severs_the_group(
+def test_a_collective_that_outlives_its_timeout_aborts_the_group(
     party: Callable[..., Party],
 ) -> None:
     members = party(2)

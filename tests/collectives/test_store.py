@@ -139,7 +139,7 @@ def test_a_member_that_leaves_before_all_have_come_is_named_to_the_others_early_
     second = Gathering(leaving, "k", 1, 3, b"")
     assert waiting.fileno() >= 0
     poll_missing(hosted, "k", [2])
-    leaving.sever()
+    leaving.shut_down()
     for ended in (first.end(), Gathering(late, "k", 2, 3, b"").end()):
         assert isinstance(ended.error, PeerLost)
         assert ended.error.peer == 1
@@ -168,20 +168,20 @@ def test_a_wait_for_members_that_do_not_come_names_them(hosted: HostedStore) -> 
     client.close()
 
 
-def test_a_wait_ends_at_once_when_severed_or_when_the_store_ends() -> None:
+def test_a_wait_ends_at_once_when_shut_down_or_when_the_store_ends() -> None:
     store = HostedStore()
-    severed, left_alone = client_of(store), client_of(store)
-    first = Gathering(severed, "k", 0, 3, b"")
+    interrupted, left_alone = client_of(store), client_of(store)
+    first = Gathering(interrupted, "k", 0, 3, b"")
     second = Gathering(left_alone, "l", 0, 3, b"")
     poll_missing(store, "k", [1, 2])
     poll_missing(store, "l", [1, 2])
-    severed.sever()
+    interrupted.shut_down()
     assert isinstance(first.end().error, PeerLost)
     store.close()
     assert isinstance(second.end().error, PeerLost)
-    for client in (severed, left_alone):
+    for client in (interrupted, left_alone):
         client.close()
-        client.sever()
+        client.shut_down()
 
 
 @pytest.mark.parametrize(
@@ -225,7 +225,7 @@ def test_what_is_remembered_of_broken_meetings_is_bounded(hosted: HostedStore) -
     client.close()
 
 
-def test_connecting_to_an_address_that_swallows_everything_ends_when_severed() -> None:
+def test_connecting_to_an_address_that_swallows_everything_ends_when_aborted() -> None:
     full = socket.create_server(("127.0.0.1", 0), backlog=0)
     fillers = [socket.socket() for _ in range(3)]
     try:
@@ -234,12 +234,12 @@ def test_connecting_to_an_address_that_swallows_everything_ends_when_severed() -
             filler.connect_ex(full.getsockname())
         asked: list[None] = []
 
-        def is_severed() -> bool:
+        def is_aborted() -> bool:
             asked.append(None)
             return len(asked) > 3
 
         with pytest.raises(StepInterrupted):
-            connect_store(full.getsockname(), is_severed)
+            connect_store(full.getsockname(), is_aborted)
     finally:
         for sock in (full, *fillers):
             sock.close()

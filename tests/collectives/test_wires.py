@@ -29,7 +29,7 @@ def eight():
 
 def leave_for_the_loss_of(rank, survivor):
     survivor.pass_on_loss(rank)
-    survivor.sever()
+    survivor.shut_down()
 
 
 @pytest.mark.parametrize("survivor", [4, 6], ids=["a caller", "a called member"])

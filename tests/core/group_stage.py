@@ -30,7 +30,7 @@ from everstep.core.member.replica_events import (
     UnitReduced,
 )
 from everstep.core.member.replica_state import ReplicaState
-from everstep.core.messages import Effect, Sever, Tell
+from everstep.core.messages import AbortCollectives, Effect, Tell
 from tests.core.stage import Actor, Stage, given
 
 BEAT_S = 0.1
@@ -259,8 +259,8 @@ class GroupStage(Stage):
                 case Tell(message):
                     follower.up.append(message)
                     self._write(f"{follower.name} -> {follower.leader.name}: {_said(message)}")
-                case Sever(up_to):
-                    self._write(f"{follower.name} severs {up_to}")
+                case AbortCollectives(up_to):
+                    self._write(f"{follower.name} aborts collectives of {up_to}")
 
     def _member_did(self, actor: Actor, effects: list[Effect]) -> None:
         super()._member_did(actor, effects)
@@ -299,9 +299,11 @@ def _said(message: object) -> str:
                 word for word in ("settled", "frozen", "in_doubt") if getattr(message, f"is_{word}")
             ]
             flags += ["has_left"] if message.has_left else []
-            severed = f", severed {message.severed}" if message.severed else ""
+            aborted_quorum = (
+                f", aborted quorum {message.aborted_quorum}" if message.aborted_quorum else ""
+            )
             units = f", given {message.units}" if message.units else ""
-            return f"{kind} {where}, attempt {message.attempt}{units}{severed} {' '.join(flags)}".rstrip()
+            return f"{kind} {where}, attempt {message.attempt}{units}{aborted_quorum} {' '.join(flags)}".rstrip()
         case Began(number, batch):
             return f"{kind} {number}: step {batch.step} attempt {batch.attempt}"
         case Decided(number, outcome):

@@ -37,6 +37,7 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import (
+    AbortCollectives,
     Activity,
     Close,
     Effect,
@@ -45,7 +46,6 @@ from everstep.core.messages import (
     LinkClosed,
     Persist,
     Send,
-    Sever,
     ToLighthouse,
     ToMember,
 )
@@ -412,8 +412,8 @@ class Stage:
                         self._write(f"{actor.name} -> {described(message)}")
                     if actor.link:
                         actor.up.append(message)  # type: ignore[arg-type]
-                case Sever(up_to):
-                    self._write(f"{actor.name} severs {up_to}")
+                case AbortCollectives(up_to):
+                    self._write(f"{actor.name} aborts collectives of {up_to}")
                 case Exit():
                     self._write(f"{actor.name} shows its stacks and exits")
                     self.do_kill(actor.name)

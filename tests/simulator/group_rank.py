@@ -29,7 +29,7 @@ class GroupRank(Trainer):
         self.has_left = False
         self._inbox: deque[Callable[[], None]] = deque()
         self._issued_in: QuorumId | None = None  # the quorum of its newest collective, or recovery
-        self._severed: QuorumId | None = None
+        self._aborted_quorum: QuorumId | None = None
 
     # ---- the group
 
@@ -69,9 +69,9 @@ class GroupRank(Trainer):
                 self._busy = None
             self.feed(CollectiveFailed(quorum.id, peer, "spurious"))
 
-    def _sever(self, up_to: QuorumId) -> None:
+    def _abort_collectives(self, up_to: QuorumId) -> None:
         self._world.leave_quorums(self, up_to)
-        self._severed = up_to
+        self._aborted_quorum = up_to
         if self._waits_in is not None and self._waits_in <= up_to:
             self._busy = None
 

@@ -1,7 +1,8 @@
 """The virtual world's clock, links and collectives.
 
 Links are FIFO with random delays, reordered only across links. A collective completes for each member by itself, some
-time after the last one issued it; a member that dies or severs before that leaves the others with an error, or hanging.
+time after the last one issued it; a member that dies or aborts it before that leaves the others
+with an error, or hanging.
 
 A *kernel* is a collective on GPUs. A member that aborts one may make it end normally, with rubbish, on other members.
 """
@@ -240,7 +241,7 @@ class Collectives:
             done(operation.result)
 
     def _fail(self, operation: Operation, members: Sequence[MemberId]) -> None:
-        """Neighbours of the member that is gone get an error, the others hang until somebody severs them."""
+        """Neighbours of the member that is gone get an error, the others hang until their collectives are aborted."""
         for member in members:
             if operation.has_failed and self._rng.random() < 0.3:
                 continue
@@ -280,7 +281,7 @@ class Collectives:
             )
 
     def leave(self, meeting: Meeting, member: MemberId) -> None:
-        """`member` died, or severed this quorum: what it has not completed ends; the others may or may not notice."""
+        """`member` died, or aborted this quorum: what it has not completed ends; the others may or may not notice."""
         self._gone.setdefault(meeting, {})[member] = None
         for operation in list(self._operations.get(meeting, {}).values()):
             # A result that is there already may still reach the thread that waits for it, after the freeze (L7).

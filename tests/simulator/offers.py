@@ -34,7 +34,7 @@ class Seen:
 
 
 class Transfer:
-    """One fetch, from all donors of `move`; it ends when the joiner's training thread is severed from it."""
+    """One fetch, from all donors of `move`; it ends when the joiner aborts its collectives."""
 
     def __init__(
         self, joiner: "Trainer", world: "World", move: Recover, then: Callable[[Weights], None]

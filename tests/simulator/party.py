@@ -13,7 +13,7 @@ from everstep.core.member.replica_events import (
     ReadyToJoin,
     ReplicaEvent,
 )
-from everstep.core.messages import Effect, Exit, Send, Sever, Tell, ToMember
+from everstep.core.messages import AbortCollectives, Effect, Exit, Send, Tell, ToMember
 from everstep.core.types import Log, QuorumId
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.network import Channel
@@ -170,8 +170,8 @@ class Party(abc.ABC):
                     link, up = self._link, self._up
                     if link is not None and up is not None:
                         up.send(lambda m=message, k=link: self._world.lighthouse.message(k, m))  # type: ignore[misc]
-                case Sever(up_to):
-                    self._sever(up_to)
+                case AbortCollectives(up_to):
+                    self._abort_collectives(up_to)
                 case Exit():
                     self._world.exited(self)
                 case Log():
@@ -254,5 +254,5 @@ class Party(abc.ABC):
         """Go on as far as the machine lets it."""
 
     @abc.abstractmethod
-    def _sever(self, up_to: QuorumId) -> None:
+    def _abort_collectives(self, up_to: QuorumId) -> None:
         """Every collective of these quorums, and a transfer in one, ends for this process."""

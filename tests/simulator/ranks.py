@@ -154,7 +154,9 @@ class RankParty(GroupRank):
     def _apply(self) -> None:
         """Having let go of those who served it, or lost them."""
         quorum, self._meets_in = self._meets_in, None
-        if quorum is not None and (self._severed is None or self._severed < quorum.id):
+        if quorum is not None and (
+            self._aborted_quorum is None or self._aborted_quorum < quorum.id
+        ):
             self._mark(Activity.RECOVERING)
             self._issue(quorum, "meet", None, lambda _: self._advance())
             return

@@ -85,7 +85,7 @@ class Trainer(Party):
     def _mark(self, activity: Activity) -> None:
         self.replica.stopwatch.mark(activity, self._world.now)
 
-    def _sever(self, up_to: QuorumId) -> None:
+    def _abort_collectives(self, up_to: QuorumId) -> None:
         self._world.leave_quorums(self, up_to)
         if self._busy is not None and self._busy[0] != "compute":
             self._busy = None

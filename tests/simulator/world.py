@@ -239,7 +239,7 @@ class World:
         self._by_member[member, party.rank] = party
 
     def leave_quorums(self, party: Party, up_to: QuorumId | None) -> None:
-        """The process severs its collectives of every quorum up to this one, or died (None)."""
+        """The process aborts its collectives of every quorum up to this one, or died (None)."""
         joined = self._quorums.get(party.name, {})
         for meeting in [m for m in joined if up_to is None or m[0] <= up_to]:
             self._collectives[party.rank].leave(meeting, joined.pop(meeting))

@@ -27,7 +27,7 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
             raise LocalProtocolError(
                 f"quorum {membership.quorum_id} does not follow {self.quorum_id}"
             )
-        self._raise_if_severed(membership.quorum_id)
+        self._raise_if_aborted(membership.quorum_id)
         self._membership = membership
         return [payload]
 
@@ -39,7 +39,7 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
         pass
 
     def allreduce(self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "") -> Work:
-        self._raise_if_severed(self.quorum_id)
+        self._raise_if_aborted(self.quorum_id)
         return _DONE
 
     @property
@@ -49,7 +49,7 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
     def close(self) -> None:
         self._is_closed = True
 
-    def _raise_if_severed(self, quorum_id: QuorumId | None) -> None:
+    def _raise_if_aborted(self, quorum_id: QuorumId | None) -> None:
         if self._is_closed:
             raise StepInterrupted("the process group is closed")
         if quorum_id is None:

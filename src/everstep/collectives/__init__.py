@@ -6,9 +6,9 @@ in which a group ends.
 - A *group* here is a communicator between one quorum's members, not a replica group.
 - A *payload* is the bytes that a member passes to `configure`, to tell the other members.
 - A *vote* is a MIN-reduction of a few integers, by which the members agree on a step.
-- To *sever* a socket is to call `shutdown()` on it, which wakes every thread that is blocked on it.
-- An operation is *stuck* if even that does not wake it, so that it sleeps until its timeout. It is
-  then *given up*: it keeps its tensor, and the member goes on without waiting for it.
+- An operation is *stuck* if even a `shutdown()` of its sockets does not wake it, so that it sleeps
+  until its timeout. It is then *given up*: it keeps its tensor, and the member goes on without
+  waiting for it.
 """
 
 import torch

@@ -15,11 +15,11 @@ A group ends in stages (quorum_group.py):
     drain        the caller waits until those operations have ended
     take_down    the group's threads and descriptors are freed
 
-Gloo's own abort does nothing. So we cut a group by *severing* its sockets: we call `shutdown()`
-on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
-the sockets.
+Gloo's own abort does nothing. So we cut a group by calling `shutdown()` on the receiving side of
+its sockets, which wakes the threads that wait on them. gloo_sockets.py finds and shuts down the
+sockets.
 
-Even severing does not wake every operation. A stuck one sleeps until its own timeout
+Even that does not wake every operation. A stuck one sleeps until its own timeout
 (gloo_work.py).
 """
 
@@ -47,8 +47,8 @@ from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost
 from everstep.net.interfaces import route_to
 
-# When its sockets are severed, an operation usually fails within milliseconds. An operation that is
-# still running after this time counts as stuck, and is given up.
+# When its sockets are shut down, an operation usually fails within milliseconds. An operation that
+# is still running after this time counts as stuck, and is given up.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
@@ -184,7 +184,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         """Make a lazy group connect to these ranks, by a tiny operation that needs them all.
 
         So an operation on a caller's tensor uses only connections that are known and can be
-        severed.
+        shut down.
         """
 
         def cut_new_connections() -> None:
@@ -212,13 +212,13 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return self.failure() if _is_transport_error(error) else RuntimeError(error)
 
     def cut(self, *, is_idle: bool = False) -> None:
-        """Sever the sockets of a condemned group.
+        """Shut down the sockets of a condemned group.
 
         A group that is being built opens more sockets, so the caller must call `cut` again until
         `build_ended` is set.
 
         The peers keep sending until they learn of the abort. A closed socket would answer them with
-        a reset, which can leave their send stuck. So the severed sockets stay open for a moment,
+        a reset, which can leave their send stuck. So the sockets stay open for a moment,
         until the *linger timer* closes them.
 
         If no operation is pending, pass `is_idle=True` to close the sockets at once instead.
@@ -226,14 +226,14 @@ class GlooGroup(QuorumGroup[GlooWork]):
         with self._cut_lock:
             self._first_cut_at = self._first_cut_at or time.monotonic()
             if self.wires is not None:
-                self.wires.sever()
-            self._sockets.sever_all()
+                self.wires.shut_down()
+            self._sockets.shut_down_all()
             if self._store_client is not None:
-                self._store_client.sever()
+                self._store_client.shut_down()
             if is_idle:
-                self._sockets.close_severed()
+                self._sockets.close_duplicates()
             else:
-                self._sockets.close_severed_later(HELPER_NAME)
+                self._sockets.close_duplicates_later(HELPER_NAME)
 
     def check_connections(self) -> None:
         """Condemn and cut the whole group if a connection has ended, here or at another member.
@@ -301,7 +301,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             linger = self._sockets.linger_timer
         if linger is not None:
             linger.join()
-        self._sockets.close_severed()
+        self._sockets.close_duplicates()
         running = (pending.running_work() for pending in tuple(self._pending))
         stuck = [work for work in running if work is not None]
         with self._cut_lock:

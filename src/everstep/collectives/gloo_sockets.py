@@ -1,4 +1,4 @@
-"""Finds, watches and severs the sockets of one Gloo group, for the GlooGroup in gloo.py.
+"""Finds, watches and shuts down the sockets of one Gloo group, for the GlooGroup in gloo.py.
 
 torch does not expose the sockets, so we have to find them. Each group listens on a port of its
 own, and the members exchange these ports before they connect. Every connection of the group was
@@ -23,13 +23,13 @@ from everstep.collectives.sockets import (
     is_open,
     knock,
     open_and_identify,
-    sever,
+    shut_down,
 )
 from everstep.collectives.torch_private import backends
 from everstep.core.types import Address
 from everstep.errors import ConfigError
 
-# Severing shuts down only the receiving side of a socket. The connection is kept open for this long
+# An abort shuts down only the receiving side of a socket. The connection is kept open for this long
 # afterwards, because peers keep sending until they learn of the abort. A closed connection would
 # answer them with a reset, which can leave their send stuck.
 LINGER_S = 0.1
@@ -51,10 +51,10 @@ class GlooSockets:
     """The listener and the connections of one Gloo group.
 
     The group's build calls `listen` and sets `rank_by_address`. Gloo opens connections only between
-    `expect_connections` and `record_connections`. Meanwhile, `sever_all` and `fds` search the whole
-    process for them.
+    `expect_connections` and `record_connections`. Meanwhile, `shut_down_all` and `fds` search the
+    whole process for them.
 
-    Only one thread at a time may call `sever_all` and `close_severed_later`.
+    Only one thread at a time may call `shut_down_all` and `close_duplicates_later`.
     """
 
     def __init__(self) -> None:
@@ -74,9 +74,9 @@ class GlooSockets:
         self._first_seen_closed_at: float | None = None
 
         self._has_knocked = False
-        self._severed_inodes: set[int] = set()
-        # A `dup()` of each severed socket. It keeps the connection open even if Gloo closes its own
-        # descriptor. `linger_timer` closes the duplicates after LINGER_S.
+        self._shut_down_inodes: set[int] = set()
+        # A `dup()` of each socket that was shut down. It keeps the connection open even if Gloo
+        # closes its own descriptor. `linger_timer` closes the duplicates after LINGER_S.
         self._duplicates: list[socket.socket] = []
         self.linger_timer: threading.Timer | None = None
 
@@ -144,16 +144,16 @@ class GlooSockets:
             return False
         return now - self._first_seen_closed_at >= grace_s
 
-    def sever_all(self) -> None:
-        """Sever every connection. Each stays open until `close_severed` is called."""
+    def shut_down_all(self) -> None:
+        """Shut down every connection. Each stays open until `close_duplicates` is called."""
         # A search also finds the duplicates of earlier calls, which must not be duplicated again.
-        new = [it for it in self._current_connections() if it.inode not in self._severed_inodes]
-        self._severed_inodes.update(opened.inode for opened in new)
-        self._duplicates += sever(new)
+        new = [it for it in self._current_connections() if it.inode not in self._shut_down_inodes]
+        self._shut_down_inodes.update(opened.inode for opened in new)
+        self._duplicates += shut_down(new)
         self._knock_once()
 
     def _knock_once(self) -> None:
-        """Wake Gloo if it waits for its peers to connect, and so has no socket to sever."""
+        """Wake Gloo if it waits for its peers to connect, and so has no socket to shut down."""
         if self.listen_address is not None and self._expected_ranks and not self._has_knocked:
             self._has_knocked = True
             # Connect to our own listener as each peer, and disconnect. Gloo takes them for dead.
@@ -164,8 +164,8 @@ class GlooSockets:
 
         In two cases Gloo's thread must not hear of its sockets any more:
 
-        - The group `is_stuck`, and lives on. A severed socket is always readable, so that thread
-          would use a whole core.
+        - The group `is_stuck`, and lives on. After its shutdown a socket is always readable, so
+          that thread would use a whole core.
         - The device is lazy. While its group is freed, Gloo closes an ended connection without
           taking it out of the epoll. If a duplicate is open anywhere, the epoll reports it again,
           and Gloo ends the process (`state_ <= CONNECTED` in pair.cc, torch 2.13).
@@ -176,20 +176,20 @@ class GlooSockets:
         self._expected_ranks = ()
         self.device = None
 
-    def close_severed(self) -> None:
+    def close_duplicates(self) -> None:
         while self._duplicates:
             self._duplicates.pop().close()
 
-    def close_severed_later(self, thread_name: str) -> None:
-        """Have a timer call `close_severed` after LINGER_S, unless one was started before."""
+    def close_duplicates_later(self, thread_name: str) -> None:
+        """Have a timer call `close_duplicates` after LINGER_S, unless one was started before."""
         if self._duplicates and self.linger_timer is None:
-            linger = threading.Timer(LINGER_S, self.close_severed)
+            linger = threading.Timer(LINGER_S, self.close_duplicates)
             linger.daemon = True
             linger.name = thread_name
             try:
                 linger.start()
             except RuntimeError:
                 # Some Python versions start no threads in an `atexit` handler.
-                self.close_severed()
+                self.close_duplicates()
             else:
                 self.linger_timer = linger

@@ -247,9 +247,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def cut(self) -> None:
         if self._store_client is not None:
             # A build may be waiting for the store.
-            self._store_client.sever()
+            self._store_client.shut_down()
         if self.wires is not None:
-            self.wires.sever()
+            self.wires.shut_down()
         # NCCL's abort is slow, and `cut` must not wait. So start a thread for it, unless there is
         # nothing to abort yet, or the abort is over or under way.
         if self._nccl is None or self._abort_done.is_set() or self._abort_lock.locked():

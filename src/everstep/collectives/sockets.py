@@ -1,11 +1,11 @@
-"""Finds this process's TCP sockets through /proc, and severs some of them. It needs Linux.
+"""Finds this process's TCP sockets through /proc, and shuts down some of them. It needs Linux.
 
 torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
 the local and the remote address. It is remembered by descriptor and inode, because the descriptor
 alone may have been reused for another file.
 
 To inspect a socket we `dup()` it, and close the duplicate at once. An open duplicate would delay
-the FIN by which a peer learns that the connection has ended. Only `sever` wants that delay.
+the FIN by which a peer learns that the connection has ended. Only `shut_down` wants that delay.
 """
 
 import contextlib
@@ -113,7 +113,7 @@ def is_open(opened: OpenSocket) -> bool:
         return False
 
 
-def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
+def shut_down(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
     """Shut down each connected socket, so that whoever waits on it wakes at once.
 
     By default only the receiving side is shut down. Return duplicates of the sockets.
@@ -124,26 +124,26 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 
     Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
-    severed = []
+    duplicates = []
     for opened in sockets:
         sock = _duplicate(opened)
         if sock is not None:
             try:
                 sock.getpeername()  # raises unless the socket is connected
                 sock.shutdown(how)
-                severed.append(sock)
+                duplicates.append(sock)
             except OSError:
                 # The socket listens, or the peer has reset it.
                 sock.close()
-    return severed
+    return duplicates
 
 
 def knock(listener: Address, ranks: Iterable[int]) -> None:
     """Wake Gloo by connecting to our own Gloo listener, posing as peers that will never connect.
 
-    While Gloo waits for a peer to connect, there is no socket to sever. Gloo recognises a peer by
-    the first number that the peer sends, which is its rank. So for each of `ranks` we connect, send
-    the rank and disconnect. Gloo concludes that this peer has died.
+    While Gloo waits for a peer to connect, there is no socket to shut down. Gloo recognises a peer
+    by the first number that the peer sends, which is its rank. So for each of `ranks` we connect,
+    send the rank and disconnect. Gloo concludes that this peer has died.
     """
     for rank in ranks:
         with contextlib.suppress(OSError):

@@ -270,7 +270,7 @@ _reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 class StoreClient:
-    """A member's connection to a store. One thread at a time uses it, but any may call `sever`.
+    """A member's connection to a store. One thread at a time uses it, but any may call `shut_down`.
 
     The values, such as the addresses where Gloo listens, are signed with the job token. So the
     store can pass them on, but cannot change them.
@@ -279,7 +279,8 @@ class StoreClient:
     def __init__(self, sock: socket.socket, token: bytes = b"") -> None:
         self._sock = sock
         self._token = token
-        # The lock keeps `sever` from using a closed descriptor, which may be another file's by now.
+        # The lock keeps `shut_down` from using a closed descriptor, which may be another file's by
+        # now.
         self._lock = threading.Lock()
         self._is_closed = False
 
@@ -392,7 +393,7 @@ class StoreClient:
         except NotProven as error:
             raise PeerLost(f"the store sent a value with a wrong signature: {error}") from None
 
-    def sever(self) -> None:
+    def shut_down(self) -> None:
         """End the connection: whoever waits for an answer gets PeerLost at once."""
         with self._lock:
             if not self._is_closed:

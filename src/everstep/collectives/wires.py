@@ -93,7 +93,7 @@ class Wires:
     """One member's connections for the votes of one quorum.
 
     There is an outgoing and an incoming connection for each hop. One thread at a time uses them,
-    but any thread may `sever` them (shut them down).
+    but any thread may call `shut_down`.
     """
 
     def __init__(self, membership: Membership) -> None:
@@ -101,13 +101,13 @@ class Wires:
         self.hops = (membership.size - 1).bit_length()  # ceil(log2(size))
         self.outgoing: list[socket.socket] = []
         self.incoming: list[socket.socket | None] = [None] * self.hops
-        self.is_severed = False
+        self.is_shut_down = False
         # The number of operations so far. Each `exchange` adds 1. Before a reduction over Gloo or
         # NCCL, votes.py normally runs an exchange to check that all members issue the same one. If
         # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
         self._news = b""
-        # Keeps `sever` from writing the news into the middle of a frame.
+        # Keeps `shut_down` from writing the news into the middle of a frame.
         self._write_lock = threading.Lock()
         self._own_port = VotePort()
         self._ports: Mapping[int, VotePort] = {}
@@ -135,13 +135,13 @@ class Wires:
                 fds.append(endpoint.fileno())
         return [fd for fd in fds if fd >= 0]
 
-    def sever(self) -> None:
+    def shut_down(self) -> None:
         """Make every wait on the connections fail.
 
         The sockets are shut down but not closed. Another thread may be using them, and the
         descriptor of a closed socket may be reused.
         """
-        self.is_severed = True
+        self.is_shut_down = True
         if self._news and self._write_lock.acquire(blocking=False):
             for outgoing in self.outgoing:
                 with contextlib.suppress(OSError):
@@ -200,8 +200,8 @@ class Wires:
         return rank if 0 <= rank < self.membership.size else None
 
     def check(self) -> None:
-        """Raise StepInterrupted if the wires have been severed."""
-        if self.is_severed:
+        """Raise StepInterrupted if the wires have been shut down."""
+        if self.is_shut_down:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
     def open(self, host: str, secret: bytes = b"") -> VotePort:
@@ -217,7 +217,7 @@ class Wires:
         """Make all connections at once: each member calls some others, and is called by some.
 
         `members` has the result of `open` for each of `called_ranks`. Raise StepInterrupted if the
-        wires are severed, and PeerLost if a connection fails or takes over CONNECT_TIMEOUT_S.
+        wires are shut down, and PeerLost if a connection fails or takes over CONNECT_TIMEOUT_S.
         """
         self._ports = members
         (listener,) = self._connecting
@@ -255,7 +255,7 @@ class Wires:
         self._connecting = []
         for sock in self.outgoing:
             _set_blocking_with_timeout(sock, me.timeout_s)
-        # A `sever` since the last check may have missed some of the sockets.
+        # A call of `shut_down` since the last check may have missed some of the sockets.
         self.check()
 
     def connect_beside(self, other: "Wires") -> None:
@@ -309,8 +309,8 @@ class Wires:
         All members pass the same amount of content. The result has this rank's content first, then
         the previous rank's, and so on. With `is_patient` the wait for the others has no timeout.
 
-        Raise StepInterrupted if the wires are severed, and PeerLost if a connection fails or times
-        out. All members raise OperationsDiffer if they have counted different numbers of
+        Raise StepInterrupted if the wires are shut down, and PeerLost if a connection fails or
+        times out. All members raise OperationsDiffer if they have counted different numbers of
         operations, or pass different names as `what`.
         """
         self.operations += 1
@@ -438,7 +438,7 @@ class Wires:
         return data
 
     def _connection_error(self, peer: int | None, error: OSError) -> StepInterrupted:
-        """Return PeerLost for a failed connection. After our own `sever`, raise StepInterrupted."""
+        """Return PeerLost for a failed connection. After `shut_down`, raise StepInterrupted."""
         self.check()
         # Other members may have got through this exchange, and wait in the next reduction.
         self.pass_on_loss(peer)

@@ -559,7 +559,7 @@ class SendToNodes(msgspec.Struct, frozen=True):
     links: tuple[int, ...]
 
 
-class Sever(msgspec.Struct, frozen=True):
+class AbortCollectives(msgspec.Struct, frozen=True):
     """Abort at once all of the member's collectives in quorum `up_to` and in earlier quorums.
 
     Any thread may do this.
@@ -659,7 +659,7 @@ class Tell(msgspec.Struct, frozen=True):
     message: object
 
 
-Effect = Send | SendToNodes | Sever | Exit | Close | Persist | Log | Publish | Tell
+Effect = Send | SendToNodes | AbortCollectives | Exit | Close | Persist | Log | Publish | Tell
 
 
 def members_diff(new: Quorum, base: Quorum) -> MembersChange:

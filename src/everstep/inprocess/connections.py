@@ -1,8 +1,8 @@
 """Shuts down the sockets on which an `es.restartable` function is blocked, so that it raises.
 
 A signal interrupts neither a collective nor a wait on a TCPStore. But both fail once their sockets
-are *cut*. To cut a socket, `sever` calls `shutdown()`, by default for the receiving side only. The
-socket is not closed, so its peer can still send. interrupt.py decides when to cut.
+are *cut*. To cut a socket, `shut_down` calls `shutdown()`, by default for the receiving side only.
+The socket is not closed, so its peer can still send. interrupt.py decides when to cut.
 """
 
 import logging
@@ -18,7 +18,7 @@ from everstep.collectives.sockets import (
     find_sockets,
     knock,
     open_sockets,
-    sever,
+    shut_down,
 )
 from everstep.collectives.torch_private.script_groups import abort_nccl_groups
 from everstep.collectives.torch_private.script_stores import reconnect_store
@@ -125,7 +125,7 @@ class Connections:
     def _cut(self, sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> None:
         new = [opened for opened in sockets if opened.inode not in self._cut_inodes]
         self._cut_inodes |= {opened.inode for opened in new}
-        self._duplicates += sever(new, how)
+        self._duplicates += shut_down(new, how)
 
 
 def _leads_to(ports: set[int]) -> Callable[[Ends], bool]:

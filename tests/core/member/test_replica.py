@@ -29,6 +29,7 @@ from everstep.core.messages import (
     LEFT_WITHOUT_ERROR,
     LOADING,
     MODEL,
+    AbortCollectives,
     Activity,
     Adopted,
     Diverged,
@@ -38,7 +39,6 @@ from everstep.core.messages import (
     Notice,
     Ready,
     Refused,
-    Sever,
     Switch,
     Tell,
     ToMember,
@@ -206,7 +206,9 @@ def test_t4_a_proposal_that_all_voted_for_is_adopted_whatever_the_vote_says(is_o
     replica.cast_vote(OK if is_ok else NO)
     effects = replica.tell(VoteEnded(FIRST.id, is_ok, GROWN.id, GROWN.id))
     assert sent(effects) == [Adopted(GROWN.id, has_joiners=True)]
-    assert not any(isinstance(effect, Sever) for effect in effects), "the old group stays open"
+    assert not any(isinstance(effect, AbortCollectives) for effect in effects), (
+        "the old group stays open"
+    )
     assert replica.quorum == GROWN
     assert not replica.is_settled
 
@@ -268,8 +270,8 @@ def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
     else:
         effects = replica.tick(9.0)
     assert replica.departure.has_left
-    assert Sever(FIRST.id) in effects
-    assert not told(replica, CollectiveFailed(FIRST.id, None, "severed")), "nobody asks it any more"
+    assert AbortCollectives(FIRST.id) in effects
+    assert not told(replica, CollectiveFailed(FIRST.id, None, "aborted")), "nobody asks it any more"
 
 
 @pytest.mark.parametrize(
@@ -309,7 +311,7 @@ def test_who_differs_from_most_others_drops_its_state_and_the_others_only_say_so
     replica.tell(differing)
     effects = replica.tell(Compared(FIRST.id, Difference.HERE, "layer 3"))
     assert sent(effects) == [Diverged(FIRST.id, "layer 3", is_odd=True)]
-    assert Sever(FIRST.id) in effects
+    assert AbortCollectives(FIRST.id) in effects
     assert not replica.report().has_state
     assert (replica.member, replica.evictions) == (A, 1)
     assert not told(replica, VoteEnded(FIRST.id, True, FIRST.id, FIRST.id))
@@ -383,6 +385,6 @@ def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:
     replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
     effects = replica.tell(Notice(ROUND))
     assert isinstance(sent(effects)[-1], Ready)
-    assert not [effect for effect in effects if isinstance(effect, Sever)]
+    assert not [effect for effect in effects if isinstance(effect, AbortCollectives)]
     replica.tell(UnitReduced(FIRST.id, 0))  # its collective goes on, and comes to nothing
     assert replica.units == 0

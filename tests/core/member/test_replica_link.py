@@ -18,13 +18,13 @@ from everstep.core.member.replica_events import (
     VoteEnded,
 )
 from everstep.core.messages import (
+    AbortCollectives,
     Failed,
     Grant,
     Hello,
     Notice,
     Ready,
     Refused,
-    Sever,
     Switch,
     full_list,
 )
@@ -63,12 +63,12 @@ from tests.core.member.member import (
 @pytest.mark.parametrize(
     ("make", "phase"), [(settled, Phase.RUNNING), (reduced, Phase.RUNNING), (voting, Phase.VOTING)]
 )
-def test_l1_a_notice_freezes_severs_and_is_answered_at_once(
+def test_l1_a_notice_freezes_aborts_collectives_and_is_answered_at_once(
     make: Callable[[], Driver], phase: Phase
 ) -> None:
     replica = make()
     effects = replica.tell(Notice(ROUND))
-    assert Sever(FIRST.id) in effects
+    assert AbortCollectives(FIRST.id) in effects
     (ready,) = sent(effects)
     assert isinstance(ready, Ready)
     assert (ready.round, ready.report.phase, ready.report.is_unsettled) == (ROUND, phase, True)
@@ -89,7 +89,7 @@ def test_l1_without_the_state_it_leaves_the_group_and_says_so() -> None:
     assert isinstance(ready, Ready)
     assert not ready.report.has_state
     assert replica.quorum is None
-    assert Sever(FIRST.id) in effects
+    assert AbortCollectives(FIRST.id) in effects
 
 
 @pytest.mark.parametrize(
@@ -173,14 +173,16 @@ def test_l3_proposals_are_kept_until_the_quorum_passes_them() -> None:
 
 def test_l4_a_switch_is_for_those_without_the_state() -> None:
     assert not [
-        e for e in settled().tell(Switch(GROWN.id, full_list(GROWN))) if not isinstance(e, Sever)
+        e
+        for e in settled().tell(Switch(GROWN.id, full_list(GROWN)))
+        if not isinstance(e, AbortCollectives)
     ]
     replica = joined()
     replica.tell(Switch(GROWN.id, full_list(GROWN)))
     assert replica.quorum == GROWN
 
 
-def test_l4_a_group_that_it_severed_is_not_entered_again() -> None:
+def test_l4_a_process_group_that_it_aborted_is_not_entered_again() -> None:
     replica = joined()
     replica.tell(Switch(FIRST.id, full_list(FIRST)), LinkDown(), LinkUp(), welcome())
     (failed,) = sent(replica.tell(Switch(FIRST.id, full_list(FIRST))))
@@ -232,7 +234,7 @@ def test_l6_without_the_state_it_leaves_its_group_first() -> None:
     replica = joined()
     replica.tell(Switch(FIRST.id, full_list(FIRST)), LinkDown())
     effects = replica.tell(LinkUp())
-    assert effects[0] == Sever(FIRST.id)
+    assert effects[0] == AbortCollectives(FIRST.id)
     (hello,) = sent(effects)
     assert isinstance(hello, Hello)
     assert hello.report.quorum_id is None
@@ -246,7 +248,7 @@ def test_l6_without_the_state_it_leaves_its_group_first() -> None:
         VoteEnded(FIRST.id, True, FIRST.id, FIRST.id),
         VoteEnded(FIRST.id, False, FIRST.id, FIRST.id),
         BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))),
-        CollectiveFailed(FIRST.id, 1, "severed"),
+        CollectiveFailed(FIRST.id, 1, "aborted"),
         Compared(FIRST.id, Difference.HERE),
     ],
     ids=lambda event: type(event).__name__,

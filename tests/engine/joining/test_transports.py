@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.messages import Sever
+from everstep.core.messages import AbortCollectives
 from everstep.core.types import QuorumId
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import RecoveryFailed, StepInterrupted
@@ -131,13 +131,13 @@ def test_a_member_with_another_transport_is_told_so_and_the_others_go_on() -> No
         assert _no_step_was_lost(founders)
 
 
-def test_a_fetch_that_begins_when_its_quorum_is_severed_already_ends_at_once() -> None:
-    """Nobody would sever it again, and nobody has what it waits for."""
+def test_a_fetch_that_begins_when_its_quorum_is_aborted_already_ends_at_once() -> None:
+    """Nobody would abort it again, and nobody has what it waits for."""
     with MemberRuntime(
         ManagerSettings(), ReplicaConfig(replica_id="0", nonce="n"), None
     ) as runtime:
         with runtime.changed:
-            runtime._perform([Sever(QuorumId(1, 5))])
+            runtime._perform([AbortCollectives(QuorumId(1, 5))])
         for number, error in ((5, StepInterrupted), (6, RecoveryFailed)):
             fetch = fetching("http://127.0.0.1:1")  # where nobody listens
             with runtime.fetching(fetch, QuorumId(1, number)), pytest.raises(error):

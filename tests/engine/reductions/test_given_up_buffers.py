@@ -26,7 +26,7 @@ class Operation:
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         if not self.has_ended:
-            raise StepInterrupted("severed")
+            raise StepInterrupted("aborted")
 
     def is_completed(self) -> bool:
         return self.has_ended

@@ -144,7 +144,7 @@ class ForgetsTheAttempt(Replica):
         return msgspec.structs.replace(super().report(), attempt=0)
 
 
-class EntersASeveredGroupAgain(Replica):
+class EntersAnAbortedProcessGroupAgain(Replica):
     """L4 without the memory of the group it left."""
 
     def _from_lighthouse(self, message: ToMember, now: float) -> list[Effect]:

@@ -42,11 +42,11 @@ class RevokesAfterwards(Process):
 
 
 class MeetsWithoutEnd(Process):
-    """The Notice of a failure does not sever the meeting."""
+    """The Notice of a failure does not abort the meeting."""
 
-    def _sever(self, up_to: QuorumId) -> None:
+    def _abort_collectives(self, up_to: QuorumId) -> None:
         busy = self._busy
-        super()._sever(up_to)
+        super()._abort_collectives(up_to)
         if busy is not None and busy[0] == "meet":
             self._busy = busy
 

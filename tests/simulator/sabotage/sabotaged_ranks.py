@@ -8,7 +8,7 @@ from everstep.core.member.group_messages import RankEvent, StepKey, ToFollower, 
 from everstep.core.member.leader import Leader
 from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.replica_events import ReplicaEvent, StateRecovered, UnitReduced
-from everstep.core.messages import Effect, Sever
+from everstep.core.messages import AbortCollectives, Effect
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import Quorum
 from tests.simulator.checkers import Unit
@@ -110,10 +110,14 @@ class RecoversForItsFollowers(Leader):
 
 
 class KeepsItsCollectives(Follower):
-    """A notice does not sever a follower's collectives."""
+    """A notice does not abort a follower's collectives."""
 
     def _adopt_view(self, view: View) -> list[Effect]:
-        return [effect for effect in super()._adopt_view(view) if not isinstance(effect, Sever)]
+        return [
+            effect
+            for effect in super()._adopt_view(view)
+            if not isinstance(effect, AbortCollectives)
+        ]
 
 
 class AppliesAtOnce(Follower):

@@ -153,8 +153,8 @@ CASES = {
     "attempts are not told": Sabotage(
         replica=sabotage.ForgetsTheAttempt, faults=Faults(veto=20, error=3), climate=LAN, seeds=300
     ),
-    "a severed group is entered again": Sabotage(
-        replica=sabotage.EntersASeveredGroupAgain, expect="others", seeds=100
+    "an aborted process group is entered again": Sabotage(
+        replica=sabotage.EntersAnAbortedProcessGroupAgain, expect="others", seeds=100
     ),
     "a vote is dropped at the freeze": Sabotage(
         replica=sabotage.DropsItsVoteWhenFrozen, expect="what cannot be", seeds=100
@@ -295,7 +295,7 @@ CASES = {
         triggers=DIES_WHILE_RANKS_RECOVER,
         seeds=10,
     ),
-    "a notice severs no follower": Sabotage(
+    "a notice aborts no follower's collectives": Sabotage(
         follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seed=14, ranks=2, steps=6
     ),
     "donors do not keep still": Sabotage(
@@ -403,7 +403,7 @@ def test_a_grant_that_the_journal_has_lost_is_learned_from_the_members() -> None
 
 
 # These jobs stall, and the simulator needs long to be sure of that.
-SLOW = ("a notice severs no follower", "a proposal is sent only once")
+SLOW = ("a notice aborts no follower's collectives", "a proposal is sent only once")
 
 
 @pytest.mark.parametrize(

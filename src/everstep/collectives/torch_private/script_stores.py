@@ -3,9 +3,9 @@
 torch waits for a store in C++, where no signal ends the wait. There are two kinds of wait:
 
 - A new store waits to connect to its server. `override_env_rendezvous` moves this wait into Python.
-- A connected store waits for an answer, as in `get`. inprocess/ ends this wait by *severing* the
-  store's connection, which means shutting down its socket. It finds the stores with
-  `ports_of_stores`, and later repairs them with `reconnect_store`.
+- A connected store waits for an answer, as in `get`. inprocess/ ends this wait by shutting down the
+  store's socket. It finds the stores with `ports_of_stores`, and later repairs them with
+  `reconnect_store`.
 
 These private names are used:
 
@@ -119,8 +119,8 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
     return ports
 
 
-def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> None:
-    """Replace a TCPStore's severed connection by a new one, under the same descriptor.
+def reconnect_store(old_socket: OpenSocket, address: Address, timeout_s: float) -> None:
+    """Replace a TCPStore's connection after its shutdown, keeping the same descriptor.
 
     The script's store object thus works again. It does not notice the swap, since it keeps nothing
     of the connection but the descriptor. Raise OSError or RuntimeError if its server has gone.
@@ -131,5 +131,5 @@ def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> 
     # Open a second store, and find its socket. `_store` keeps that socket open until the `dup2`.
     _store, replacement = open_and_identify(open_it, lambda ends: ends.remote == address)
     # If the old socket was closed meanwhile, its descriptor may belong to another file by now.
-    if is_open(severed):
-        os.dup2(replacement.fd, severed.fd, inheritable=False)
+    if is_open(old_socket):
+        os.dup2(replacement.fd, old_socket.fd, inheritable=False)

@@ -53,7 +53,7 @@ from everstep.core.member.replica_events import (
     UnitReduced,
 )
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
-from everstep.core.messages import Effect, Sever, Tell
+from everstep.core.messages import AbortCollectives, Effect, Tell
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import LocalProtocolError, Log, Quorum, QuorumId
 
@@ -83,7 +83,7 @@ class Follower(ReplicaState):
         # The lighthouse expects a heartbeat from the leader at this interval.
         self.beat_interval_s = 0.0
         # The newest quorum whose collectives this rank has aborted.
-        self._severed: QuorumId | None = None
+        self._aborted_quorum: QuorumId | None = None
         # Every rank has fetched its part of the state, and this rank has yet to apply its part.
         self._has_to_apply = False
         # The vote has shown that weights differ, and every rank must find out whose.
@@ -226,9 +226,11 @@ class Follower(ReplicaState):
         self._copy_fields(view)
 
         out: list[Effect] = []
-        if view.severed is not None and (self._severed is None or view.severed > self._severed):
-            self._severed = view.severed
-            out.append(Sever(view.severed))
+        if view.aborted_quorum is not None and (
+            self._aborted_quorum is None or view.aborted_quorum > self._aborted_quorum
+        ):
+            self._aborted_quorum = view.aborted_quorum
+            out.append(AbortCollectives(view.aborted_quorum))
         if is_new_round:
             # Confirm to the leader that this rank has aborted its collectives for this round.
             out.append(Tell(RankFroze(view.round)))

@@ -89,7 +89,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     lighthouse: str
     round: FailureRound
     # The newest quorum whose collectives must be aborted.
-    severed: QuorumId | None
+    aborted_quorum: QuorumId | None
     # `quorum_id` and `quorum` are None if the group is in no quorum. To keep the message small,
     # `quorum` is also None if the last View had the same quorum.
     quorum_id: QuorumId | None

@@ -15,7 +15,7 @@ The ranks' messages are in group_messages.py. A report names its quorum, step an
 late report changes nothing.
 
 The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
-lighthouse, Tell goes to the followers, and Sever aborts collectives.
+lighthouse, Tell goes to the followers, and AbortCollectives goes to the process group.
 """
 
 import collections
@@ -72,13 +72,13 @@ from everstep.core.member.replica_events import (
     UnitReduced,
 )
 from everstep.core.messages import (
+    AbortCollectives,
     Activity,
     Effect,
     Heartbeat,
     Ready,
     Refused,
     Send,
-    Sever,
     Tell,
     ToMember,
 )
@@ -110,7 +110,7 @@ class Leader(Replica):
         # This group trains without a lighthouse.
         self._is_alone = False
         # The newest quorum whose collectives all ranks must abort.
-        self._severed: QuorumId | None = None
+        self._aborted_quorum: QuorumId | None = None
         self._last_sent_view: View | None = None
         self._attempts_begun = 0
         # Every rank has fetched its part of the state. This rank has yet to *apply* (load) its own.
@@ -406,16 +406,16 @@ class Leader(Replica):
         for effect in effects:
             if isinstance(effect, Send) and not self._reporter.may_send(effect, now):
                 continue
-            if isinstance(effect, Sever):
-                self._note_severed(effect.up_to)
+            if isinstance(effect, AbortCollectives):
+                self._note_collectives_aborted(effect.up_to)
             out.append(effect)
         out += self._send_what_was_held_back(now)
         out += self._tell_view_if_changed()
         return out
 
-    def _note_severed(self, quorum_id: QuorumId) -> None:
-        if self._severed is None or quorum_id > self._severed:
-            self._severed = quorum_id
+    def _note_collectives_aborted(self, quorum_id: QuorumId) -> None:
+        if self._aborted_quorum is None or quorum_id > self._aborted_quorum:
+            self._aborted_quorum = quorum_id
 
     def _send_what_was_held_back(self, now: float) -> list[Effect]:
         """Send a Ready or Hello that is allowed now. It is built again, from the current state."""
@@ -451,7 +451,7 @@ class Leader(Replica):
             member=self.member,
             lighthouse=self.lighthouse,
             round=self.round,
-            severed=self._severed,
+            aborted_quorum=self._aborted_quorum,
             quorum_id=quorum.id if quorum is not None else None,
             quorum=quorum,
             lineage=None if is_hidden else self.lineage,

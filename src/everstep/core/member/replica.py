@@ -10,8 +10,8 @@ lock, and every call is one critical section:
   arrives after a freeze, or from an older quorum, changes nothing (L7).
 
 The machine does no I/O, but returns effects for its caller to carry out. For example, Send is a
-message to the lighthouse, and Sever aborts a quorum's collectives. The machine's fields are
-described in its base class, in replica_state.py.
+message to the lighthouse, and AbortCollectives interrupts a quorum's process group. The machine's
+fields are described in its base class, in replica_state.py.
 
 A step goes through these phases. After the vote, the next step or the next attempt begins.
 
@@ -68,6 +68,7 @@ from everstep.core.member.replica_events import (
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
 from everstep.core.member.transitions import Transition
 from everstep.core.messages import (
+    AbortCollectives,
     Activity,
     Adopted,
     AskDonor,
@@ -89,7 +90,6 @@ from everstep.core.messages import (
     Refused,
     Send,
     SetupHost,
-    Sever,
     Switch,
     ToMember,
     Waiting,
@@ -390,7 +390,7 @@ class Replica(ReplicaState):
         else:
             self.is_frozen = True
             if self.quorum is not None and self.config.proactive_recovery:
-                out.append(Sever(self.quorum.id))
+                out.append(AbortCollectives(self.quorum.id))
         out += self._link.send(Ready(message.round, self.report()))
         if self.departure.wants_to_leave and self.lineage is None:
             out += self._leave("drained before it had joined")
@@ -792,7 +792,7 @@ class Replica(ReplicaState):
             self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
         # This group's weights are the wrong ones.
-        sever = self._leave_quorum()
+        aborts = self._leave_quorum()
         self._drop_state()
         # The lighthouse assumes that a member that reports no state has never voted. But this
         # member has voted, and the others may commit the step. The flag tells the lighthouse so.
@@ -801,7 +801,7 @@ class Replica(ReplicaState):
         if event.difference is Difference.INCURABLE:
             why = f"only this group exits, and a restart would not help it: {event.detail}"
             self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, why)
-        return [*sever, *out]
+        return [*aborts, *out]
 
     def _adopt(self, proposal: Quorum) -> list[Effect]:
         """Enter the proposed quorum, or leave the job if this member is not in it."""

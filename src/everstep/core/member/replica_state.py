@@ -24,6 +24,7 @@ from everstep.core.member.replica_events import VoteEnded
 from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.member.transitions import Transition, after
 from everstep.core.messages import (
+    AbortCollectives,
     Activity,
     Effect,
     GroupNumber,
@@ -31,7 +32,6 @@ from everstep.core.messages import (
     Hello,
     MembersChange,
     Send,
-    Sever,
     apply_change,
 )
 from everstep.core.recovery import (
@@ -563,7 +563,7 @@ class ReplicaState:
         out: list[Effect] = []
         if self.quorum is not None:
             self._left_quorum = self.quorum.id
-            out.append(Sever(self.quorum.id))
+            out.append(AbortCollectives(self.quorum.id))
         self.joining.tree_wait.end()
         self.quorum = None
         self.plan = None
@@ -580,7 +580,7 @@ class ReplicaState:
         freezes, so that a result that has just come in changes nothing.
         """
         self.is_frozen = True
-        return [Sever(self.quorum.id)] if self.quorum is not None else []
+        return [AbortCollectives(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
         """Make this the member's quorum, in which it has yet to settle."""

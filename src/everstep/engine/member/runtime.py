@@ -54,6 +54,7 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import (
     LEFT_WITHOUT_ERROR,
+    AbortCollectives,
     AskSetupHost,
     Effect,
     Exit,
@@ -62,7 +63,6 @@ from everstep.core.messages import (
     Notice,
     Probe,
     Send,
-    Sever,
     Tell,
     ToMember,
 )
@@ -201,7 +201,7 @@ class MemberRuntime:
         self._current_fetch: Fetching | None = None
         # The newest quorum whose collectives were aborted. A fetch that begins later for that
         # quorum, or for an older one, is aborted at once.
-        self._severed: QuorumId | None = None
+        self._aborted_quorum: QuorumId | None = None
 
         # This group's name and incarnation at the last step that it has contributed to. With it,
         # `log_if_joined` logs only once for each incarnation.
@@ -448,9 +448,9 @@ class MemberRuntime:
                         message = self.status.added_to(message, time.monotonic())
                     if self._client is not None:
                         self._client.send(message)
-                case Sever(up_to):
+                case AbortCollectives(up_to):
                     # Abort the collectives of the quorum `up_to`, and of all older ones.
-                    self._severed = up_to
+                    self._aborted_quorum = up_to
                     self.process_group.abort(up_to)
                     if self._current_fetch is not None:
                         self._current_fetch.abort()
@@ -501,7 +501,7 @@ class MemberRuntime:
         with self.changed:
             self.check()
             self._current_fetch = fetch
-            if self._severed is not None and quorum_id <= self._severed:
+            if self._aborted_quorum is not None and quorum_id <= self._aborted_quorum:
                 fetch.abort()
         try:
             with self.timekeeper.section("state"):

@@ -133,7 +133,7 @@ class Rescue:
     def close(self) -> None:
         """End the thread. Until now it has answered ranks whose scripts were still running."""
         self._is_closed.set()
-        self._ranks.sever()
+        self._ranks.shut_down()
         saves.withdraw()
         self._thread.join(PARKING_S)
 

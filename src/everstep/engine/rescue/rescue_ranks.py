@@ -33,10 +33,10 @@ class RescueRanks:
         if self._runtime.group_peers is not None:
             self._client = self._runtime.group_peers.connect(_KEY_PREFIX)
 
-    def sever(self) -> None:
+    def shut_down(self) -> None:
         """End a call that waits. Any thread may call this."""
         if self._client is not None:
-            self._client.sever()
+            self._client.shut_down()
 
     def close(self) -> None:
         if self._client is not None:
