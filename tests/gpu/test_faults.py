@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from everstep.core.status.pace import WINDOW_S
+from everstep.core.status.stragglers import WINDOW_S
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S, ROOT, Job
 from tests.kit.agents import start_agent

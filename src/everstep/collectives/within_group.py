@@ -33,7 +33,7 @@ from everstep.collectives.wires import CONTENT_MAX
 
 # Early gathers wait for other groups, so they have an NCCL communicator of their own, by this name.
 # On the usual one they would hold up the reduce-scatters, and with those the backward pass. A GPU
-# that waits for a slow group would then look slow itself.
+# that waits for a straggler would then look slow itself.
 _EARLY = "early gathers"
 
 

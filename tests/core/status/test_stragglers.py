@@ -2,7 +2,7 @@
 
 from everstep.core.events import EventKind, Publish
 from everstep.core.messages import LOADING, MODEL, Heartbeat
-from everstep.core.status.pace import Stragglers
+from everstep.core.status.stragglers import Stragglers
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 
 MEMBERS = [MemberId(name, 1) for name in "abcd"]
@@ -45,7 +45,7 @@ def test_either_of_two_groups_is_named_after_the_first_window():
     assert run(Stragglers(), 100, 130, minutes=1) == ["b"]
 
 
-def test_a_slow_group_is_named_when_a_step_takes_a_minute():
+def test_a_straggler_is_named_when_a_step_takes_a_minute():
     assert run(Stragglers(), 60_000, 60_000, 75_000, 60_000, minutes=15) == ["c"]
 
 
@@ -69,5 +69,5 @@ def test_a_new_quorum_begins_with_a_clean_slate() -> None:
     assert stragglers.status() == {}
 
 
-def test_a_slow_group_is_named_within_a_few_steps_of_five_minutes():
+def test_a_straggler_is_named_within_a_few_steps_of_five_minutes():
     assert run(Stragglers(), 250_000, 250_000, 300_000, 250_000, minutes=20) == ["c"]

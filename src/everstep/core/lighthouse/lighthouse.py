@@ -84,7 +84,8 @@ from everstep.core.messages import (
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.node_messages import FromAgent, WorkersFailed, WorkersRunning
 from everstep.core.status.group_ledgers import GroupLedgers
-from everstep.core.status.pace import Pace, Stragglers
+from everstep.core.status.pace import Pace
+from everstep.core.status.stragglers import Stragglers
 from everstep.core.types import Cause, MemberId, QuorumId
 
 # A process that is gone stays in the roster for at least this long after its last message, since

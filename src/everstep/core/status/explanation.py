@@ -12,7 +12,7 @@ from everstep.core.status.loop_position import epoch_and_batch, step_of_script
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-SLOW_SHOWN_MAX = 2
+STRAGGLERS_SHOWN_MAX = 2
 TROUBLES_SHOWN_MAX = 5
 INCIDENTS_SHOWN_MAX = 3
 # A cause of lost time is shown if it took at least this part of the job's time.
@@ -25,12 +25,12 @@ Summary = Mapping[str, Any]
 
 
 def headline(summary: Summary) -> str:
-    """Return the first lines: the job's state, its pace, its goodput, and its slow groups."""
+    """Return the first lines: the job's state, its pace, its goodput, and its stragglers."""
     ending = summary.get("ending")
     reason = ending["why"] if ending else summary["why"]
     slow = [
         f"group {row['group']} is slow (a straggler): {row['why']}"
-        for row in summary["slow"][:SLOW_SHOWN_MAX]
+        for row in summary["slow"][:STRAGGLERS_SHOWN_MAX]
     ]
     figures = "  ".join(_figures(summary))
     lines = (

@@ -1,8 +1,8 @@
 """Counts the time that this rank's GPU computes as the rank's own, and not as a wait for others.
 
-The lighthouse finds a hung or slow group by its activity: that group is COMPUTING while the others
-are WAITING. But a host only queues kernels, and comes to the reduction long before its GPU does. If
-it began to wait there, the group whose GPU hangs would look like all the others.
+The lighthouse finds a hung group or a straggler by its activity: that group is COMPUTING while the
+others are WAITING. But a host only queues kernels, and comes to the reduction long before its GPU
+does. If it began to wait there, the group whose GPU hangs would look like all the others.
 
 So before the training thread waits for other groups, it waits for its own GPU, and is COMPUTING
 meanwhile. That costs no time, since the reduction cannot end before its input is computed.
