@@ -41,7 +41,7 @@ def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(
 
 UNUSED = (
     "everstep.engine.evaluation",
-    "everstep.engine.rescue",
+    "everstep.engine.emergency_save",
     "everstep.inprocess",
     "everstep.engine.joining.catching_up",
     "everstep.engine.step.catch_up_hooks",

@@ -69,7 +69,7 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
         "joining": ("state", "divergence", "reductions", "member"),
         "evaluation": ("ranks", "loop", "state", "divergence", "reductions", "member"),
         "setup": ("ranks", "member"),
-        "rescue": ("loop", "state", "divergence", "member"),
+        "emergency_save": ("loop", "state", "divergence", "member"),
         "loop": ("state", "reductions", "member"),
         "ranks": ("state", "divergence", "reductions", "member"),
         "divergence": ("state",),

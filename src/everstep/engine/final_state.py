@@ -130,7 +130,7 @@ class FinalState:
         registry = self._live_state.registry
         return registry.own_parts.get(name) or registry.parts[name]
 
-    def rescue(self) -> None:
+    def preserve(self) -> None:
         """See to it that the state outlives a job that ends before the script has saved it."""
         self.keep({})
         if self._is_kept or self._participant.group_place()[0] > 0:

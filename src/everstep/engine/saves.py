@@ -34,9 +34,9 @@ class Saves(Listener):
         # The steps that have committed in this session. All ranks of a group count alike.
         self._commits = 0
         self._is_state_checked = False
-        # These two are those of the session's Rescuing, if it has one.
+        # These two are those of the session's EmergencySaveListener, if it has one.
         self._committed_state: Callable[[], Save | None] = lambda: None
-        self._end_rescues: Callable[[], None] = lambda: None
+        self._end_emergency_saves: Callable[[], None] = lambda: None
 
     def session_begins(self) -> None:
         self._commits = 0
@@ -53,19 +53,21 @@ class Saves(Listener):
             participant.resume_at(newest)
         if checkpoints.rescuer is None:
             return
-        from everstep.engine.rescue.rescuing import Rescuing
+        from everstep.engine.emergency_save.step_listener import EmergencySaveListener
 
-        rescuing = Rescuing(participant.session.runtime, self._live_state, self._comparison, loop)
-        self._listeners.add(rescuing)
-        participant.session.at_end.callback(self._listeners.remove, rescuing)
-        self._committed_state = rescuing.committed_state
-        self._end_rescues = rescuing.close
-        rescuing.start(checkpoints.rescuer, participant.main_rank, modules, poll_signals)
+        listener = EmergencySaveListener(
+            participant.session.runtime, self._live_state, self._comparison, loop
+        )
+        self._listeners.add(listener)
+        participant.session.at_end.callback(self._listeners.remove, listener)
+        self._committed_state = listener.committed_state
+        self._end_emergency_saves = listener.close
+        listener.start(checkpoints.rescuer, participant.main_rank, modules, poll_signals)
 
     def close(self) -> None:
-        self._end_rescues()
+        self._end_emergency_saves()
         self._committed_state = lambda: None
-        self._end_rescues = lambda: None
+        self._end_emergency_saves = lambda: None
 
     def may_save(self) -> None:
         """Write a checkpoint if one is due.

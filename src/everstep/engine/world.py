@@ -248,7 +248,7 @@ class World:
                 is_unsaved |= int(lowest) > 0
         has_trained = engine.participant.batches_committed and engine.last_lines.rerun is Rerun.NO
         if is_first and is_unsaved and has_trained:
-            final_state.rescue()
+            final_state.preserve()
 
     def _state_dict(self) -> dict[str, object]:
         return {"setup": self._setup.digest, "random": self._streams.state_dict()}

@@ -37,7 +37,8 @@ def _sums_on_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor
         sums = {path: row_sums(it) for path, it in tensors.items()}
         joined = torch.cat([batch for batches in sums.values() for batch in batches]).cpu()
     except torch.OutOfMemoryError:
-        # A rescue may come while the activations fill the GPU. The host gets the same sums.
+        # An emergency save may come while the activations fill the GPU. The host gets the same
+        # sums.
         log.warning("copying a checkpoint is slower, since the GPU has no memory for the checksums")
         return {path: torch.cat(row_sums(it.cpu())) for path, it in tensors.items()}
     lengths = [sum(map(len, batches)) for batches in sums.values()]

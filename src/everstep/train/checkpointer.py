@@ -4,8 +4,8 @@ Its parts are in train/checkpoints/, which also has all code that writes, reads 
 The engine calls the methods here through their base class `Checkpoints`
 (engine/state/live_state.py), which documents them. When a checkpoint is due, `step_committed` sets
 `is_asked_for` in the one group that writes checkpoints. The engine then calls `save`, normally
-before the next step. In an emergency, the rescue thread of any group may save as well
-(engine/rescue/rescue.py).
+before the next step. The emergency save thread of any group may save as well
+(engine/emergency_save/emergency_saver.py).
 """
 
 import dataclasses
@@ -22,9 +22,9 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
+from everstep.engine.emergency_save.committed_state import NotCommitted
 from everstep.engine.member.rank_exchange import Posted
 from everstep.engine.member.runtime import WAIT_SLICE_S
-from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
 from everstep.logs import announce
@@ -146,7 +146,7 @@ class Checkpointer(Checkpoints):
         self._timeouts_in_a_row = 0
         self._failure: str | None = None
         self._elections: Elections | None = None
-        self._rescues_begun = 0
+        self._emergency_saves_begun = 0
         # The data of this many steps are left out once the checkpoint that was read is loaded.
         self._skip_steps = 0
         self._resumed_subfolder = ""
@@ -459,7 +459,7 @@ class Checkpointer(Checkpoints):
         self._begin_save(self._writer, self._step_to_save, copy, is_last=is_last)
 
     def _exchange_for(
-        self, writer: Writer, step: int, *, is_rescue: bool = False, is_last: bool = False
+        self, writer: Writer, step: int, *, is_emergency: bool = False, is_last: bool = False
     ) -> Exchange | None:
         """Return how the ranks compare their tensors for this save, if they hold copies.
 
@@ -474,7 +474,7 @@ class Checkpointer(Checkpoints):
         rank_exchange = self._engine.checkpoint_tools().exchange
         assert rank_exchange is not None
         name = f"slices {writer.name} {step}"
-        return functools.partial(rank_exchange.post, name, is_rescue=is_rescue)
+        return functools.partial(rank_exchange.post, name, is_emergency=is_emergency)
 
     def _begin_save(self, writer: Writer, step: int, copy: StateCopy, *, is_last: bool) -> None:
         # The previous save may still run, for example when the job ends. The new save then gets the
@@ -513,7 +513,7 @@ class Checkpointer(Checkpoints):
     def _note_failed(self, started_at: float, why: str) -> None:
         self.failed_save = started_at, shown_failure(why)
 
-    # ---- what the rescue thread calls: the protocol `Rescuer` in engine/state/live_state.py
+    # ---- for emergency saves: the protocol `EmergencySaveWriter` in engine/state/live_state.py
 
     def elect(self, step: int, position: int) -> Election:
         assert self._elections is not None
@@ -525,11 +525,12 @@ class Checkpointer(Checkpoints):
         if self._latest_save is not None:
             self._latest_save.cancel()
             self._latest_save = None
-        # An earlier save of this step may have left files, so each rescue has a name of its own.
-        self._rescues_begun += 1
-        name = files.digest_of(f"{self._writer.name} {self._rescues_begun}".encode())
+        # An earlier save of this step may have left files, so each emergency save has a name of its
+        # own.
+        self._emergency_saves_begun += 1
+        name = files.digest_of(f"{self._writer.name} {self._emergency_saves_begun}".encode())
         writer = dataclasses.replace(self._writer, name=name, pruner=None)
-        exchange = self._exchange_for(writer, step, is_rescue=True)
+        exchange = self._exchange_for(writer, step, is_emergency=True)
         try:
             with reading as state:
                 copy = StateCopy(
@@ -545,7 +546,7 @@ class Checkpointer(Checkpoints):
         if self._rank == 0:
             assert self._elections is not None
             self._elections.withdraw()
-        # A follower's part of a rescue that has failed on rank 0 is not needed any more.
+        # A follower's part of an emergency save that has failed on rank 0 is not needed any more.
         if self._latest_save is not None:
             self._latest_save.cancel()
         self._latest_save = None

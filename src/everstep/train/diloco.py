@@ -121,7 +121,8 @@ class DiLoCo:
         self._agreed = torch.nn.ParameterList(
             parameter.detach().clone() for parameter in self._local
         )
-        # The local weights move on with each inner step. A rescue saves the agreed ones instead.
+        # The local weights move on with each inner step. An emergency save writes the agreed ones
+        # instead.
         engine.add_rollback(name, lambda: zip(self._local, self._agreed, strict=True))
         self._local_buckets = make_buckets(self._local)
         self.outer_optimizer = outer_optimizer([*self._agreed])

@@ -25,7 +25,7 @@ def train(manager, group, folder, event="", device="cpu", turns=None):
     optimizer = es.Optimizer(manager, adam)
     own = {"seen": torch.zeros(3), "recent": collections.deque(torch.ones(4, 2))}
     manager.register_state_dict_fn("own", own.update, lambda: own)
-    es.Checkpointer(manager, folder, every_steps=100 if event == "rescue" else 2)
+    es.Checkpointer(manager, folder, every_steps=100 if event == "emergency_save" else 2)
     while manager.current_step() < 2:
         make_step(model, optimizer, torch.randn(2, 200).to(device))
         own["seen"] += min(rank, 1)
@@ -37,12 +37,12 @@ def train(manager, group, folder, event="", device="cpu", turns=None):
     if turns:
         wait_for_turn(folder, turns, rank)
     manager.start_step()
-    if event == "rescue":
+    if event == "emergency_save":
         manager.drain()
 
     def is_saved():
-        # A rescue holds the script at a forward pass.
-        if event == "rescue":
+        # An emergency save holds the script at a forward pass.
+        if event == "emergency_save":
             model(torch.ones(2, 200))
         return (folder / "step-2/.metadata").exists()
 

@@ -39,9 +39,9 @@ def test_nan_is_found_in_the_slice_of_any_rank(tmp_path):
     assert all(f"model.{layer}.weight" in proof.read_text() for layer in range(4))
 
 
-def test_a_rescue_is_sliced(tmp_path):
+def test_an_emergency_save_is_sliced(tmp_path):
     on = Processes(ranks=2, has_process_group=True)
-    states = run_groups(1, train, tmp_path, "rescue", on=on)
+    states = run_groups(1, train, tmp_path, "emergency_save", on=on)
     assert states_by_rank(tmp_path) == pytest.approx([0.5, 0.5], abs=0.06)
     assert_equal(run_groups(1, train, tmp_path, on=on), states)
 

@@ -107,7 +107,7 @@ class Comparison:
         self._levelled_at: int | None = None
         # The latest step at which all of this member's weights were found right.
         self._equal_at = _NO_STEP
-        # The latest step at which they were found to differ. A rescue must not save them.
+        # The latest step at which they were found to differ. An emergency save must not write them.
         self.differed_at = _NO_STEP
         # This member asks for a full comparison in each step, until `_equal_at` has come this far.
         self._asks_until = _NO_STEP

@@ -1,8 +1,8 @@
-"""Lets the rescue thread (rescue.py) keep the training thread away from the state for a moment.
+"""Lets the emergency save thread keep the training thread away from the state for a moment.
 
-The training thread is *parked* while it waits for other members, and touches no state. The rescue
-thread may *hold* it. A thread that is held does not leave the place where it is parked. If it is
-not parked yet, it stops at the next such place, or where it calls `stop_if_held`.
+The training thread is *parked* while it waits for other members, and touches no state. The
+emergency save thread may *hold* it. A thread that is held does not leave the place where it is
+parked. If it is not parked yet, it stops at the next such place, or where it calls `stop_if_held`.
 """
 
 import contextlib
@@ -46,7 +46,7 @@ class Parking:
 
     def stop_if_held(self) -> None:
         """Wait here while this thread is held. Call it without the machine's lock."""
-        # The rescue thread may hold this one again just as it leaves, hence the outer loop.
+        # The emergency save thread may hold this one again just as it leaves, hence the outer loop.
         while self.is_held:
             self._is_parked = True
             try:
@@ -56,7 +56,7 @@ class Parking:
             finally:
                 self._is_parked = False
 
-    # ---- the rescue thread
+    # ---- the emergency save thread
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:

@@ -86,17 +86,17 @@ class RankExchange:
                 raise GroupDrained from None
             raise
 
-    def post(self, name: str, value: bytes, *, is_rescue: bool) -> Posted:
+    def post(self, name: str, value: bytes, *, is_emergency: bool) -> Posted:
         """Show `value` to the other ranks, whenever they come, and wait briefly for theirs.
 
         If the store fails, the result is empty, although the others may have seen `value`. The
-        training thread calls this, or with `is_rescue` the rescue thread.
+        training thread calls this, or with `is_emergency` the emergency save thread.
         """
         runtime = self._runtime
         assert runtime.group_peers is not None
         try:
             with (
-                contextlib.nullcontext() if is_rescue else runtime.waiting(),
+                contextlib.nullcontext() if is_emergency else runtime.waiting(),
                 contextlib.closing(runtime.group_peers.connect(name)) as client,
             ):
                 board = self._post_and_wait(client, name, value)

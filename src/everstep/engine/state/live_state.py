@@ -41,7 +41,7 @@ class Stateful(Protocol):
 
 
 class Election(enum.Enum):
-    """Which of several groups rescues a step (rescue.py)."""
+    """Which of several groups saves a step in an emergency (emergency_saver.py)."""
 
     WON = enum.auto()
     # Another group is saving that step, or the storage does not answer.
@@ -54,10 +54,11 @@ class Election(enum.Enum):
 Reading = AbstractContextManager[Mapping[str, object]]
 
 
-class Rescuer(Protocol):
-    """Writes a checkpoint in an emergency. The rescue thread calls it (rescue.py).
+class EmergencySaveWriter(Protocol):
+    """Writes a checkpoint in an emergency. The thread of emergency_saver.py calls it.
 
-    Other groups may be training elsewhere, so a rescue deletes nothing and takes no folder over.
+    Other groups may be training elsewhere, so an emergency save deletes nothing and takes no folder
+    over.
     """
 
     def elect(self, step: int, position: int) -> Election:
@@ -91,7 +92,7 @@ class Checkpoints:
     expects_save_since: float | None = None
     """By the schedule, the job should have a checkpoint of this monotonic time or a later one."""
 
-    rescuer: Rescuer | None = None
+    rescuer: EmergencySaveWriter | None = None
     """What saves the state in an emergency, or None if only a trainer's own code can save it."""
 
     saves_to = ""

@@ -1,8 +1,8 @@
-"""Chooses one of the groups that want to rescue the same step, with nothing but the storage.
+"""Chooses one of the groups that want an emergency save of a step, using only the storage.
 
-Groups rescue their state when the lighthouse is gone, or when all of them are told to end
-(engine/rescue/rescue.py). They cannot know which others are alive then. Yet a thousand of them must
-not each write the same checkpoint.
+Groups make emergency saves when the lighthouse is gone, or when all of them are told to end
+(engine/emergency_save/emergency_saver.py). They cannot know which others are alive then. Yet a
+thousand of them must not each write the same checkpoint.
 
 So a group looks into the step's folder. If no other group has applied there, it applies with an
 empty file, `everstep-HISTORY.rescue-POSITION`, and looks again. The lowest position wins. Groups

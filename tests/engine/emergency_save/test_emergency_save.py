@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.member.rescue_need import STANDSTILL_S
+from everstep.engine.member.emergency_save_need import STANDSTILL_S
 from everstep.engine.state.live_state import Election
 from everstep.train.checkpoints.election import Elections
 from everstep.train.checkpoints.ownership import Ownership
@@ -364,7 +364,7 @@ def test_nothing_is_saved_before_the_script_has_finished_its_iteration(tmp_path,
     assert "in its own code between two steps" in caplog.text
 
 
-def test_a_rescue_leaves_the_folder_to_a_job_that_has_taken_it_over(tmp_path):
+def test_an_emergency_save_leaves_the_folder_to_a_job_that_has_taken_it_over(tmp_path):
     with contextlib.suppress(KeyboardInterrupt), es.Manager() as manager:
         model, optimizer = wrap(manager, make_net())
         es.Checkpointer(manager, tmp_path)

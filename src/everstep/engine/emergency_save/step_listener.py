@@ -1,7 +1,7 @@
-"""The training thread's part in rescues (rescue.py). It listens once the script has a Checkpointer.
+"""The training thread's part in emergency saves. It listens once the script has a Checkpointer.
 
 It notes where the script's state is that of a committed step, and says which of the script's
-exceptions deserve a rescue.
+exceptions call for an emergency save.
 """
 
 from collections.abc import Callable
@@ -9,20 +9,20 @@ from collections.abc import Callable
 from everstep.collectives.torch_private.loader_errors import QuietWorkerDeaths, is_from_data_loader
 from everstep.core.loop.machine import LoopMachine
 from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.emergency_save.committed_state import WEIGHTS_CHANGED, CommittedState
+from everstep.engine.emergency_save.emergency_saver import EmergencySaver
 from everstep.engine.loop.listeners import DecidedStep, Listener
+from everstep.engine.member.emergency_save_need import EmergencySaveNeed
 from everstep.engine.member.main_rank import MainRank
-from everstep.engine.member.rescue_need import RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.rescue.committed_state import WEIGHTS_CHANGED, CommittedState
-from everstep.engine.rescue.rescue import Rescue
-from everstep.engine.state.live_state import LiveState, Rescuer
+from everstep.engine.state.live_state import EmergencySaveWriter, LiveState
 from everstep.engine.state.registry import Save
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.errors import EverstepError
 
 
-class Rescuing(Listener):
-    """Rescues are possible from `start` to `close`. A Manager that starts again gets a new one."""
+class EmergencySaveListener(Listener):
+    """Allows emergency saves from `start` to `close`. A restarted Manager gets a new one."""
 
     def __init__(
         self,
@@ -36,22 +36,22 @@ class Rescuing(Listener):
         self._loop = loop
         self._state = CommittedState(live_state, comparison)
         self._worker_deaths = QuietWorkerDeaths()
-        self._rescue: Rescue | None = None
+        self._saver: EmergencySaver | None = None
         # The latest exception that a sampler or loader of ours has met while it drew a batch.
         self._error_of_draw: BaseException | None = None
 
     def start(
         self,
-        rescuer: Rescuer,
+        writer: EmergencySaveWriter,
         main_rank: MainRank,
         modules: WrappedModules,
         poll_signals: Callable[[], None],
     ) -> None:
-        need = RescueNeed(self._runtime, main_rank)
-        self._rescue = Rescue(
-            self._runtime, need, self._state, modules, rescuer, self._loop, poll_signals
+        need = EmergencySaveNeed(self._runtime, main_rank)
+        self._saver = EmergencySaver(
+            self._runtime, need, self._state, modules, writer, self._loop, poll_signals
         )
-        self._rescue.start()
+        self._saver.start()
 
     def committed_state(self) -> Save | None:
         """Return what reads the last committed step, if the script has gone on from there."""
@@ -89,11 +89,11 @@ class Rescuing(Listener):
             self._state.forget()
 
     def script_ends(self, error: BaseException | None) -> None:
-        """Complete a rescue that is under way, or make one if `error` calls for that."""
-        if self._rescue is not None:
-            self._rescue.finish(is_failing=self._deserves_rescue(error))
+        """Complete an emergency save that is under way, or make one if `error` calls for it."""
+        if self._saver is not None:
+            self._saver.finish(is_failing=self._needs_emergency_save(error))
 
-    def _deserves_rescue(self, error: BaseException | None) -> bool:
+    def _needs_emergency_save(self, error: BaseException | None) -> bool:
         """Return whether the script ends early for a reason that says nothing against its weights.
 
         The script's own exceptions do not count. It may have found that the training has diverged,
@@ -111,6 +111,6 @@ class Rescuing(Listener):
 
     def close(self) -> None:
         self._state.forget()
-        if self._rescue is not None:
-            self._rescue.close()
+        if self._saver is not None:
+            self._saver.close()
         self._worker_deaths.remove()

@@ -1,6 +1,6 @@
 """Saves the last committed step when the job's state is in danger.
 
-A group that holds the newest state rescues it in three cases (rescue_need.py):
+A group that holds the newest state saves it in three cases (emergency_save_need.py):
 
 - It has stood still for a while, for want of a lighthouse or of other groups.
 - It is asked to leave, as by SIGTERM, and no other holder is known to stay.
@@ -26,22 +26,22 @@ from collections.abc import Callable
 import msgspec
 
 from everstep.core.loop.machine import LoopMachine
-from everstep.engine.member.rescue_need import STANDSTILL_S, RescueNeed
+from everstep.engine.emergency_save.committed_state import BETWEEN_STEPS, CommittedState
+from everstep.engine.emergency_save.rank_channel import EmergencySaveChannel
+from everstep.engine.member.emergency_save_need import STANDSTILL_S, EmergencySaveNeed
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.rescue.committed_state import BETWEEN_STEPS, CommittedState
-from everstep.engine.rescue.rescue_ranks import RescueRanks
-from everstep.engine.state.live_state import Election, Rescuer
+from everstep.engine.state.live_state import Election, EmergencySaveWriter
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.errors import EverstepError
 from everstep.monitor import agent_notes, saves
 
-# The thread looks this often whether a rescue is needed.
+# The thread looks this often whether an emergency save is needed.
 POLL_S = 0.25
 # The training thread has this long to come to a place where it stands still.
 PARKING_S = 2.0
 _FINISH_POLL_S = 0.01
-# The agent is asked for this long to get a rescue going, and for this long to copy the state into
-# host memory. That is enough for 100 GB on each rank.
+# The agent is asked for this long to start an emergency save, and for this long to copy the state
+# into host memory. That is enough for 100 GB on each rank.
 BEGINNING_S = 20.0
 COPYING_S = 120.0
 # If the training thread of a group that must leave does not come to rest within this time, it is
@@ -53,7 +53,7 @@ log = logging.getLogger("everstep")
 
 
 class _Cause(enum.Enum):
-    """Why a group rescues its state. The value goes into the log."""
+    """Why a group makes an emergency save. The value goes into the log."""
 
     NONE = ""
     STANDSTILL = f"this group has not been able to train for {STANDSTILL_S:g} s"
@@ -70,16 +70,16 @@ class _Readiness(msgspec.Struct, frozen=True):
     obstacle: str = ""
 
 
-class Rescue:
-    """One rank's rescue thread, from `start` to `close`. All ranks of a group need one."""
+class EmergencySaver:
+    """One rank's emergency save thread, from `start` to `close`. All ranks of a group need one."""
 
     def __init__(
         self,
         runtime: MemberRuntime,
-        need: RescueNeed,
+        need: EmergencySaveNeed,
         state: CommittedState,
         modules: WrappedModules,
-        rescuer: Rescuer,
+        writer: EmergencySaveWriter,
         loop: LoopMachine,
         poll_signals: Callable[[], None],
     ) -> None:
@@ -87,26 +87,28 @@ class Rescue:
         self._need = need
         self._state = state
         self._modules = modules
-        self._rescuer = rescuer
+        self._writer = writer
         self._loop = loop
         self._poll_signals = poll_signals
         self._is_leader = runtime.group_rank == 0
-        self._ranks = RescueRanks(runtime)
-        self._thread = threading.Thread(target=self._run, name="everstep-rescue", daemon=True)
-        # The thread holds this lock while it looks for a cause, and during a rescue.
+        self._ranks = EmergencySaveChannel(runtime)
+        self._thread = threading.Thread(
+            target=self._run, name="everstep-emergency-save", daemon=True
+        )
+        # The thread holds this lock while it looks for a cause, and during a save.
         self._at_work = threading.Lock()
         self._is_closed = threading.Event()
         # The training thread sets these two in `finish`. The thread clears the second.
         self._has_script_ended = False
         self._is_failing = False
 
-        # The newest step that a rescue has found or put on the storage.
+        # The newest step that an emergency save has found or put on the storage.
         self._saved_step: int | None = None
         # A group that stands still tries again from this time on.
         self._retry_at = 0.0
-        # A group that leaves needs one rescue, although it may train on for a while.
-        self._has_rescued_for_leaving = False
-        # When the group first wanted that rescue.
+        # A group that leaves needs one emergency save, although it may train on for a while.
+        self._has_saved_for_leaving = False
+        # When the group first wanted that save.
         self._leaving_since: float | None = None
         self._logged_obstacle = ""
 
@@ -117,9 +119,9 @@ class Rescue:
         self._thread.start()
 
     def finish(self, *, is_failing: bool) -> None:
-        """Wait until a rescue that is under way has ended, since the script's training is over.
+        """Wait until a save that is under way has ended, since the script's training is over.
 
-        With `is_failing`, rescue the state first if this group may be the last holder.
+        With `is_failing`, save the state first if this group may be the last holder.
         """
         self._is_failing = is_failing
         self._has_script_ended = True
@@ -137,7 +139,7 @@ class Rescue:
         saves.withdraw()
         self._thread.join(PARKING_S)
 
-    # ---- the rescue thread
+    # ---- the emergency save thread
 
     def _run(self) -> None:
         try:
@@ -146,39 +148,39 @@ class Rescue:
                 while not self._is_closed.wait(POLL_S):
                     self._poll_signals()
                     with self._at_work:
-                        self._rescue_if_needed()
+                        self._save_if_needed()
         except EverstepError as error:
             # The group has failed or ended, which the training thread reports.
             log.debug("no more emergency saves: %s", error)
         finally:
             saves.withdraw()
 
-    def _rescue_if_needed(self) -> None:
+    def _save_if_needed(self) -> None:
         is_asked_by_script = self._is_failing
         is_asked_by_agent = saves.is_asked()
         is_failing = is_asked_by_script or is_asked_by_agent
         is_proposed = self._ranks.is_awaited()
         cause = _Cause.NONE
         if self._is_leader:
-            # A follower proposes a rescue only if it is failing.
+            # A follower proposes an emergency save only if it is failing.
             cause = self._decide(is_failing=is_failing or is_proposed)
         if is_failing or is_proposed or cause is not _Cause.NONE:
             cause = self._ranks.take_leaders(cause, _Cause)
             if cause is not _Cause.NONE:
-                self._rescue(cause)
+                self._save_in_emergency(cause)
         if is_asked_by_script:
             self._is_failing = False
         if is_asked_by_agent:
             saves.withdraw()
 
     def _decide(self, *, is_failing: bool) -> _Cause:
-        """Return whether and why the group rescues its state now. Only the leader calls this."""
+        """Return whether and why the group saves its state now. Only the leader calls this."""
         if is_failing:
             saves.ask_for_time(BEGINNING_S)
         cause = self._find_cause(is_failing=is_failing)
         if cause is not _Cause.NONE:
             # Two copies of the state might not fit into memory, and would share the bandwidth.
-            self._rescuer.wait_for_save()
+            self._writer.wait_for_save()
             if self._may_ask_for_time(cause):
                 saves.ask_for_time(BEGINNING_S)
         return cause
@@ -200,12 +202,12 @@ class Rescue:
             return _Cause.FAILING if self._need.may_fail_last() else _Cause.NONE
         if self._has_script_ended:
             return _Cause.NONE
-        if not self._has_rescued_for_leaving and self._need.may_leave_last():
+        if not self._has_saved_for_leaving and self._need.may_leave_last():
             if self._leaving_since is None:
                 self._leaving_since = time.monotonic()
             # A script that is between two steps may yet begin the next, so those tries go on.
             if self._is_patience_over and self._state.step is not None:
-                self._has_rescued_for_leaving = True
+                self._has_saved_for_leaving = True
                 return _Cause.FAILING
             return _Cause.LEAVING
         if time.monotonic() >= self._retry_at and self._need.has_stood_still():
@@ -213,27 +215,27 @@ class Rescue:
             return _Cause.STANDSTILL
         return _Cause.NONE
 
-    def _rescue(self, cause: _Cause) -> None:
+    def _save_in_emergency(self, cause: _Cause) -> None:
         """Save the last committed step, together with the group's other ranks, if that can be."""
         with self._runtime.parking.holding():
             step = self._agree_on_step(cause)
             if step is None:
                 return
-            self._has_rescued_for_leaving |= cause is _Cause.LEAVING
+            self._has_saved_for_leaving |= cause is _Cause.LEAVING
             election = Election.BUSY
             if self._is_leader:
-                election = self._rescuer.elect(step, self._need.position)
+                election = self._writer.elect(step, self._need.position)
             election = self._ranks.take_leaders(election, Election)
             if election is Election.WON:
                 self._say(f"saving step {step}: {cause.value}")
                 saves.ask_for_time(COPYING_S)
-                self._rescuer.begin_rescue(step, self._state.reading())
+                self._writer.begin_rescue(step, self._state.reading())
         if election is Election.BUSY:
             return
-        is_saved = election is Election.SAVED or self._rescuer.wait_for_save()
+        is_saved = election is Election.SAVED or self._writer.wait_for_save()
         # Only the leader knows whether the checkpoint is complete.
         is_saved = self._ranks.take_leaders(is_saved, bool)
-        self._rescuer.end_rescue(step, is_saved=is_saved)
+        self._writer.end_rescue(step, is_saved=is_saved)
         if is_saved:
             self._saved_step = step
             # Usually the next commit tells the status of a checkpoint, but none may come for hours.

@@ -1,4 +1,4 @@
-"""A rescue writes a checkpoint, so its tests have the fixtures of those."""
+"""An emergency save writes a checkpoint, so its tests have the fixtures of those."""
 
 from tests.train.checkpoints.conftest import faulty, no_last_line
 

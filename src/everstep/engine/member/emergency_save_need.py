@@ -1,4 +1,4 @@
-"""Says when a group must rescue its state (rescue.py), from what its leader's machine knows.
+"""Says when a group needs an emergency save, from what its leader's machine knows.
 
 The holders that a group is sure of are those that made its last step, and are still in its quorum.
 """
@@ -20,8 +20,8 @@ LEAVING_S = 1.0
 FAILING_S = 2.0
 
 
-class RescueNeed:
-    """Answers the rescue thread of a group's leader."""
+class EmergencySaveNeed:
+    """Answers the emergency save thread of a group's leader."""
 
     def __init__(self, runtime: MemberRuntime, main_rank: MainRank) -> None:
         self._runtime = runtime

@@ -1,4 +1,4 @@
-"""How the rescue threads (rescue.py) of one group's ranks talk to each other.
+"""How the emergency save threads (emergency_saver.py) of one group's ranks talk to each other.
 
 They gather small values through the store that the leader hosts, on a connection of their own. So
 they need nothing of the training threads, which may hang. All ranks make the same gatherings in the
@@ -21,7 +21,7 @@ _STORE_TIMEOUT_S = 86400.0
 _Value = TypeVar("_Value")
 
 
-class RescueRanks:
+class EmergencySaveChannel:
     """One rank's end. Its methods raise an EverstepError once the group has failed or ended."""
 
     def __init__(self, runtime: MemberRuntime) -> None:

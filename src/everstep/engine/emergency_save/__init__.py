@@ -1,0 +1,5 @@
+"""Saves the last committed step when a group holds the newest state, and cannot go on.
+
+Begin with emergency_saver.py, the thread that saves. step_listener.py is the training thread's
+part.
+"""

@@ -1,0 +1,1 @@
+"""Tests of src/everstep/engine/emergency_save/."""

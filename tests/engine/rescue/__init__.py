@@ -1,1 +1,0 @@
-"""Tests of src/everstep/engine/rescue/."""
