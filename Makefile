@@ -72,7 +72,7 @@ extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
 
 # `make release-check RELEASE_CHECK=--status` prints what is left; --help lists the other options.
 RELEASE_CHECK ?=
-release-check: $(STAMP) ## all that a release must pass, in parts; stop it at any time, and it goes on from there
+release-check: $(STAMP) ## all that a release must pass, in parts; stop it at any time, and it resumes from there
 	$(PY) -m tests.release --torches $(EMULATED_TORCHES) $(RELEASE_CHECK)
 
 # Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.

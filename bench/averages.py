@@ -28,7 +28,7 @@ from everstep.collectives.sockets import find_sockets, shut_down
 
 REDUCTIONS_PER_STEP = 4
 STEPS_BETWEEN_FAULTS = 3
-# One group's host is stopped for this long at each fault, while its GPU goes on.
+# One group's host is stopped for this long at each fault, while its GPU keeps running.
 LATE_S = 0.3
 # The numbers of a reduction repeat after this many elements, and after this many reductions.
 PERIOD = 251

@@ -106,7 +106,7 @@ def notice(times: int) -> list[float]:
 
 def resumed_after(groups: Groups, fault_at: float) -> float:
     """Seconds to the slowest survivor's first commit without the victim."""
-    groups.until_survivors_go_on()
+    groups.until_survivors_continue()
     first = [
         next(c["at"] for c in group.commits if c["at"] > fault_at and c["participants"] < GROUPS)
         for group in groups.members.values()

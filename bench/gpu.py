@@ -144,7 +144,7 @@ CHECKS = (
     ),
     Check(
         name="hang",
-        claim="a kernel that never ends is found, and the others go on",
+        claim="a kernel that never ends is found, and the others continue",
         limit_s=60,
         command=("bench/failures.py", "--times", "1", "--only", "hang", "--json"),
     ),

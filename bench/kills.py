@@ -56,7 +56,7 @@ def kill_one(groups: Groups, *, is_rival: bool) -> Group:
         victim.process.kill()
     else:
         victim.kill_worker()
-    groups.until_survivors_go_on()
+    groups.until_survivors_continue()
     of_victim, *of_survivors = (
         {pid: 1e3 * (used - before.get(pid, 0.0)) for pid, used in cpu_s_of_tree(root).items()}
         for root in roots

@@ -9,7 +9,7 @@ milliseconds from the kill, min / median / max over the kills, each the slowest 
     next commit   the survivors' next commit, whatever it was: what the loop feels
     seen          the first survivor's collective fails, or the lighthouse hears of the death
     notified      the last survivor has the notice of the failure round
-    granted       ... the grant, which says how the step goes on
+    granted       ... the grant, which says how the step continues
     reconfigured  ... the new group, after its barrier
     without it    ... a commit made without the victim
 
@@ -81,7 +81,7 @@ def kill_one(groups: Groups, point: str) -> dict[str, float]:
             lambda: any(r["event"] == "died" for r in victim.reports), "the victim dies"
         )
         fault_at = next(r["at"] for r in victim.reports if r["event"] == "died")
-    groups.until_survivors_go_on()
+    groups.until_survivors_continue()
     times = groups.times_after(fault_at)
     returned = groups.bring_back(victim)
     groups.job.until(lambda: bool(returned.commits), "it comes back")

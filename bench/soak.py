@@ -72,7 +72,7 @@ def run(minutes: float, size: int, seed: int) -> dict[str, Any]:
             job.pause(groups.rng.uniform(*PAUSE_S))
             victim = groups.take_victim(groups.rng.randrange(1, size))
             victim.process.kill()
-            groups.until_survivors_go_on()
+            groups.until_survivors_continue()
             groups.bring_back(victim)
             kills += 1
         lost, step = groups.why_lost, groups.members[0].commits[-1]["step"]

@@ -74,7 +74,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """A test that hangs fails, says where, and the others go on; `faulthandler_timeout` ends what no signal wakes."""
+    """A test that hangs fails, says where, and the others continue.
+
+    `faulthandler_timeout` ends what no signal wakes.
+    """
     patience_s = float(item.config.getini("faulthandler_timeout") or 0.0) - TO_FAIL_S
     if patience_s <= 0.0:  # switched off, for soak tests
         yield

@@ -1,7 +1,7 @@
 """`make release-check`: everything that a release must pass, in parts that are remembered.
 
 Each commit has a record in build/release-check, with every test that has passed. So the command
-can be stopped at any time, and goes on where it was. `--status` only prints what is left.
+can be stopped at any time, and resumes where it was. `--status` only prints what is left.
 `-k` runs some tests of a part first. Two commands can run at once, with different parts.
 The report of a failed test is added to PART.failed in the record as soon as the test ends.
 
@@ -11,7 +11,7 @@ The soak and the injected faults are samples. The table shows their seed, and `-
 After a late fix, `--since COMMIT --again PART...` takes over what has passed on that commit,
 except in the parts that the fix touches. A fix of tests alone touches none. The table says so.
 
-To go on in another clone, run `--save` and commit .ci/release-check, where `--since` also looks.
+To continue in another clone, run `--save` and commit .ci/release-check, where `--since` also looks.
 """
 
 import argparse
@@ -244,7 +244,7 @@ def check(
                 print(f"== {part.name}", flush=True)
                 record.run(part, keywords)
     except KeyboardInterrupt:
-        print("\nstopped: the same command goes on from here")
+        print("\nstopped: the same command resumes from here")
     for part in all_parts:
         for line in record.parts.get(part.name, {}).get("skipped", ()):
             print(f"skipped in {part.name}: {line}")
@@ -322,7 +322,7 @@ def main() -> int:
         if not record.parts:
             parser.error("nothing has run on this commit: take a record over with --since")
         record.save(SAVED_RECORDS, all_parts)
-        print(f"saved: commit {SAVED_RECORDS}, and go on with --since {commit} --again")
+        print(f"saved: commit {SAVED_RECORDS}, and continue with --since {commit} --again")
         return 0
     print(f"commit {commit}")
     return run_as_command(

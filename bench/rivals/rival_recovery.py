@@ -53,7 +53,7 @@ def measure_rival(size: int, kills: int, seed: int) -> dict[str, Any]:
             victim = groups.take_victim()
             fault_at = time.monotonic()
             victim.process.kill()
-            groups.until_survivors_go_on()
+            groups.until_survivors_continue()
             next_commit.append(groups.commits_after(fault_at)["next_commit"])
             uncommitted += groups.lost
             groups.bring_back(victim)

@@ -144,10 +144,10 @@ class Groups:
             "all have made some steps",
         )
 
-    def until_survivors_go_on(self) -> None:
+    def until_survivors_continue(self) -> None:
         self.job.until(
             lambda: all(it.trains_with(self.size - 1) for it in self.members.values()),
-            "the survivors go on",
+            "the survivors continue",
         )
 
     def times_after(self, fault_at: float) -> dict[str, float]:

@@ -92,7 +92,7 @@ class Task:
 
 
 def train_with_ddp(task: Task, backend: str, checkpoint: Path) -> None:
-    """Save one checkpoint early on, and go on from it after a restart."""
+    """Save one checkpoint early on, and resume from it after a restart."""
     dist.init_process_group(backend)
     step = 0
     if checkpoint.exists():

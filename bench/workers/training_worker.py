@@ -123,7 +123,7 @@ def main() -> None:
                 tokens, targets = tokens.to(device), targets.to(device)
                 if 0 <= orders.hang_at <= orders.step:
                     report("hung")
-                    # a kernel that does not end; the script goes on until it waits for it
+                    # a kernel that does not end; the script continues until it waits for it
                     if device == "cuda":
                         torch.cuda._sleep(1 << 62)  # type: ignore[no-untyped-call]
                     else:

@@ -140,7 +140,7 @@ class Kubelet:
         self._report(running, code)
 
     def _stop(self, running: _Running) -> None:
-        """Go on with the end of a deleted pod: its preStop hook, SIGTERM, and at last SIGKILL."""
+        """Continue to terminate a deleted pod: its preStop hook, SIGTERM, and at last SIGKILL."""
         manifest = running.pod.manifest
         if running.deleted_at is None:
             running.deleted_at = time.monotonic()

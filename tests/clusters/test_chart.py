@@ -22,7 +22,7 @@ pytestmark = pytest.mark.extra
 
 WITHOUT_END = ["/app/train.py", "--steps", 1000000]
 SMALL = {"image": "any", "gpusPerNode": 0, "lostNodeSeconds": 5, "command": WITHOUT_END}
-GOES_ON = r"the job resumes at step (\d+)"
+RESUMES = r"the job resumes at step (\d+)"
 LEAVES = r"leaves the job at step (\d+)"
 
 
@@ -100,7 +100,7 @@ def test_a_group_is_back_by_itself_after_a_kill_a_deletion_and_a_power_cut(
     assert first.restarts == 1
     assert len(cluster.pods("demo-0")) == 3
     assert (survivor.exit_code, survivor.restarts) == (None, 0)
-    assert not any(re.search(GOES_ON, pod.log) for pod in cluster.pods("demo"))
+    assert not any(re.search(RESUMES, pod.log) for pod in cluster.pods("demo"))
 
 
 def test_training_outlives_the_lighthouses_node_and_the_next_one_handles_a_failure(
@@ -115,7 +115,7 @@ def test_training_outlives_the_lighthouses_node_and_the_next_one_handles_a_failu
     cluster.living("demo-0").signal(signal.SIGKILL)
     step = cluster.wait_for_training(job, 1, step)
     cluster.wait_for_training(job, 2, step)
-    assert not any(re.search(GOES_ON, pod.log) for pod in cluster.pods("demo"))
+    assert not any(re.search(RESUMES, pod.log) for pod in cluster.pods("demo"))
 
 
 def test_a_release_that_is_installed_again_resumes_where_it_was_uninstalled(
@@ -135,7 +135,7 @@ def test_a_release_that_is_installed_again_resumes_where_it_was_uninstalled(
     job = install(cluster, command=command)
     cluster.wait_for_training(job, 2, max(left_at))
     resumed_at = {
-        int(step) for pod in cluster.pods("demo") for step in re.findall(GOES_ON, pod.log)
+        int(step) for pod in cluster.pods("demo") for step in re.findall(RESUMES, pod.log)
     }
     assert resumed_at == {max(left_at)}
 

@@ -18,7 +18,7 @@ from tests.clusters.kubernetes import EXAMPLES, Kubernetes
 pytestmark = pytest.mark.extra
 
 EXAMPLE = EXAMPLES / "kubernetes"
-GOES_ON = r"the job resumes at step (\d+)"
+RESUMES = r"the job resumes at step (\d+)"
 
 
 @pytest.fixture
@@ -120,7 +120,7 @@ def test_a_jobset_that_is_applied_again_resumes_at_once_from_the_volume(
             cluster.wait(f"{name} is complete", lambda name=name: cluster.job_is(name, "Complete"))
     pods = cluster.pods("two")
     assert [pod.exit_code for pod in pods] == [0, 0]
-    assert set(re.findall(GOES_ON, "".join(pod.log for pod in pods))) == {"200"}
+    assert set(re.findall(RESUMES, "".join(pod.log for pod in pods))) == {"200"}
 
 
 def test_a_mistake_fails_the_job_at_once_with_its_remedy(cluster: Kubernetes) -> None:

@@ -25,7 +25,7 @@ SMALL = (
 EPOCH = r"epoch (\d+) step (\d+)"
 START_S = 120.0  # five nodes import torch on this machine
 LEAVES_S = 45.0  # on a busy machine; Slurm would kill it after 60 s
-GOES_ON = r"the job resumes at step (\d+)"
+RESUMES = r"the job resumes at step (\d+)"
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def test_a_job_outlives_a_node_and_is_queued_again_when_too_few_are_left(slurm: 
     slurm.fail("n1")
     job.expect_state("PENDING", START_S)
     job.start_again()
-    assert int(job.expect(GOES_ON)[1]) > 0
+    assert int(job.expect(RESUMES)[1]) > 0
     job.expect(EPOCH)
     assert job.ask("NodeList") == "n2"
 
@@ -140,7 +140,7 @@ LEAVES = {
 
 
 @pytest.mark.parametrize("why", LEAVES)
-def test_a_job_that_must_leave_goes_on_where_it_was(slurm: Slurm, why: str) -> None:
+def test_a_job_that_must_leave_resumes_where_it_was(slurm: Slurm, why: str) -> None:
     options, command = LEAVES[why]
     job = submit(slurm, "--nodes=2", *SMALL, *options.split(), "train.sbatch")
     job.expect(EPOCH)
@@ -149,7 +149,7 @@ def test_a_job_that_must_leave_goes_on_where_it_was(slurm: Slurm, why: str) -> N
     job.expect_state("PENDING", LEAVES_S if command else 120.0)
     saved, epochs = _saved_where_it_left(job), len(re.findall(EPOCH, job.log))
     job.start_again()
-    assert int(job.expect(GOES_ON)[1]) == saved
+    assert int(job.expect(RESUMES)[1]) == saved
     assert int(job.expect(EPOCH)[1]) == epochs
 
 

@@ -1,4 +1,4 @@
-"""Kills and aborts at random instants in the middle of several allreduces: every survivor must go on, and soon.
+"""Kills and aborts at random instants in the middle of several allreduces: every survivor must continue, and soon.
 
 `python -m tests.collectives.storm SECONDS [SEED]` says how long the slowest survivors took.
 """
@@ -20,7 +20,7 @@ INTERRUPTED = ("StepInterrupted", "PeerLost")
 # far more than the limit of a drain: no lost operation is saved by its own timeout
 TIMEOUT_S = 60.0
 ANSWER_TIMEOUT_S = 20.0
-GOES_ON_WITHIN_S = 5.0
+CONTINUES_WITHIN_S = 5.0
 
 
 def storm(seconds: float, seed: int) -> list[float]:
@@ -42,7 +42,7 @@ def storm(seconds: float, seed: int) -> list[float]:
                 victims = _strike(rng, group, seq)
                 running = configured
             else:
-                _all_went_on(group, configured, f"seed {seed} quorum {seq}", took)
+                _assert_all_continued(group, configured, f"seed {seed} quorum {seq}", took)
                 sizes = rng.choice(SIZES)
                 running = [m.begin("reduce_several", sizes) for m in group]
                 victims = _strike(rng, group, seq)
@@ -83,7 +83,7 @@ def storm_of_builds(rounds: int, seed: int, size: int = 6) -> list[tuple[int, in
             }
             # Some builds are left alone, to learn how long one takes on this machine.
             if seq % 5 == 1:
-                _all_went_on(group, list(orders.values()), f"seed {seed} quorum {seq}", [])
+                _assert_all_continued(group, list(orders.values()), f"seed {seed} quorum {seq}", [])
                 took_s = time.monotonic() - began_at
                 victim.close()
                 continue
@@ -149,7 +149,9 @@ def _strike(rng: random.Random, group: list[Member], seq: int) -> list[Member]:
     return victims
 
 
-def _all_went_on(group: list[Member], orders: list[int], where: str, took: list[float]) -> None:
+def _assert_all_continued(
+    group: list[Member], orders: list[int], where: str, took: list[float]
+) -> None:
     outcomes = _outcomes(group, orders)
     assert not any(o.error for o in outcomes), (where, outcomes)
     took.append(max(o.took_s for o in outcomes))

@@ -51,7 +51,7 @@ def _name(pid: int, thread: int) -> str:
 
 @pytest.mark.soak
 @pytest.mark.timed
-def test_a_member_goes_on_without_an_operation_that_does_not_end() -> None:
+def test_a_member_continues_without_an_operation_that_does_not_end() -> None:
     with HostedStore() as hosted, members(2) as group:
         stuck, store = group[0], hosted.address
         configure(group, 1, store)

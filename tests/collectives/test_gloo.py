@@ -72,7 +72,7 @@ def test_members_sum_and_take_extremes(store: str) -> None:
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.timed
-def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_at_once(
+def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_continue_at_once(
     store: str, count: int
 ) -> None:
     with members(count) as group:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.collectives.storm import GOES_ON_WITHIN_S, storm, storm_of_builds
+from tests.collectives.storm import CONTINUES_WITHIN_S, storm, storm_of_builds
 
 
 @pytest.mark.soak
@@ -11,7 +11,7 @@ from tests.collectives.storm import GOES_ON_WITHIN_S, storm, storm_of_builds
 def test_survivors_of_random_kills_and_aborts_are_in_a_group_again_soon(seed: int) -> None:
     took = storm(120.0, seed)
     assert len(took) > 100
-    assert max(took) < GOES_ON_WITHIN_S
+    assert max(took) < CONTINUES_WITHIN_S
 
 
 @pytest.mark.soak

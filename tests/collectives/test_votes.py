@@ -93,7 +93,7 @@ def test_a_reduction_has_the_same_result_on_every_member(size: int, numbers: int
         torch.testing.assert_close(most, torch.full((numbers,), size - 0.9))
 
 
-def test_members_about_to_do_different_things_all_hear_of_it_and_can_go_on() -> None:
+def test_members_about_to_do_different_things_all_hear_of_it_and_can_continue() -> None:
     def differ(group: ProcessGroupWithVotes) -> float:
         tensor = torch.ones(2 if group.rank == 1 else 3)
         with pytest.raises(OperationsDiffer):

@@ -65,7 +65,7 @@ def test_the_oldest_cursor_reads_all_that_is_kept() -> None:
     ]
 
 
-def test_a_resync_carries_the_state_and_the_cursor_to_go_on_from() -> None:
+def test_a_resync_carries_the_state_and_the_cursor_to_resume_from() -> None:
     log = log_of(3)
     resync = log.resync("fell behind", {"quorum": "1.1"}, 9.0)
     assert (resync.kind, resync.snapshot, resync.cursor) == (

@@ -52,7 +52,7 @@ def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -
     assert codec.encode(status.added_to(replica.heartbeat(10.0), 10.0))
 
 
-def test_the_job_s_time_goes_on_over_restarts_and_all_of_it_has_a_cause() -> None:
+def test_the_job_s_time_continues_over_restarts_and_all_of_it_has_a_cause() -> None:
     first = JobTime().after(Spent(), Spent(training_ms=6000, waiting_ms=4000), 1.0, at=110.0)
     assert first.began_at == 100.0
     # Half of the groups made the next step. Then all of them died, and began again 20 s later from a checkpoint.

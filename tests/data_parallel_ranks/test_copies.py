@@ -180,7 +180,7 @@ def saves_a_model_on_each_rank(manager, group, folder, ranks, steps):
 
 
 @pytest.mark.soak
-def test_a_checkpoint_with_a_model_for_each_rank_goes_on_as_the_model_of_rank_0(tmp_path):
+def test_a_checkpoint_with_a_model_for_each_rank_resumes_as_the_model_of_rank_0(tmp_path):
     """Release 0.2 wrote such checkpoints, where it should have trained one model."""
     run_groups(1, saves_a_model_on_each_rank, tmp_path / "old", "parts", 3, on=TWO_RANKS)
     assert_same_weights(

@@ -9,7 +9,7 @@ def others(nodes, *names):
 
 
 def lose(nodes, name):
-    """The node loses power. The others go on in the processes that they have."""
+    """The node loses power. The others continue in the processes that they have."""
     workers = {other: nodes.workers(other) for other in others(nodes, name)}
     nodes.lose_power(name)
     nodes.until_all_train()
@@ -40,7 +40,7 @@ def lose_while_it_waits_for_one_at(place):
         nodes.halt(slow, place)
         nodes.until_halted(slow, place)
         nodes.lose_power(victim)
-        nodes.go_on(slow)
+        nodes.release(slow)
         nodes.until_all_train()
 
     return strike
@@ -52,7 +52,7 @@ def lose_while_another_joins(nodes, victim):
     os.kill(nodes.workers(joiner)[0], signal.SIGKILL)
     nodes.until_halted(joiner, "joining")
     nodes.lose_power(victim)
-    nodes.go_on(joiner)
+    nodes.release(joiner)
     nodes.until_all_train()
 
 

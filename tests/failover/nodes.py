@@ -136,7 +136,7 @@ class Nodes:
         self.lost_power_at = time.monotonic()
         for name in names:
             _kill_family(self.agents.pop(name))
-        self.go_on(*names)
+        self.release(*names)
 
     def power_on(self, name, *, has_disk=True):
         if not has_disk:
@@ -196,7 +196,7 @@ class Nodes:
         halted = self._folder / f"halted-{name}-{place}"
         wait_until(halted.exists, DEADLINE_S, what=f"{name} reaches {place}")
 
-    def go_on(self, *names):
+    def release(self, *names):
         for name in names:
             for file in self._folder.glob(f"halt-{name}-*"):
                 file.unlink()

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(why_not()), reason=why_n
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("count", [3, 5])
-def test_each_node_in_turn_loses_power_and_the_others_go_on(spawn, tmp_path, count, moment):
+def test_each_node_in_turn_loses_power_and_the_others_continue(spawn, tmp_path, count, moment):
     """The leader comes first each time, while it has not had its turn."""
     with Nodes(spawn, tmp_path, count) as nodes:
         nodes.start_all()
@@ -48,7 +48,7 @@ def test_the_limits_of_run_hold_after_a_failover(spawn, tmp_path):
         wait_until(lambda: len(nodes.commits(slow)) > 20, DEADLINE_S)
         (tmp_path / f"halt-{slow}-between").touch()
         nodes.until_logged(slow, "(timeout 3.0 s)")
-        nodes.go_on(slow)
+        nodes.release(slow)
         nodes.until_all_train()
         nodes.finish()
 
@@ -138,7 +138,7 @@ def test_nodes_with_a_notice_give_up_their_votes_while_their_workers_still_run(s
         wait_until(lambda: nodes.voters("node2") == ["node2"], DEADLINE_S)
         assert all(nodes.workers(name) for name in nodes.names)
         nodes.lose_power("node0", "node1")
-        nodes.go_on("node2")
+        nodes.release("node2")
         nodes.until_all_train()
         nodes.finish()
 
@@ -169,7 +169,7 @@ def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
         wait_until(
             lambda: told.read_text().count("are waiting for `everstep keep`") == 2, DEADLINE_S
         )
-        nodes.go_on("node1")
+        nodes.release("node1")
         # A group saves when it has stood still for half a minute.
         for name in nodes.names:
             nodes.until_logged(name, "saved step")
@@ -200,7 +200,7 @@ def wait_for_repair(nodes, seconds):
     wait_until(lambda: time.monotonic() > until, 2 * seconds, every_s=1.0)
 
 
-def test_a_survivor_waits_ten_minutes_for_a_repair_and_the_job_goes_on_from_its_memory(
+def test_a_survivor_waits_ten_minutes_for_a_repair_and_the_job_continues_from_its_memory(
     spawn, tmp_path
 ):
     with Nodes(spawn, tmp_path, 3) as nodes:
@@ -279,7 +279,7 @@ def test_the_leaders_node_is_drained_and_hands_the_lighthouse_over(spawn, tmp_pa
         nodes.finish()
 
 
-def test_without_failover_the_first_node_goes_on_alone_and_a_line_says_that_it_is_needed(
+def test_without_failover_the_first_node_continues_alone_and_a_line_says_that_it_is_needed(
     spawn, tmp_path
 ):
     options = f"--replica-groups 1 --num-replica-groups 3 {MEETING}"

@@ -66,7 +66,7 @@ def test_an_agent_with_another_token_or_job_gets_no_vote(agents):
         line = f"--nnodes 3 --failover --rdzv-backend c10d --rdzv-endpoint {agents.endpoint}"
         other = settings(f"{line} --rdzv-id job {options} x.py", environ)
         with access_to_lighthouse(other) as access:
-            # It goes on as without failover, and the lighthouse then tells it what is wrong.
+            # It continues as without failover, and the lighthouse then tells it what is wrong.
             assert (access.url, access.hosted) == (first.url, None)
 
 

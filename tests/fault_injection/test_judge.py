@@ -374,7 +374,7 @@ def test_the_pause_in_the_log_must_be_the_one_that_the_others_had(run, pause, is
 
 
 @pytest.mark.parametrize("step", [3, 5])
-def test_the_log_must_name_the_step_from_which_the_job_went_on(run, step):
+def test_the_log_must_name_the_step_from_which_the_job_resumed(run, step):
     run.fail("everything", "abc")
     run.train(4, 6)
     run.write(Logged(run.now, "a", f"the job resumes at step {step}, from saved"))

@@ -197,7 +197,7 @@ class Rain(Job):
                 self._is_serving, self._served_at, self._step_at = True, now, now
 
     def _wait(self, until: Callable[[], bool], deadline_s: float, what: str) -> None:
-        """Like `until`, but goes on looking while nothing is reported."""
+        """Like `until`, but keeps looking while nothing is reported."""
         deadline = time.monotonic() + deadline_s
         while not until():
             if time.monotonic() > deadline:
@@ -340,7 +340,7 @@ def signal_to(running: Running, number: int) -> None:
 
 
 def rain(folder: Path, seed: int, faults: int, seconds: float) -> dict[str, int]:
-    """Returns how many of each kind were made. Raises AssertionError when the job does not go on."""
+    """Returns how many of each kind were made. Raises AssertionError when the job does not continue."""
     with Rain(folder, seed) as job:
         job.pour(faults, seconds)
         job.clear_up()

@@ -51,7 +51,7 @@ def test_a_death_that_an_agent_reports_is_noticed_at_once_while_the_process_stil
         assert took_s < SOON_S, took_s  # 2 to 10 ms where there is a processor to run on
         victim.process.kill()
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+            lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -66,7 +66,8 @@ def test_a_call_that_holds_the_gil_past_the_timeout_evicts_nobody_whom_an_agent_
 ) -> None:
     timeout_s = 2.0 if stall_s > 2.0 else 1.0
     with Job(3, heartbeat_timeout_s=timeout_s) as job, StandInAgent(job.address) as agent:
-        # Not in its first steps, where others would go on without it: a heartbeat has said so by then.
+        # Not in its first steps, where others would continue without it: a heartbeat has said so by
+        # then.
         stalls = {"pace_s": 0.05, "stall_at_step": 32, "stall_s": stall_s, "stall_holds_gil": True}
         everyone = start_with_tokens(job, {1: stalls})
         agent.watch(*everyone)
@@ -103,7 +104,7 @@ def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
         assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+            lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -119,7 +120,7 @@ def test_a_process_that_was_left_out_while_its_agent_was_away_is_ended_when_the_
         job.until_steps([survivor, victim], 10)
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
-        job.until(lambda: survivor.participants == 1, "the other goes on without it", 10)
+        job.until(lambda: survivor.participants == 1, "the other continues without it", 10)
         with StandInAgent(job.address) as agent:
             agent.watch(victim)
             assert agent.wait_fenced(10)
@@ -155,7 +156,7 @@ def test_the_death_of_any_rank_fails_its_group_at_once() -> None:
         took_s = notices(others[0])[0] - reported_at
         assert took_s < SOON_S, took_s
         victim.process.kill()
-        job.until(lambda: all(m.participants == 1 for m in others), "it goes on")
+        job.until(lambda: all(m.participants == 1 for m in others), "it continues")
         job.until_team_fails(1)
         job.stop(others)
         assert failures(job)[0] == ("1", Cause.PROCESS_EXITED, "rank 1: out of memory")
@@ -184,7 +185,7 @@ def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(
         assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+            lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -208,7 +209,7 @@ def test_a_process_that_stopped_while_there_was_no_lighthouse_is_ended_by_its_ag
         assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+            lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
         job.stop(survivors)
         assert_nothing_lost(survivors)

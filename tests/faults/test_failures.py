@@ -53,7 +53,7 @@ def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued
         try:
             job.until(
                 lambda: all(m.participants == 2 for m in survivors),
-                "the others go on without it",
+                "the others continue without it",
                 10,
             )
             took_s = time.monotonic() - stepped_at
@@ -104,7 +104,9 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a
         everyone = list(job.running.values())
         survivors = [job.running[0], job.running[2]]
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20
+            lambda: all(m.participants == 2 for m in survivors),
+            "the others continue without it",
+            20,
         )
         job.until(
             lambda: all(m.participants == 3 for m in everyone), "it trains with the others again"
@@ -124,7 +126,9 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
         # no wait for it can have begun before its last step but one had ended.
         stepped_at = victim.steps[-2]["at"]
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 10
+            lambda: all(m.participants == 2 for m in survivors),
+            "the others continue without it",
+            10,
         )
         took_s = time.monotonic() - stepped_at
         job.until_gone(victim)
@@ -153,7 +157,7 @@ def test_an_open_section_or_a_first_step_may_take_its_time(plan: dict[str, objec
 
 
 @pytest.mark.soak
-def test_the_others_go_on_while_a_group_that_returns_compiles_its_first_forward_pass() -> None:
+def test_the_others_continue_while_a_group_that_returns_compiles_its_first_forward_pass() -> None:
     with Job(2) as job:
         job.start_all()
         survivor = job.running[0]
@@ -182,7 +186,7 @@ def test_sigterm_lets_a_group_leave_at_a_step_boundary_and_no_step_fails() -> No
         job.until_gone(leaver)
         leaver.process.join(10)
         assert leaver.process.exitcode == 0
-        job.until(lambda: all(m.participants == 2 for m in others), "the others go on")
+        job.until(lambda: all(m.participants == 2 for m in others), "the others continue")
         job.stop(others)
         assert not notices(everyone)
         assert_nothing_lost(everyone)
@@ -210,7 +214,7 @@ def test_sigterm_to_all_ends_the_job_at_once() -> None:
 
 @pytest.mark.soak
 def test_a_group_left_behind_by_a_collective_timeout_needs_no_notice() -> None:
-    """EVERSTEP_PROACTIVE_RECOVERY=0: the survivors' own collective has to fail before they go on."""
+    """EVERSTEP_PROACTIVE_RECOVERY=0: the survivors' own collective has to fail before they continue."""
     with Job(2, heartbeat_timeout_s=1.0) as job:
         options = {"proactive_recovery": False, "collective_timeout_s": 3.0}
         job.start_all({group: {"options": options} for group in (0, 1)})
@@ -222,7 +226,7 @@ def test_a_group_left_behind_by_a_collective_timeout_needs_no_notice() -> None:
         stopped_at = time.monotonic()
         os.kill(pid, signal.SIGSTOP)
         try:
-            job.until(lambda: survivor.participants == 1, "it goes on alone", 20)
+            job.until(lambda: survivor.participants == 1, "it continues alone", 20)
             took_s = time.monotonic() - stopped_at
         finally:
             os.kill(pid, signal.SIGCONT)

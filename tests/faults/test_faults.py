@@ -65,7 +65,8 @@ def test_a_joiner_killed_before_it_has_the_state() -> None:
         joiner = job.start(2, die_in="rebuilt", at_configure=1)
         job.until_gone(joiner)
         job.until(
-            lambda: all(m.participants == 2 and m.step > 10 for m in everyone), "the others go on"
+            lambda: all(m.participants == 2 and m.step > 10 for m in everyone),
+            "the others continue",
         )
         again = job.start(2)
         job.until(lambda: again.step > 0 and again.participants == 3, "the next one gets in")
@@ -96,7 +97,9 @@ def test_a_gil_held_for_half_a_minute_costs_its_group_a_recovery() -> None:
         everyone = list(job.running.values())
         survivors = survivors_of(job, 1)
         job.until(
-            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20
+            lambda: all(m.participants == 2 for m in survivors),
+            "the others continue without it",
+            20,
         )
         job.until(
             lambda: all(m.participants == 3 for m in everyone),
@@ -137,7 +140,7 @@ def test_a_group_that_is_stopped_again_and_again_comes_back_each_time() -> None:
             try:
                 job.until(
                     lambda: all(m.participants == 2 for m in survivors_of(job, 1)),
-                    "the others go on",
+                    "the others continue",
                     10,
                 )
             finally:

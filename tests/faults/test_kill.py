@@ -1,4 +1,4 @@
-"""A replica group is SIGKILLed at each point of a step: the others go on, and lose nothing that was computed."""
+"""A replica group is SIGKILLed at each point of a step: the others continue, and lose nothing that was computed."""
 
 import pytest
 
@@ -90,7 +90,7 @@ def test_forked_dataloader_workers_of_the_victim_do_not_keep_its_connections_ope
         victim, survivors = job.running[1], [job.running[0], job.running[2]]
         job.until(
             lambda: all(m.step >= 15 for m in survivors),
-            "the survivors go on at once",
+            "the survivors continue at once",
             deadline_s=30,
         )
         job.stop(survivors)

@@ -33,7 +33,7 @@ def said(member: Running, words: str) -> bool:
     return any(words in line for line in member.logs)
 
 
-def test_training_goes_on_without_a_lighthouse_and_when_it_is_back_nobody_is_disturbed(
+def test_training_continues_without_a_lighthouse_and_when_it_is_back_nobody_is_disturbed(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     with OutageJob(spawn, 3, tmp_path / "state") as job:
@@ -63,7 +63,7 @@ def test_training_goes_on_without_a_lighthouse_and_when_it_is_back_nobody_is_dis
         survivors = job.living()
         job.until(
             lambda: all(m.participants == 3 for m in survivors),
-            "they go on without the one that was killed",
+            "they continue without the one that was killed",
         )
         assert job.status()["quorum"].startswith(f"{after['epoch']}.")
         job.stop()
@@ -85,7 +85,7 @@ def test_a_failure_during_the_outage_is_resolved_when_the_lighthouse_is_back(
         job.until(lambda: all(said(m, failed) for m in survivors), "the others notice")
         back_at = time.monotonic()
         job.start_lighthouse()
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on")
+        job.until(lambda: all(m.participants == 2 for m in survivors), "the others continue")
         took_s = time.monotonic() - back_at
         assert took_s < 20.0, "return_timeout_s and one retry of each link"
         job.start(1)
@@ -113,7 +113,7 @@ def test_killed_at_any_point_of_a_round_the_lighthouse_loses_nothing(
         assert lighthouse.wait() == -signal.SIGKILL
         survivors = job.living()
         job.start_lighthouse()
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the survivors go on")
+        job.until(lambda: all(m.participants == 2 for m in survivors), "the survivors continue")
         job.start(1)
         job.until(
             lambda: all(m.participants == 3 for m in job.living()),
@@ -266,7 +266,7 @@ def test_a_lighthouse_and_a_group_die_and_an_old_journal_is_put_back_and_no_trai
         yesterday = journal.read_bytes()
         job.kill_group(0)
         survivors = job.living()
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on")
+        job.until(lambda: all(m.participants == 2 for m in survivors), "the others continue")
         job.start(0)
         job.until(lambda: all(m.participants == 3 for m in job.living()), "it is back")
         job.kill_lighthouse()
@@ -322,7 +322,7 @@ def test_whatever_becomes_of_the_state_directory_the_groups_that_train_are_taken
 def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    """It may have gone on alone, for all that the lighthouse knows; until the operator says that it is gone."""
+    """It may have continued alone, for all that the lighthouse knows; until the operator says that it is gone."""
     with OutageJob(spawn, 3, tmp_path / "state", join_timeout_s=1.0) as job:
         job.start_all()
         job.until_steps(job.living(), 5)
@@ -342,7 +342,7 @@ def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(
         asking = spawn(["-m", "everstep.cli", "drain", "2", "--lighthouse", job.address])
         assert asking.wait() == 0, asking.output()
         job.until(
-            lambda: all(m.participants == 3 for m in [*waiting, joiner]), "they go on without it"
+            lambda: all(m.participants == 3 for m in [*waiting, joiner]), "they continue without it"
         )
         job.stop([*waiting, joiner])
         assert_nothing_lost(waiting)
@@ -393,7 +393,7 @@ def test_members_that_are_pointed_at_another_lighthouse_are_refused_there_and_co
             job.until(
                 lambda: all(said(m, "refused code=stranger") for m in moved), "they are refused"
             )
-            job.until(lambda: all(m.participants == 2 for m in near), "the others go on")
+            job.until(lambda: all(m.participants == 2 for m in near), "the others continue")
             fresh = job.start(4, lighthouse=another.address)
             job.until(
                 lambda: said(fresh, "Training will not start without them"),

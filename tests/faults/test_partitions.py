@@ -69,7 +69,7 @@ def of_kind(events: list[JobEvent], kind: EventKind) -> list[JobEvent]:
     return [event for event in events if event.kind is kind]
 
 
-def assert_one_side_went_on(job: Job, left_out: list[Running], others: list[Running]) -> None:
+def assert_one_side_continued(job: Job, left_out: list[Running], others: list[Running]) -> None:
     """The others lost nothing, whoever was left out was so once, and nothing flapped; I1 to I5, I8."""
     events = job.events()
     assert job.violations() == []
@@ -93,7 +93,7 @@ def run_partition(
     partition: Callable[[], None],
     lasts_s: float = 4.0,
 ) -> None:
-    """Let these groups be left out by `partition`, which then lasts; the others go on; then heal it."""
+    """Let these groups be left out by `partition`, which then lasts; the others continue; then heal it."""
     with Job(groups, network=network, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S) as job:
         everyone = started(job)
         out = [everyone[group] for group in left_out]
@@ -102,7 +102,7 @@ def run_partition(
         cut_at = time.monotonic()
         job.until(
             lambda: all(m.participants == len(others) for m in others),
-            "the others go on",
+            "the others continue",
             DETECTION_S,
         )
         noticed_s = time.monotonic() - cut_at
@@ -113,7 +113,7 @@ def run_partition(
         healed_s = until_together(job, everyone)
         print(f"others went on after {noticed_s:.2f} s; together {healed_s:.2f} s after healing")
         job.stop()
-        assert_one_side_went_on(job, out, others)
+        assert_one_side_continued(job, out, others)
 
 
 def test_a_group_that_is_cut_off_from_everything_commits_nothing_and_comes_back(
@@ -122,7 +122,7 @@ def test_a_group_that_is_cut_off_from_everything_commits_nothing_and_comes_back(
     run_partition(network, 3, [1], lambda: network.hosts.cut_off("1"))
 
 
-def test_of_two_halves_the_one_with_the_lighthouse_goes_on(network: Network) -> None:
+def test_of_two_halves_the_one_with_the_lighthouse_continues(network: Network) -> None:
     run_partition(network, 4, [2, 3], lambda: network.hosts.cut_off("2", "3"))
 
 
@@ -154,7 +154,7 @@ def test_a_partition_of_longer_than_any_connection_lives_heals_as_well(network: 
     run_partition(network, 3, [1], lambda: network.hosts.cut_off("1"), lasts_s=20.0)
 
 
-def test_training_goes_on_while_nobody_reaches_the_lighthouse(network: Network) -> None:
+def test_training_continues_while_nobody_reaches_the_lighthouse(network: Network) -> None:
     with Job(3, network=network, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S) as job:
         everyone = started(job)
         network.hosts.cut_off("lighthouse")
@@ -191,7 +191,7 @@ def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_wa
         cut_at = time.monotonic()
         job.until(
             lambda: sum(m.participants == 2 for m in everyone) == 2,
-            "two of them go on",
+            "two of them continue",
             BROKEN_PATH_S,
         )
         noticed_s = time.monotonic() - cut_at
@@ -231,7 +231,7 @@ def test_a_group_that_reaches_the_lighthouse_but_none_of_its_peers_makes_way_for
         network.hosts.cut(["0"], ["1", "2", "3"])
         others = everyone[1:]
         job.until(
-            lambda: all(m.participants == 3 for m in others), "the others go on", BROKEN_PATH_S
+            lambda: all(m.participants == 3 for m in others), "the others continue", BROKEN_PATH_S
         )
         network.hosts.heal()
         until_together(job, everyone, PAUSE_S + HEALING_S)

@@ -68,7 +68,7 @@ def test_a_rank_killed_anywhere_ends_its_group_alone_and_the_group_comes_back() 
 @pytest.mark.soak
 def test_a_rank_killed_while_its_group_recovers_costs_nobody_a_step() -> None:
     """No rank applies its part while another may not get one; one that dies as it lets go of the donors, or applies,
-    takes its group along. By then some of the donors' ranks may have gone on, and others not.
+    takes its group along. By then some of the donors' ranks may have moved on, and others not.
     """
     with Job(2, ranks=2, heartbeat_timeout_s=10.0) as job:
         job.start_teams()
@@ -216,7 +216,7 @@ def test_a_stopped_follower_gets_its_group_evicted_and_it_returns_with_its_peers
         try:
             job.until(
                 lambda: all(m.step > step and m.participants == 2 for m in survivors),
-                "the others go on",
+                "the others continue",
             )
             job.until_steps(survivors, survivors[0].step + 50)
         finally:
@@ -314,7 +314,9 @@ def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: 
         for member in leavers:
             member.process.join(10)
             assert member.process.exitcode == 0, job.describe()
-        job.until(lambda: all(member.participants == 1 for member in stayers), "the others go on")
+        job.until(
+            lambda: all(member.participants == 1 for member in stayers), "the others continue"
+        )
         job.stop(stayers)
         assert_nothing_lost(job.everyone())
         assert_ranks_agree(job)
@@ -326,7 +328,7 @@ def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: 
 
 
 @pytest.mark.soak
-def test_a_group_of_ranks_that_puts_notices_off_goes_on_after_a_kill() -> None:
+def test_a_group_of_ranks_that_puts_notices_off_continues_after_a_kill() -> None:
     with Job(3, ranks=2) as job:
         options = {"proactive_recovery": False, "collective_timeout_s": 3.0}
         job.start_teams({(1, 1): {"die_in": "backward", "at_step": 6}}, options=options)

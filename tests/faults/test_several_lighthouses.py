@@ -106,7 +106,7 @@ def test_the_leader_dies_at_any_point_of_a_round_and_the_next_one_ends_it(
         survivors = job.living()
         assert job.leader.wait() == -signal.SIGKILL
         took_s = job.until_they_are(2)
-        print(f"{point}: the survivors go on after {took_s:.1f} s")
+        print(f"{point}: the survivors continue after {took_s:.1f} s")
         assert took_s < TAKEOVER_S
         job.start(1)
         job.until_they_are(3)

@@ -70,7 +70,7 @@ STEPS = st.one_of(
 
 
 @given(st.booleans(), st.lists(STEPS, max_size=60))
-def test_whatever_it_is_told_it_goes_on(
+def test_whatever_it_is_told_it_continues(
     has_run_before: bool, steps: list[NodeMessage | LinkClosed | str]
 ) -> None:
     machine = RendezvousMachine(

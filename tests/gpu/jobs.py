@@ -111,7 +111,7 @@ class Job:
         self._victims |= {self._pid_of(group, each) for each in range(self._ranks)}
 
     def excuse(self, group: int) -> None:
-        """Allow that the others go on without this group's present process for a while."""
+        """Allow that the others continue without this group's present process for a while."""
         self._evicted.add(self._pid_of(group, 0))
 
     def take_network_down(self, group: int, is_down: bool = True) -> None:

@@ -168,7 +168,7 @@ def test_a_new_communicator_is_built_while_the_old_one_is_still_being_aborted(pa
         wait_until(fakegpu.aborts_waiting, DEADLINE_S)
         first, second = pair.begin_to_configure(2)
         second.result(DEADLINE_S)
-        # The old kernel may still write to the tensor, so its member must not go on yet.
+        # The old kernel may still write to the tensor, so its member must not proceed yet.
         assert not first.done()
     first.result(DEADLINE_S)
     assert stuck.is_completed()

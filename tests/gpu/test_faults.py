@@ -30,7 +30,9 @@ def test_no_group_commits_what_another_groups_abort_has_left_in_its_reduction(sp
     [("plain", 1, 0), ("bfloat16", 1, 0), ("plain", 1, 3000), ("fsdp", 2, 0), ("plain", 2, 0)],
     ids=["the host runs ahead", "16 bits", "the queue is full", "sharded", "copies"],
 )
-def test_the_others_go_on_without_a_group_whose_gpu_hangs(spawn, tmp_path, model, ranks, launches):
+def test_the_others_continue_without_a_group_whose_gpu_hangs(
+    spawn, tmp_path, model, ranks, launches
+):
     with Job(
         spawn, tmp_path, model, groups=2, ranks=ranks, EVERSTEP_STUCK_KILL_TIMEOUT="15"
     ) as job:
@@ -42,7 +44,7 @@ def test_the_others_go_on_without_a_group_whose_gpu_hangs(spawn, tmp_path, model
 
 
 @pytest.mark.parametrize("copy", ["checkpoint", "return"])
-def test_the_others_go_on_without_a_gpu_that_hangs_before_its_state_is_copied(
+def test_the_others_continue_without_a_gpu_that_hangs_before_its_state_is_copied(
     spawn, tmp_path, copy
 ):
     script = [str(ROOT / "tests/gpu/hung_copy_script.py"), str(tmp_path), copy]

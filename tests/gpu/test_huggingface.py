@@ -42,7 +42,7 @@ def test_sharded_groups_match_the_plain_trainer_through_a_kill_of_the_writer_and
     torch.testing.assert_close(final_weights(resumed), weights)
 
 
-def test_sharded_groups_save_when_they_are_stopped_and_fewer_go_on_to_the_best_model(
+def test_sharded_groups_save_when_they_are_stopped_and_fewer_continue_to_the_best_model(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     config = {"state_dict_type": "SHARDED_STATE_DICT", "activation_checkpointing": True}

@@ -247,7 +247,7 @@ def stop_all(say: Say) -> None:
 
 
 def never_end(say: Say) -> str:
-    """Rank 1 catches whatever is raised in it, and goes on: only its process can be ended."""
+    """Rank 1 catches whatever is raised in it, and continues: only its process can be ended."""
 
     @es.restartable(end_timeout_s=1.0)
     def train(attempt: es.Attempt) -> str:

@@ -144,7 +144,7 @@ def test_a_script_for_nvidias_wrapper_runs_with_its_import_changed(
 
 
 @pytest.mark.soak
-def test_with_min_healthy_the_others_go_on_in_their_processes(
+def test_with_min_healthy_the_others_continue_in_their_processes(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
@@ -275,7 +275,7 @@ print("trained", flush=True)
 
 
 @pytest.mark.soak
-def test_a_replica_group_that_raises_goes_on_in_the_process_that_its_agent_has_started(
+def test_a_replica_group_that_raises_continues_in_the_process_that_its_agent_has_started(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start_agent(spawn, tmp_path, "--replica-groups", "2", script(tmp_path, IN_A_GROUP))

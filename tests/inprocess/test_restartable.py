@@ -136,7 +136,7 @@ def test_ctrl_c_ends_a_rank_whose_function_was_just_ended_by_that_of_another() -
         )
 
 
-def test_a_process_that_cannot_leave_its_function_ends_and_the_others_go_on() -> None:
+def test_a_process_that_cannot_leave_its_function_ends_and_the_others_continue() -> None:
     with World(one_world(2), functions.never_end) as world:
         world.until_all_end()
         assert world.ranks[0].result == "done on 1", world.describe()
@@ -178,7 +178,7 @@ def test_ranks_do_not_wait_for_a_store_that_has_gone() -> None:
         assert [rank.result for rank in world.ranks] == [None, 2, 2], world.describe()
 
 
-def test_the_documented_script_goes_on_where_its_checkpoint_is(tmp_path: Path) -> None:
+def test_the_documented_script_resumes_where_its_checkpoint_is(tmp_path: Path) -> None:
     _, source = re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(), flags=re.DOTALL)
     source = source.replace("checkpoint.pt", str(tmp_path / "checkpoint.pt"))
     with World(one_world(2), functions.run_source, source=source) as world:

@@ -107,7 +107,7 @@ def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
 def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed_run(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    """The job is stopped between its epochs, too, and goes on from the checkpoint."""
+    """The job is stopped between its epochs, too, and resumes from the checkpoint."""
     for settings in ({"epochs": 1, "dies_at": 25, "weights": 0}, {"epochs": EPOCHS}):
         agent = start(spawn, tmp_path, **settings)
         assert agent.wait(DEADLINE_S) == 0, agent.output()

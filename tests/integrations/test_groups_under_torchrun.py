@@ -169,7 +169,7 @@ def test_a_group_over_two_nodes_trains_through_the_kill_of_a_rank_that_torchrun_
     stayers, returners = ranks[:2], ranks[2:]
     starts = [len(rank.pids) for rank in returners]
     os.kill(returners[victim].pids[-1], signal.SIGKILL)
-    cluster.until(lambda: all(r.participants == 1 for r in stayers), "the other group goes on")
+    cluster.until(lambda: all(r.participants == 1 for r in stayers), "the other group continues")
     cluster.until(
         lambda: all(len(r.pids) > n for r, n in zip(returners, starts, strict=True)),
         "both ranks start again",
@@ -183,7 +183,7 @@ def test_a_group_over_two_nodes_trains_through_the_kill_of_a_rank_that_torchrun_
 
 
 @pytest.mark.soak
-def test_a_group_of_another_size_is_refused_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_group_of_another_size_is_refused_and_the_others_continue(cluster: Cluster) -> None:
     first = cluster.start(0, ranks_per_node=2)
     stayers = [cluster.rank(0, rank) for rank in range(2)]
     cluster.until(lambda: all(rank.step >= 5 for rank in stayers), "the first group trains")
@@ -193,7 +193,7 @@ def test_a_group_of_another_size_is_refused_and_the_others_go_on(cluster: Cluste
     step = max(rank.step for rank in stayers)
     cluster.until(
         lambda: all(r.step > step + 10 and r.participants == 1 for r in stayers),
-        "the first group goes on",
+        "the first group continues",
     )
     cluster.start(2, ranks_per_node=2)
     ranks = [*stayers, *(cluster.rank(2, rank) for rank in range(2))]

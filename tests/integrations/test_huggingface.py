@@ -209,7 +209,7 @@ def test_the_samples_of_a_group_that_dies_in_an_epochs_short_last_step_are_made_
     assert len(survivors_evaluations) == EPOCHS
 
 
-def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
+def test_a_job_that_is_stopped_saves_and_the_same_command_resumes(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start(spawn, tmp_path, num_train_epochs=EPOCHS)

@@ -151,9 +151,9 @@ class Returning(Watched):
             last.with_name("draft").write_text(str(self.step + 20))
             last.with_name("draft").rename(last)
     def should_continue_training(self):
-        goes_on = super().should_continue_training()
+        continues = super().should_continue_training()
         last = Path(self.config.dump_folder, "last step")
-        return goes_on and not (last.exists() and self.step >= int(last.read_text()))
+        return continues and not (last.exists() and self.step >= int(last.read_text()))
 
 def returning():
     config = tiny()
@@ -390,7 +390,7 @@ def test_with_diloco_groups_agree_after_each_average_and_learn_through_a_kill(
     assert max(losses[-4:]) < losses[0] - 2
 
 
-def test_with_diloco_a_job_goes_on_from_a_checkpoint_as_if_nothing_had_been(
+def test_with_diloco_a_job_resumes_from_a_checkpoint_as_if_nothing_had_been(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     settings = [

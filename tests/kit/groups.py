@@ -41,7 +41,7 @@ class Processes:
     has_process_group: bool = False
     # Without a Manager the script gets None for it, and shows what torch alone does.
     has_manager: bool = True
-    # A rank that raises has its traceback as its result, and the test goes on.
+    # A rank that raises has its traceback as its result, and the test continues.
     may_fail: bool = False
 
 

@@ -1,6 +1,6 @@
 """Runs a loop in groups of which one dies and returns, whatever the speed of the machine.
 
-The job does not end at a fixed step. It goes on until the group that returned has contributed to
+The job does not end at a fixed step. It continues until the group that returned has contributed to
 some steps, and all know that from the results of their steps.
 """
 

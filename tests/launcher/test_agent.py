@@ -591,7 +591,7 @@ def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(
     assert "each has its own model" not in stderr_of(spare)
 
 
-def test_agent_and_workers_go_on_without_the_lighthouse(spawn: Spawner, tmp_path: Path) -> None:
+def test_agent_and_workers_continue_without_the_lighthouse(spawn: Spawner, tmp_path: Path) -> None:
     source, end = script(tmp_path, NODE), tmp_path / "end"
     with reserved_port() as port:
         with Lighthouse.in_thread(LighthouseSettings(port=port)) as lighthouse:

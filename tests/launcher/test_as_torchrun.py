@@ -55,7 +55,7 @@ def test_a_script_has_the_terminal_for_a_debugger(launcher: list[str], tmp_path:
     ours, theirs = pty.openpty()
     os.write(ours, b"p 6 * 7\nc\n")
     source = script(
-        tmp_path, "import sys\nprint(sys.stdin.isatty())\nbreakpoint()\nprint('goes on')"
+        tmp_path, "import sys\nprint(sys.stdin.isatty())\nbreakpoint()\nprint('continues')"
     )
     try:
         said = run([*launcher, source], stdin=theirs)
@@ -64,7 +64,7 @@ def test_a_script_has_the_terminal_for_a_debugger(launcher: list[str], tmp_path:
         os.close(theirs)
     assert said.startswith("True\n")
     assert "(Pdb) 42\n" in said
-    assert said.endswith("goes on\n")
+    assert said.endswith("continues\n")
 
 
 MEETS = """
@@ -168,12 +168,12 @@ def test_training_outlives_the_terminal_under_nohup(
     launcher: list[str], spawn: Spawner, tmp_path: Path
 ) -> None:
     """Not under torchrun."""
-    goes_on = tmp_path / "goes on"
+    proceed = tmp_path / "continues"
     text = "import os, sys, time\nprint('up', flush=True)\nwhile not os.path.exists(sys.argv[1]):\n"
     source = script(tmp_path, text + " time.sleep(0.02)\n")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as `nohup` hands it on
     try:
-        arguments = [*launcher[1:], "--standalone", source, str(goes_on)]
+        arguments = [*launcher[1:], "--standalone", source, str(proceed)]
         agent = spawn(arguments, env={**QUIET, "TMPDIR": str(tmp_path)})
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -182,7 +182,7 @@ def test_training_outlives_the_terminal_under_nohup(
     if launcher is TORCHRUN:
         assert agent.wait() != 0
         return
-    goes_on.touch()
+    proceed.touch()
     assert agent.wait() == 0
 
 

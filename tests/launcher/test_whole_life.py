@@ -102,7 +102,7 @@ class Story:
 
     def kill_all_in_a_save(self, agent: Spawned) -> None:
         def is_saving() -> bool:
-            """The second at least: the job is to go on from the one before."""
+            """The second at least: the job is to resume from the one before."""
             return (
                 len({(path / ".metadata").exists() for path in self.checkpoints.glob("step-*")})
                 == 2
@@ -153,7 +153,7 @@ def replay(batches: list[list[int]]) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.soak
-def test_a_job_that_is_killed_as_it_saves_goes_on_and_ends_as_if_nothing_had_happened(
+def test_a_job_that_is_killed_as_it_saves_resumes_and_ends_as_if_nothing_had_happened(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     story = Story(spawn, tmp_path)

@@ -121,7 +121,9 @@ def test_a_subscription_resumes_from_its_cursor_without_a_gap_or_a_repetition() 
         assert parts == whole
 
 
-def test_a_lighthouse_that_starts_again_is_a_resync_and_the_stream_goes_on(tmp_path: Path) -> None:
+def test_a_lighthouse_that_starts_again_is_a_resync_and_the_stream_continues(
+    tmp_path: Path,
+) -> None:
     with reserved_port() as port, contextlib.ExitStack() as stack:
         with lighthouse(state_dir=tmp_path, port=port) as first:
             stack.enter_context(quorum_of_two(first))
@@ -136,7 +138,7 @@ def test_a_lighthouse_that_starts_again_is_a_resync_and_the_stream_goes_on(tmp_p
                     pass
 
 
-def test_a_reader_that_falls_behind_is_told_so_and_goes_on_with_the_state_as_it_is() -> None:
+def test_a_reader_that_falls_behind_is_told_so_and_continues_with_the_state_as_it_is() -> None:
     with lighthouse(events_kept_max=2) as running, quorum_of_two(running) as (_, b):
         with subscribed(running, after="oldest", follow=False) as everything:
             first = next(everything)

@@ -66,7 +66,7 @@ def epoch_of(jobs: Jobs, job_id: str) -> int:
     return epoch
 
 
-def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_go_on(
+def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_continue(
     tmp_path: Path,
 ) -> None:
     async def test(path: Path | None) -> None:

@@ -211,11 +211,11 @@ class Party:
 
 
 class StuckParty(Party):
-    """Stops at its first message, and reads nothing more until `go_on`."""
+    """Stops at its first message, and reads nothing more until `proceed`."""
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
-        self.go_on = threading.Event()
+        self.proceed = threading.Event()
 
     def __enter__(self) -> "StuckParty":
         super().__enter__()
@@ -223,7 +223,7 @@ class StuckParty(Party):
 
     def on_message(self, message: ToMember) -> None:
         super().on_message(message)
-        self.go_on.wait(3 * DEADLINE_S)
+        self.proceed.wait(3 * DEADLINE_S)
 
 
 class Member(Party):

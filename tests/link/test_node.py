@@ -211,11 +211,11 @@ def test_the_workers_of_all_nodes_are_numbered(nodes: Nodes) -> None:
 
 def test_the_host_of_the_store_may_die_before_it_has_said_where(nodes: Nodes) -> None:
     a, b = nodes.start("a", most=2), nodes.start("b", most=2)
-    asked, go_on = threading.Event(), threading.Event()
+    asked, proceed = threading.Event(), threading.Event()
 
     def never_opens() -> str:
         asked.set()
-        assert go_on.wait(DEADLINE_S)
+        assert proceed.wait(DEADLINE_S)
         return "too:1"
 
     dying = nodes.call(lambda: a.next_round(never_opens))
@@ -225,7 +225,7 @@ def test_the_host_of_the_store_may_die_before_it_has_said_where(nodes: Nodes) ->
     info = other.result(DEADLINE_S)
     assert (info.size, info.rank) == (1, 0)
     assert info.store != "too:1"
-    go_on.set()
+    proceed.set()
     with pytest.raises(RendezvousEnded):
         dying.result(DEADLINE_S)
 

@@ -124,7 +124,7 @@ def two_forward_passes_that_move_a_buffer(strategy):
 
 @within(1e-6)
 def accumulation_that_moves_a_buffer(strategy):
-    """Within `no_sync()` each process goes on with its own."""
+    """Within `no_sync()` each process continues with its own."""
     module = Normalised()
     model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     for x in strategy.batches(6, 4):

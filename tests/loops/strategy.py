@@ -55,7 +55,7 @@ class Strategy:
 
     @property
     def step(self) -> int:
-        """Committed steps; a group that returns goes on where the others are."""
+        """Committed steps; a group that returns continues where the others are."""
         return self._number
 
     @property

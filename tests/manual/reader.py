@@ -1,7 +1,7 @@
 """Follows a guide as its reader would: saves the scripts, types the commands, reads the output.
 
 `python -m tests.manual.reader docs/getting-started/tutorial.md` does that, and prints all real output. With
-`--draft` it goes on where the page shows other output, so that a writer can paste the real one.
+`--draft` it continues where the page shows other output, so that a writer can paste the real one.
 `guide.py` describes what a page may say.
 """
 

@@ -186,7 +186,7 @@ def test_a_write_that_outlasts_many_saves_is_reported_and_not_torn(job, tmp_path
     assert "saved step 10" in run.wait(1).log
 
 
-def test_a_full_storage_is_reported_and_tried_again_while_the_training_goes_on(job, tmp_path):
+def test_a_full_storage_is_reported_and_tried_again_while_the_training_continues(job, tmp_path):
     (tmp_path / "full").touch()
     notify = tmp_path / "notify"
     notify.write_text(f"#!/bin/sh\ncat >> {tmp_path}/alerts")

@@ -32,7 +32,7 @@ with block:
             with es.section("inspect"):
                 print("stops", flush=True)
                 breakpoint()
-                goes_on = True
+                continues = True
         loss.backward()
         assert optimizer.step().participants == 2
 """

@@ -272,7 +272,7 @@ forever()
         assert hung(agent).clock.limit_s < 5.0
 
 
-def test_a_worker_whose_agent_is_killed_goes_on_and_says_so_once(spawn: Spawner) -> None:
+def test_a_worker_whose_agent_is_killed_continues_and_says_so_once(spawn: Spawner) -> None:
     agent = """
 import os, sys, threading
 from everstep.monitor.reader import Monitor, MonitorSettings
@@ -370,7 +370,7 @@ def _read(fd: int) -> bytes:
 
 
 @pytest.mark.soak
-def test_a_stopped_agent_costs_the_worker_nothing_and_accuses_nobody_when_it_goes_on(
+def test_a_stopped_agent_costs_the_worker_nothing_and_accuses_nobody_when_it_continues(
     spawn: Spawner,
 ) -> None:
     agent = """

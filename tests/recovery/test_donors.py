@@ -257,17 +257,17 @@ def test_what_is_served_is_not_copied() -> None:
 
 
 def test_no_chunk_that_was_read_after_the_offer_ended_is_ever_believed() -> None:
-    """The owner goes on at any moment; who was reading has all of the old state, or an error."""
+    """The owner continues at any moment; who was reading has all of the old state, or an error."""
     for changed_at in range(0, 64, 7):
         state = state_of(4)
         with serving(Snapshot.lend(state, CHUNK_BYTES)) as (server, url):
 
-            def go_on(done: int, _total: int) -> None:
+            def continue_training(done: int, _total: int) -> None:
                 if done >= changed_at * CHUNK_BYTES:  # noqa: B023
                     server.withdraw(KEY)
                     state["model"]["w"].fill_(-1)  # noqa: B023
 
-            fetch = fetching(url, retries=0, on_progress=go_on)
+            fetch = fetching(url, retries=0, on_progress=continue_training)
             try:
                 there: Any = fetch.run()
             except RecoveryFailed:

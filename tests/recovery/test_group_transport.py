@@ -146,7 +146,7 @@ def test_a_fetch_is_aborted_in_the_middle_and_nothing_is_written_any_more() -> N
     assert own["model"]["w"].eq(-1).all()
 
 
-def test_a_donor_that_withdraws_in_the_middle_fails_the_fetch_and_goes_on_at_once() -> None:
+def test_a_donor_that_withdraws_in_the_middle_fails_the_fetch_and_continues_at_once() -> None:
     state = state_of(64)
     with pair() as them:
         snapshot = them.offer(state)

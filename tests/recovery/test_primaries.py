@@ -38,13 +38,13 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(
 ) -> None:
     first, second = state_of(4), state_of(4)
     first["rng"], second["rng"] = torch.zeros(5000), torch.ones(5000)
-    held, go_on = threading.Event(), threading.Event()
+    held, proceed = threading.Event(), threading.Event()
     caplog.set_level(logging.INFO)
 
     def hold(offset: int, data: bytes) -> bytes:
         if offset > 3 * CHUNK_BYTES and not held.is_set():
             held.set()
-            go_on.wait(5.0)
+            proceed.wait(5.0)
         return data
 
     with (
@@ -63,7 +63,7 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(
             )
             with Running(fetch) as running:
                 wait_until(lambda: "is slow" in caplog.text, what="the primary is robbed")
-                go_on.set()
+                proceed.set()
                 running.wait()
     there: Any = running.state
     assert there is not None, running.error
@@ -76,13 +76,13 @@ def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(
 ) -> None:
     """Nobody would connect to it, and the fetch would wait for its digests for ever."""
     state = state_of(4)
-    held, is_lost, go_on = threading.Event(), threading.Event(), threading.Event()
+    held, is_lost, proceed = threading.Event(), threading.Event(), threading.Event()
     caplog.set_level(logging.INFO)
 
     def hold(offset: int, data: bytes) -> bytes:
         if offset > 3 * CHUNK_BYTES:
             held.set()
-            go_on.wait(5.0)
+            proceed.wait(5.0)
         return data
 
     with (
@@ -104,7 +104,7 @@ def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(
                 wait_until(held.is_set, what="the slow one has chunks to send")
                 first.serve(Snapshot.lend(state, CHUNK_BYTES))  # not before: it would send them all
                 wait_until(is_lost.is_set, what="the slow one is robbed, and the other lost")
-                go_on.set()
+                proceed.set()
                 running.wait()
     assert running.state is not None, running.error
     assert_same(running.state, state)

@@ -13,43 +13,43 @@ from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, 
 from tests.support.waiting import wait_until
 
 
-def stopping_halfway(goes_on, *, breaks=False):
+def stopping_halfway(proceed, *, breaks=False):
     def tamper(offset, data):
         if offset > 1 << 19:
-            goes_on.wait(DEADLINE_S)
-        return None if breaks and goes_on.is_set() else data
+            proceed.wait(DEADLINE_S)
+        return None if breaks and proceed.is_set() else data
 
     return tamper
 
 
 def test_a_relay_passes_on_what_it_has_and_its_reader_waits_for_the_rest():
-    goes_on = threading.Event()
+    proceed = threading.Event()
     answers = []
     with (
         serving(snapshot_for_relays(state_of(1))) as (_, holder),
         serving() as (relay, url),
-        Proxy(holder, stopping_halfway(goes_on)) as slow,
+        Proxy(holder, stopping_halfway(proceed)) as slow,
         Proxy(url, lambda _, data: answers.append(data) or data) as watched,
         Running(fetching(slow.url, arrival=RelayedArrival(None, relay.serve))),
         Running(fetching(watched.url, retries=0)) as reader,
     ):
         wait_until(lambda: reader.fetch.report.done_bytes and b" 404 " in answers[-1], DEADLINE_S)
-        goes_on.set()
+        proceed.set()
         assert_same(reader.wait().state, state_of(1))
 
 
 def test_a_relay_that_loses_its_primary_takes_no_other_groups_state():
-    goes_on = threading.Event()
+    proceed = threading.Event()
     offers = []
     with (
         serving(snapshot_for_relays(state_of(1))) as (_, primary),
         serving() as (other, url),
-        Proxy(primary, stopping_halfway(goes_on, breaks=True)) as doomed,
+        Proxy(primary, stopping_halfway(proceed, breaks=True)) as doomed,
         Running(fetching(doomed.url, url, arrival=RelayedArrival(None, offers.append))) as relay,
     ):
         wait_until(lambda: offers, DEADLINE_S)
         other.serve(snapshot_for_relays(state_of(1) | {"lr": 1.0}))
-        goes_on.set()
+        proceed.set()
         assert isinstance(relay.wait().error, RecoveryFailed)
 
 
@@ -61,16 +61,16 @@ def test_a_fetch_keeps_what_an_interrupted_one_got_unless_it_has_changed(
     state = {"weight": torch.rand(1 << 18)}
     own = {"weight": torch.zeros(1 << 18)} if has_own_tensors else None
     allocations = {}
-    goes_on = threading.Event()
+    proceed = threading.Event()
     with (
         serving(snapshot_for_relays(state)) as (_, url),
-        Proxy(url, stopping_halfway(goes_on)) as slow,
+        Proxy(url, stopping_halfway(proceed)) as slow,
         Running(fetching(slow.url, arrival=Arrival(own, allocations=allocations))) as first,
     ):
         wait_until(lambda: first.fetch.report.done_bytes, DEADLINE_S)
         first.fetch.abort()
         first.wait()
-        goes_on.set()
+        proceed.set()
     if has_changed:
         # Only the last number of each chunk changes, which the chunk's sample does not show.
         state["weight"].view(-1, RELAYED_CHUNK_BYTES_MIN // 4)[:, -1] += 1

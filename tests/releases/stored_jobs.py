@@ -1,4 +1,4 @@
-"""Small jobs that a release stops half way, and that each later release must go on with.
+"""Small jobs that a release stops half way, and that each later release must resume.
 
     python stored_jobs.py KIND FOLDER STEPS
 

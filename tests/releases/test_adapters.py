@@ -95,7 +95,7 @@ def test_a_group_knows_when_it_has_been_drained() -> None:
     assert run_groups(1, script) == [(False, True)]
 
 
-def test_generators_without_a_manager_go_on_with_the_numbers_of_any_group() -> None:
+def test_generators_without_a_manager_continue_with_the_numbers_of_any_group() -> None:
     state = es.RngState(es.Manager(replica_group_id="other")).state_dict()
     expected = torch.rand(3)
     es.RngState().load_state_dict(state)

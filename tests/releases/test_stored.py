@@ -1,4 +1,4 @@
-"""A job that a release has stopped half way goes on today, and ends as if it had never stopped."""
+"""A job that a release has stopped half way resumes today, and ends as if it had never stopped."""
 
 import json
 import shutil
@@ -42,13 +42,13 @@ def assert_as_recorded(outcome: dict[str, Any], release: str, kind: str) -> None
 
 
 @pytest.mark.parametrize(("release", "kind"), stored(stored_jobs.OWN_LOOPS))
-def test_a_loop_goes_on_from_what_a_release_saved(release: str, kind: str, tmp_path: Path) -> None:
+def test_a_loop_resumes_from_what_a_release_saved(release: str, kind: str, tmp_path: Path) -> None:
     outcome = stored_jobs.OWN_LOOPS[kind](copy_of(release, kind, tmp_path), stored_jobs.ENDS_AT)
     assert_as_recorded(outcome, release, kind)
 
 
 @pytest.mark.parametrize("kind", stored_jobs.OWN_LOOPS)
-def test_a_loop_goes_on_from_what_this_version_saves(kind: str, tmp_path: Path) -> None:
+def test_a_loop_resumes_from_what_this_version_saves(kind: str, tmp_path: Path) -> None:
     stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.STOPPED_AT)
     release = next(release for release, _ in stored([kind]) if release != "0.1.0")
     assert_as_recorded(stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.ENDS_AT), release, kind)
@@ -64,7 +64,7 @@ def test_the_final_weights_of_a_failed_job_open_with_torchs_tool(folder, tmp_pat
 
 @pytest.mark.extra
 @pytest.mark.parametrize(("release", "kind"), stored(stored_jobs.TRAINERS))
-def test_a_trainer_goes_on_from_what_a_release_saved(
+def test_a_trainer_resumes_from_what_a_release_saved(
     release: str, kind: str, tmp_path: Path, spawn: Spawner
 ) -> None:
     folder = copy_of(release, kind, tmp_path)

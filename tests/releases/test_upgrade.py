@@ -163,7 +163,7 @@ def trains_on(worker: Spawned) -> None:
 
 
 @pytest.mark.parametrize("release", COMMITS)
-def test_a_job_of_a_release_is_stopped_and_goes_on_today_with_its_journal_and_checkpoint(
+def test_a_job_of_a_release_is_stopped_and_resumes_today_with_its_journal_and_checkpoint(
     release: str, spawn: Spawner, tmp_path: Path
 ) -> None:
     cluster = Cluster(spawn, tmp_path)
@@ -207,7 +207,7 @@ def test_a_sharded_job_of_the_second_release_ends_today_as_it_did_then(
     assert train("") == (3, pytest.approx(then, abs=1e-5))
 
 
-def test_all_groups_go_on_from_a_checkpoint_that_the_third_release_could_write_but_not_read(
+def test_all_groups_resume_from_a_checkpoint_that_the_third_release_could_write_but_not_read(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     cluster, script, folder = Cluster(spawn, tmp_path), tmp_path / "train.py", tmp_path / "saved"

@@ -36,7 +36,7 @@ def address_of(lighthouse: Spawned) -> str:
     return lighthouse.expect_line("listening on").rpartition(" ")[2]
 
 
-def test_a_node_killed_while_it_joins_leaves_the_others_to_go_on(agents: Agents) -> None:
+def test_a_node_killed_while_it_joins_leaves_the_others_to_continue(agents: Agents) -> None:
     agents.start("a", "b", min_nodes=3, max_nodes=3)
     agents.kill("a")
     agents.start("c", "d", min_nodes=3, max_nodes=3)

@@ -1,4 +1,4 @@
-"""`make release-check` goes on where it was, and calls nothing passed that has not."""
+"""`make release-check` resumes where it was, and calls nothing passed that has not."""
 
 import signal
 import sys
@@ -50,7 +50,7 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
     assert run("tests") == (1, ["passed", "left"], "abb")
     assert run("tests", "other") == (0, ["passed", "passed"], "abb")
 
-    # A later commit goes on from the same place, and its table says so.
+    # A later commit resumes from the same place, and its table says so.
     assert run("tests", commit="second") == (1, ["passed", "left"], "abbb")
     assert Record(tmp_path / "second").row_of(parts[0]).endswith("earlier commits, since first")
 

@@ -12,7 +12,7 @@ from tests.support.proc import open_descriptors, resident_bytes
 
 MEMORY_GROWTH_MAX = 64 << 20
 DESCRIPTORS_GROWTH_MAX = 4 * PENDING_MAX  # for each kind of port: the script can still open files
-GOES_ON_WITHIN_S = 10.0
+CONTINUES_WITHIN_S = 10.0
 
 
 @pytest.fixture
@@ -38,9 +38,9 @@ def besiege(token_file: Path, *, idle_max: int, rounds: int) -> None:
                 killed_at = time.monotonic()
                 job.until_gone(victim)
                 job.until(
-                    lambda: all(m.participants == 2 for m in survivors), "they go on without it"
+                    lambda: all(m.participants == 2 for m in survivors), "they continue without it"
                 )
-                assert time.monotonic() - killed_at < GOES_ON_WITHIN_S
+                assert time.monotonic() - killed_at < CONTINUES_WITHIN_S
                 job.start(1)
                 job.until(lambda: all(m.participants == 3 for m in survivors), "it comes back")
                 strangers.members = list(job.running.values())

@@ -115,7 +115,7 @@ class Faults:
     lighthouse: int = 0
     old_journal: int = 0  # the lighthouse dies, and starts on an older copy of its journal
     lighthouse_stop: int = 0  # the lighthouse is stopped and continued
-    # another one leads; this one goes on for a while, with the links that it has
+    # another one leads; this one keeps running for a while, with the links that it has
     lighthouse_deposed: int = 0
     veto: int = 0
     # a vote shows other weights on one member than on the others; what it trains stays as it is

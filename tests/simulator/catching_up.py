@@ -46,10 +46,10 @@ class CatchUp:
         replica = self._party.replica
         key = (replica.step, replica.attempt)
         if key not in self._said:
-            self._said[key] = self._go_on(replica.learners[replica.rank])
+            self._said[key] = self._next_stage(replica.learners[replica.rank])
         return self._said[key]
 
-    def _go_on(self, said_last: CatchUpStage) -> CatchUpStage:
+    def _next_stage(self, said_last: CatchUpStage) -> CatchUpStage:
         if said_last is CatchUpStage.FETCHING and self._lacking:
             self._lacking -= 1
             if not self._lacking:

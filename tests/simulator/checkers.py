@@ -69,7 +69,7 @@ class Checkers:
     def __init__(self) -> None:
         self.committed: dict[tuple[str, int], bytes] = {}
         self.weights: dict[Lineage, int] = {}
-        # The lighthouse has lost records, or has gone on from what its members said. It may then
+        # The lighthouse has lost records, or has continued from what its members said. It may then
         # let a history fork, or begin one beside another. losses.py checks that nothing is lost.
         self.may_fork = False
         self.last_held: dict[str, Lineage] = {}
@@ -212,7 +212,7 @@ class Checkers:
             raise Violation(f"R3 {process} believes {seen}, and {offer.served} was served")
 
     def let_go(self, process: str, quorum_id: QuorumId, *, have_all: bool) -> None:
-        """A donor has met the joiners' ranks of its own rank, and goes on."""
+        """A donor has met the joiners' ranks of its own rank, and continues."""
         if not have_all:
             raise Violation(
                 f"R5 {process} is let go in quorum {quorum_id} before every rank has its part"

@@ -341,7 +341,7 @@ class FailoverWorld(World):
         """Run until these groups commit two more steps, of which the first may be under way."""
         goal = max(self.steps_of(names)) + 2
         if not self._run_until(lambda: min(self.steps_of(names)) >= goal, self.now + within_s):
-            raise Violation(f"I7 groups {names} have not gone on within {within_s:g} s")
+            raise Violation(f"I7 groups {names} have not continued within {within_s:g} s")
 
     def at_point(self, point, action, within_s=10.0):
         """Do it when anybody reaches the point. Return whether that has happened in time."""

@@ -124,7 +124,7 @@ class LighthouseNode:
         return leader
 
     def stop(self, seconds: float) -> None:
-        """The process is stopped and continued: it notices nothing, its clock goes on."""
+        """The process is stopped and continued: it notices nothing, its clock keeps running."""
         self._stopped_until = max(self._stopped_until, self._world.now + seconds)
 
     def opened(self, link: int, process: "Party") -> None:

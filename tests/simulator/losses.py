@@ -9,8 +9,8 @@ a Hello has named that process. A Hello from a quorum that the lighthouse has re
 I10: a joiner is let into a quorum only when the record has that quorum as the current one. And
 no record is written over a newer one.
 
-I11: no Grant lets a group go on from a state that a later quorum has trained further, if a member
-of that quorum has said Hello.
+I11: no Grant lets a group continue from a state that a later quorum has trained further, if a
+member of that quorum has said Hello.
 
 All are judged at the instant of the decision, from the processes themselves and the messages. They
 read nothing of the lighthouse's state machine.
@@ -145,7 +145,7 @@ class LossWatch:
                 continue
             if self._has_something_to_lose(process):
                 raise Violation(
-                    f"I11 {survivor.name} goes on from {lineage}, behind {said.lineage}"
+                    f"I11 {survivor.name} continues from {lineage}, behind {said.lineage}"
                 )
 
     def _check_founding(self) -> None:

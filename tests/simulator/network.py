@@ -273,7 +273,7 @@ class Collectives:
             done(error)
 
     def _spoil(self, operation: Operation) -> None:
-        """An aborted kernel goes on signalling its neighbours, whose kernels end as if all were well."""
+        """An aborted kernel keeps signalling its neighbours, whose kernels end as if all were well."""
         for member in [m for m in operation.waiting if self._rng.random() < 0.5]:
             done = operation.waiting.pop(member)
             self._clock.after(

@@ -155,7 +155,7 @@ class Party(abc.ABC):
             self._world.faults.reached(type(event).__name__, self)
 
     def _report(self, event: "ReplicaEvent") -> None:
-        """From the training thread, which goes on at once."""
+        """From the training thread, which continues at once."""
         if self.is_alive:
             self._perform(self.replica.receive(event, self._world.now))
             self._world.faults.reached(type(event).__name__, self)
@@ -251,7 +251,7 @@ class Party(abc.ABC):
 
     @abc.abstractmethod
     def _advance(self) -> None:
-        """Go on as far as the machine lets it."""
+        """Proceed as far as the machine lets it."""
 
     @abc.abstractmethod
     def _abort_collectives(self, up_to: QuorumId) -> None:

@@ -46,12 +46,17 @@ class RankParty(GroupRank):
         for _ in range(MOVES_MAX):
             if self._waits_in is not None and self._is_let_go():
                 self._end_collective(self._busy)
-            if not self.is_alive or self._is_hung or self._busy is not None or not self._go_on():
+            if (
+                not self.is_alive
+                or self._is_hung
+                or self._busy is not None
+                or not self._make_move()
+            ):
                 return
         raise Violation(f"{self.name} spins: {self.replica.next_move()}")
 
     def _end_collective(self, busy: object) -> None:
-        """The others went on without it: in the end they close the quorum that it was in."""
+        """The others continued without it: in the end they close the quorum that it was in."""
 
         def ended() -> None:
             if self._busy is busy:
@@ -60,7 +65,7 @@ class RankParty(GroupRank):
 
         self._world.after(OLD_QUORUM_S, ended)
 
-    def _go_on(self) -> bool:
+    def _make_move(self) -> bool:
         """One move of it. Whether to look again at once."""
         replica = self.replica
         if self._world.now < self.frozen_until:
@@ -88,7 +93,7 @@ class RankParty(GroupRank):
             return self._agree()
         if self._try is not None:
             self._hand_over(replica.given_in(self._try))
-            if self._goes_on():
+            if self._continue_script():
                 return False
         return self._follow(replica.next_move(at_vote=self._is_at_vote))
 
@@ -132,7 +137,7 @@ class RankParty(GroupRank):
             return True
         return self._make(move)
 
-    def _goes_on(self) -> bool:
+    def _continue_script(self) -> bool:
         """The script was given what it waited for: it runs, whatever else has happened; so do those of the others."""
         is_given = len(self._seen) == self._computed
         if is_given and self._computed < self._units:

@@ -70,7 +70,8 @@ MODEL_BUDGETS: dict[str, tuple[int, Faults]] = {
     "held-back": (3, Faults(drain=1, link=1, stall=1)),
 }
 
-# A drained member votes for a quorum without itself, its result is lost, the others go on and cannot be heard.
+# A drained member votes for a quorum without itself, its result is lost, the others continue and
+# cannot be heard.
 LEAVER_LEFT_ALONE = (
     at("VoteEnded", "drain", by="g0", nth=3),
     at("Proposal", "stall", by="g1", seconds=6.0),
@@ -106,7 +107,7 @@ FAILS_AS_RANKS_REDUCE = tuple(at("RankUnitReduced", "error", nth=n) for n in (6,
 # Everybody is frozen and answers; nobody is dead; the lighthouse forgets the round.
 ROUND_FORGOTTEN = (at("lighthouse:Ready", "lighthouse", seconds=0.01),)
 
-# g2 is left out while its link is down, and the others go on.
+# g2 is left out while its link is down, and the others continue.
 LEFT_OUT_WHILE_AWAY = (at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),)
 # A proposal misses the member whose link is just then down for a moment.
 PROPOSAL_MISSED = (
@@ -140,7 +141,7 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
             at("Notice", "link", by="g0", after_s=0.001, seconds=0.05),
         ),
     ),
-    "H7: a minority goes on, the lighthouse restarts, the majority comes back": (
+    "H7: a minority continues, the lighthouse restarts, the majority comes back": (
         3,
         (
             at("VoteEnded", "stall", by="g1", nth=2, seconds=4.0),
@@ -212,7 +213,7 @@ def _in_the_middle(fault: str, victim: str = "self", **more: float) -> Trigger:
 
 ONE_DONOR_DIES = (_G0_RETURNS, _in_the_middle("kill", "g1"))
 ALL_DONORS_DIE = (*ONE_DONOR_DIES, _in_the_middle("kill", "g2"))
-# A rank of g0 has let go of those that served it the state, who go on;
+# A rank of g0 has let go of those that served it the state, who continue;
 # the other has yet to let go of those that served it.
 DIES_AS_IT_LETS_GO = (_G0_RETURNS, at("Apply", "kill", by="g0"))
 UNHEARD_ROUND = (_G0_RETURNS, _in_the_middle("link", after_s=0.3, seconds=8.0))

@@ -142,7 +142,7 @@ class Team:
             if not is_hindered and self.is_alive:
                 alive = [party.name for party in self.parties if party.is_alive]
                 raise Violation(
-                    f"a rank of {self.name} died {GROUP_ENDS_S:g} s ago, and {alive} go on"
+                    f"a rank of {self.name} died {GROUP_ENDS_S:g} s ago, and {alive} continue"
                 )
 
         if is_noticed:

@@ -199,7 +199,7 @@ class Trainer(Party):
             )
 
     def _is_let_go(self) -> bool:
-        """The others go on without it: in the end they close what it waits in; but not for one that they cannot reach.
+        """The others continue without it. They close what it waits in, unless they cannot reach it.
 
         Most collectives have a deadline of their own for that. A transfer, and the meeting after it, have none.
         """
@@ -428,7 +428,7 @@ class Trainer(Party):
         self._issue(quorum, "vote", value, voted)
 
     def _compare(self, quorum: Quorum) -> None:
-        """Where there is no majority, all take over the weights of one: the schedule goes on."""
+        """Where there is no majority, all take over the weights of one: the schedule continues."""
         differs, self._differs = self._differs, False
 
         def compared(values: Sequence[object]) -> None:
@@ -451,7 +451,7 @@ class Trainer(Party):
         ).start()
 
     def _fetched_all(self, move: Recover, fetched: Weights) -> None:
-        """Let go of those who served it, and go on with it."""
+        """Let go of those who served it, and continue with it."""
         self._has_fetched(move.quorum)
         newest = self._fetch = object()
 
@@ -530,7 +530,7 @@ class Trainer(Party):
         return True
 
     def _revoke(self) -> None:
-        """The training thread goes on, for whatever reason."""
+        """The training thread continues, for whatever reason."""
         if self.offer is not None:
             self.offer.is_revoked, self.offer = True, None
 

@@ -1,4 +1,4 @@
-"""One schedule: parties, faults drawn from the seed, then peace, then the question whether all go on."""
+"""One schedule: parties, faults drawn from the seed, then peace, then the question whether all continue."""
 
 import dataclasses
 import math
@@ -29,7 +29,7 @@ from tests.simulator.teams import Script, Teams
 from tests.simulator.trainer import COLLECTIVE_TIMEOUT_S, Trainer
 
 EVENTS_MAX = 300_000  # with groups of one rank; as many for each rank of a group
-HEAL_LIMIT_S = 60.0  # I7: virtual time after the last fault within which all must go on together
+HEAL_LIMIT_S = 60.0  # I7: virtual time after the last fault within which all must continue together
 # where they abort nothing: for a dead member, and again for another
 WITHOUT_NOTICES_S = 2 * COLLECTIVE_TIMEOUT_S
 
@@ -401,7 +401,7 @@ class World:
             for p in living
             if p.replica.holds_state
         ):
-            return "lost"  # only leavers are left; those who went on without them are dead
+            return "lost"  # only leavers are left; those who continued without them are dead
         if len(self._able()) < self.lighthouse.config.min_replicas:
             return "short"  # of groups: those that left do not come back
         rows = [

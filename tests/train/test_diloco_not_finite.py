@@ -119,7 +119,7 @@ def test_a_job_in_which_no_group_stays_finite_ends_with_an_error():
 
 
 @pytest.mark.soak
-def test_a_group_that_never_stays_finite_ends_and_the_other_goes_on():
+def test_a_group_that_never_stays_finite_ends_and_the_other_continues():
     healthy, spoilt = run_groups(2, always_spoils, (1,), on=Processes(may_fail=True))
     assert healthy == 12
     assert "SuspectMachine" in spoilt

@@ -335,7 +335,7 @@ def test_steps_per_second_are_known_from_the_second_step_on(manager: es.Manager)
     assert all(rate > 1 / (time.monotonic() - began) for rate in rates[1:])
 
 
-def test_the_goodput_goes_on_from_a_checkpoint_and_counts_the_time_without_a_job(
+def test_the_goodput_continues_from_a_checkpoint_and_counts_the_time_without_a_job(
     manager: es.Manager,
 ) -> None:
     assert manager.should_commit()

@@ -1,6 +1,6 @@
 """Decides when the result of an operation on GPUs counts (rule T2a in docs/internals/protocol.md).
 
-A kernel that NCCL aborts stops waiting for data, but goes on signalling its neighbours. Their
+A kernel that NCCL aborts stops waiting for data, but keeps signalling its neighbours. Their
 kernels then end normally, with stale bytes in the result, and report no error. So the end of a
 member's own kernel proves nothing.
 

@@ -50,7 +50,7 @@ from everstep.net.interfaces import route_to
 # When its sockets are shut down, an operation usually fails within milliseconds. An operation that
 # is still running after this time counts as stuck, and is given up.
 GIVE_UP_AFTER_S = 0.05
-# How long `take_down` waits for the group's operations. Training goes on meanwhile.
+# How long `take_down` waits for the group's operations. Training continues meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
 # Up to this size, a ring is a full mesh.
 _RING_IS_MESH_SIZE = 3
@@ -354,7 +354,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if not self._is_full_mesh:
             self._connect_ring()
         sockets.record_connections(among=open_sockets() - before)
-        # No member may go on, and perhaps close its connections, while another still connects.
+        # No member may proceed, and perhaps close its connections, while another still connects.
         wires.exchange("the end of the build", ())
 
     def _exchange_introductions(self, gloo_value: bytes) -> list[bytes]:

@@ -93,7 +93,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def condemn(self, failure: Exception | None = None) -> None:
         """Refuse new operations, and make a build stop at its next check of `is_condemned`.
 
-        Operations that are under way go on until `cut`. The group keeps its first failure, so
+        Operations that are under way continue until `cut`. The group keeps its first failure, so
         `failure` is ignored if there is one already.
         """
         if not self.is_condemned:

@@ -32,7 +32,7 @@ from everstep.net import fork_guard
 DRAIN_TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 10.0
 # A group that is condemned during its build may still open sockets, so it is cut repeatedly. That
-# goes on for at most this long, with this pause between the cuts.
+# continues for at most this long, with this pause between the cuts.
 CUT_BUILD_TIMEOUT_S = 0.05
 _CUT_INTERVAL_S = 0.001
 # If a build overruns its own timeout by this much, the thread that waits for it condemns it.

@@ -149,7 +149,7 @@ class WithinGroup:
         """Send `own` as this rank's row, and fill the other rows. The own row stays as it is.
 
         `after` is the reduction between the groups that writes `own`. On the CPU it must have
-        ended. On a GPU the gather waits for it, and the current stream goes on.
+        ended. On a GPU the gather waits for it, and the current stream continues.
         """
         if not rows.is_cuda:
             parts = self._with_own(rows, own)

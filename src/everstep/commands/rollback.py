@@ -64,7 +64,7 @@ def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
 
 
 def _status_of_job(args: Namespace) -> dict[str, Any] | None:
-    """Return what the job's lighthouse knows of it, or None if the command goes on without."""
+    """Return what the job's lighthouse knows of it, or None if the command proceeds without."""
     if not is_lighthouse_given(args) and not local_lighthouses.running(named_job(args.job)):
         return None
     target = target_of(args)

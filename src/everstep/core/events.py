@@ -299,7 +299,7 @@ class EventLog:
     def resync(self, why: str, snapshot: dict[str, object], at: float) -> JobEvent:
         """Return the event for a reader whose cursor cannot be continued. The log does not keep it.
 
-        It has the current state, and the cursor from which the reader goes on.
+        It has the current state, and the cursor from which the reader resumes.
         """
         return JobEvent(
             kind=EventKind.RESYNC,

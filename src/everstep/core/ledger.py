@@ -116,7 +116,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
-    # It moves with `until` when the clock is set, and when the job goes on after a stop.
+    # It moves with `until` when the clock is set, and when the job resumes after a stop.
     began_at: Seconds = 0.0
     # The totals cover the time up to this Unix time.
     until: Seconds = 0.0

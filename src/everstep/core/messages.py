@@ -6,7 +6,7 @@ A round here is a failure round, of three messages:
 
 1. The lighthouse sends Notice. It freezes the members, so that their steps cannot advance.
 2. Each member answers with Ready, which says how far it has come.
-3. The lighthouse sends Grant, which names the survivors and says how they go on.
+3. The lighthouse sends Grant, which names the survivors and says how they continue.
 
 Messages are tagged MessagePack maps. A lighthouse also serves workers and agents of the release
 before it and of the one after it. To keep that working:
@@ -73,7 +73,7 @@ class Activity(enum.IntEnum):
 # During these activities the training thread runs the user's script, and waits for nobody.
 SCRIPT_ACTIVITIES = (Activity.COMPUTING, Activity.EVALUATING)
 # These are keys of `Heartbeat.computed_ms`, which splits up the computing time. Its other keys are
-# the names of sections, as with `Manager.section`. The keys go on the wire and are also shown
+# the names of sections, as with `Manager.section`. The keys are sent on the wire and are also shown
 # to people, so they must not be reworded.
 LOADING = "loading data"
 MODEL = "the forward and backward pass"
@@ -353,7 +353,7 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     reason: str = ""
     # The member held the job's state when it left. This is False for a learner.
     had_state: bool = False
-    # An exception ends the process. The others go on at once, while it cleans up.
+    # An exception ends the process. The others continue at once, while it cleans up.
     is_failure: bool = False
     # The script has come to the end of its `with` block, and nobody has asked it to leave.
     has_finished: bool = False
@@ -497,7 +497,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     detail: str
     # The member that is refused. A newer incarnation on the same link ignores the refusal.
     member: MemberId | None = None
-    # If `code` is EVICTED, the process goes on under this incarnation, without state.
+    # If `code` is EVICTED, the process continues under this incarnation, without state.
     incarnation: int = 0
     # If this is above 0, the evicted member is stuck. It must end unless it wakes up in this time.
     reprieve_s: Seconds = 0.0

@@ -22,7 +22,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True):
         return self.previous_round < round_id <= self.last_round
 
 
-def how_others_went_on(pause_s: float | None) -> str:
+def how_others_continued(pause_s: float | None) -> str:
     """Return the phrase about a failure's survivors. `pause_s` is None until it is measured."""
     # No step is lost, because a Grant never takes a committed step back.
     if pause_s is None:
@@ -33,4 +33,4 @@ def how_others_went_on(pause_s: float | None) -> str:
 
 def afterword(group: str, pause_s: float) -> str:
     """Return the line that adds the pause to a failure which was logged without it."""
-    return f"without group {group}, {how_others_went_on(pause_s)}"
+    return f"without group {group}, {how_others_continued(pause_s)}"

@@ -223,11 +223,16 @@ class Action(enum.IntEnum):
     """What the survivors do with the interrupted step once a failure round is decided (Grant)."""
 
     # The survivors keep the results that a script has already received, reduce the rest, and vote.
-    GO_ON = 0
+    CONTINUE = 0
     # Everybody voted ok, so the step commits without a second vote.
     COMMIT = 1
     # Everybody voted, and somebody voted no. Every member discards the attempt.
     ABORT = 2
+
+    @property
+    def label(self) -> str:
+        """The action's name in events and logs, which call CONTINUE "go_on"."""
+        return "go_on" if self is Action.CONTINUE else self.name.lower()
 
 
 class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -331,7 +336,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class RefusalCode(str, enum.Enum):
     """Why the lighthouse refuses a process.
 
-    After EVICTED, BUSY and STRANGER the process goes on.
+    After EVICTED, BUSY and STRANGER the process continues.
     """
 
     # A Grant left the member out. The process continues under a new incarnation, without state.

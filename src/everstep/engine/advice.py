@@ -1,4 +1,4 @@
-"""Warnings for the author of a script: the job goes on, but perhaps not as it was meant to."""
+"""Warnings for the author of a script: the job continues, but perhaps not as it was meant to."""
 
 import enum
 from collections.abc import Callable, Sequence

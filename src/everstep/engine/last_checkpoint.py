@@ -34,7 +34,7 @@ class LastCheckpoint:
         recovery: Recovery,
         committed_state: Save | None,
     ) -> None:
-        """`committed_state` reads the state of `step`, if the script has gone on from there."""
+        """`committed_state` reads the state of `step`, if the script has moved on from there."""
         self._committed_state = committed_state
         self._step = step
         self._runtime = runtime

@@ -1,6 +1,6 @@
 """Tells the agent where the script's training ends, and lets its last lines run a second time.
 
-A script goes on after its loop: it tests the model, and exports it. If the main rank does not
+A script continues after its loop: it tests the model, and exports it. If the main rank does not
 finish those *last lines*, all groups start again (core/lighthouse/completion.py), and must then
 find the training done. So one group copies its state when the training ends
 (final_state.py). That is not the main group, unless it is alone: the main group's node is the one
@@ -121,7 +121,7 @@ class LastLines(Listener):
         self._may_step = self._manager_number > managers
         self._final_step = step if self._manager_number == managers else None
         if self._manager_number > 1:
-            self._training_goes_on()
+            self._note_training_continues()
             return
         self.rerun = Rerun(rerun_word())
         held = self._participant.session.recovery.held
@@ -189,13 +189,13 @@ class LastLines(Listener):
         if not step.result.committed:
             return
         if self._role is None or self._weights_after_loop is not None:
-            self._training_goes_on()
+            self._note_training_continues()
         role = (self._is_main(), self._machine.kind is not NO_LOOP)
         if role != self._role:
             self._role = role
             self._note(is_main=role[0], owes_iteration=role[1])
 
-    def _training_goes_on(self) -> None:
+    def _note_training_continues(self) -> None:
         """Forget the end of the last loop, and free the copy that was made there."""
         self.has_loop_ended = False
         self._replaces_rank_zero = False

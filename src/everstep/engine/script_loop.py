@@ -184,7 +184,7 @@ class ScriptLoop:
     def batches_end(self) -> None:
         """Note that an epoch's batches have run out.
 
-        The script may go on to step a scheduler for this epoch, or to note its best loss. A
+        The script may proceed to step a scheduler for this epoch, or to note its best loss. A
         checkpoint that is due waits for the next epoch, so that a resume need not replay those
         lines.
         """

@@ -185,7 +185,7 @@ class Probe:
         storage.Storage.open = watched_open
 
     def watch_blame(self, diagnosis: Any) -> None:
-        # A bad GPU stays with one life of a group, even if the process goes on to another.
+        # A bad GPU stays with one life of a group, even if the process moves on to another.
         self._suspects.watch_inquiries(diagnosis, on_left_out=self._drop_order)
 
     def note_batch(self, indices: list[int], dataset_size: int) -> None:

@@ -1,7 +1,8 @@
 """Connects the ranks of a restartable function to the server that coordinates their restarts.
 
 Rank 0 starts the server, which runs until the last rank has left. The server is a process of its
-own, so the others can go on when rank 0 dies or hangs. It runs this file, without importing torch.
+own, so the others can continue when rank 0 dies or hangs. It runs this file, without importing
+torch.
 
 A connecting rank first proves that it knows the server's secret (net/peer_auth.py). From then on
 both sides send frames (net/frames.py). core/restarts/calls.py has the messages and the rules.

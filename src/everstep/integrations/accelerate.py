@@ -123,7 +123,7 @@ class Accelerated:
     ) -> Any:
         """Prepare the model, and have its gradients averaged if it is trained.
 
-        The wrapper works by hooks on the model, so the script goes on calling the model itself.
+        The wrapper works by hooks on the model, so the script keeps calling the model itself.
         """
         model = original(model, device_placement, evaluation_mode)
         is_trained = not evaluation_mode and any(
@@ -281,7 +281,8 @@ class _ReplicaGroup(Accelerated):
             self._saves.write_alone(
                 step, lambda: folders.append(self._write_with_position(original, *args, **kwargs))
             )
-        # Every process counts every save, so the numbering goes on if another becomes the main one.
+        # Every process counts every save, so the numbering continues if another becomes the main
+        # one.
         self._project.iteration = next_number
         return folders[0] if folders else None
 

@@ -1,8 +1,8 @@
 """A shuffle for streams of `datasets` that has the library's order, and resumes in that order.
 
-The library's own state lacks the shuffle buffer, so its stream goes on in another order. That would
-cost more than the buffer: the groups take every n-th batch of one order, and a group with another
-order would repeat the others' samples for the rest of the epoch.
+The library's own state lacks the shuffle buffer, so its stream continues in another order. That
+would cost more than the buffer: the groups take every n-th batch of one order, and a group with
+another order would repeat the others' samples for the rest of the epoch.
 
 The order depends only on the seed and on the number of rows. So the library's shuffle is run again
 from its beginning, over placeholders in place of the rows that have left the buffer. That reads

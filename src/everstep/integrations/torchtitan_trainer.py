@@ -149,7 +149,7 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
     def _wrap_part(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
         """Have the gradients of this part of the model averaged over the groups.
 
-        The wrapper works by hooks, so the trainer goes on calling the part itself.
+        The wrapper works by hooks, so the trainer keeps calling the part itself.
         """
         # RoPE's tables of positions are the same in every group, so the wrapper may ignore them.
         tables = [

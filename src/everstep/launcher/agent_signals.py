@@ -6,7 +6,7 @@ The first signal of any kind drains the node: its workers are asked to leave, an
 restarted. The workers are killed once two signals other than notices have arrived. For example:
 
     SIGUSR1, a notice   begins the drain
-    SIGTERM             lets the drain go on
+    SIGTERM             lets the drain continue
     a second SIGTERM    kills the workers
 
 There are two exceptions, since one event may bring several signals. SIGHUP counts only if it is the

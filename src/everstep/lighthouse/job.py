@@ -246,7 +246,7 @@ class Job(Generic[MachineT]):
                 raise AssertionError(f"a lighthouse's machine returned {effect}")
 
     async def _write(self, journal: AnyJournal) -> None:
-        """Try until the newest record is on disk, and then go on with the queued effects."""
+        """Try until the newest record is on disk, and then continue with the queued effects."""
         loop = asyncio.get_running_loop()
         while not self._is_closed:
             number = self._newest_number

@@ -190,7 +190,7 @@ class NodeClient:
         """Open the round's store, and tell the lighthouse its address.
 
         The caller holds the lock. It is released while `open_store` runs, so that the link's
-        thread can go on.
+        thread can continue.
         """
         self._changed.release()
         try:

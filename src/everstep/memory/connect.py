@@ -89,7 +89,7 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
         agent.warn(f"training continues without in-memory checkpoints: {error}")
         return None
     except BaseException:
-        # The process may go on, as under `es.restartable`.
+        # The process may continue, as under `es.restartable`.
         peers.close()
         raise
     finally:

@@ -57,7 +57,7 @@ def begin(
 
 
 class Replicas:
-    """Replicates the resumed checkpoint again, while the script goes on."""
+    """Replicates the resumed checkpoint again, while the script continues."""
 
     def __init__(
         self, agent: AgentClient, peers: Peers, choice: Choice, parts: list[PartId]

@@ -418,7 +418,7 @@ def attach() -> str:
 
     EVERSTEP_MONITOR names the page and the pipe, as two paths under the agent's /proc/PID/fd. Both
     files are anonymous, so nothing is left behind, even after a crash. If the page cannot be
-    opened, one warning is logged, and the script goes on unwatched.
+    opened, one warning is logged, and the script continues unwatched.
     """
     return _attach(os.getpid())
 

@@ -122,7 +122,7 @@ def write_hang(why: str) -> None:
 
 
 def forget_error() -> None:
-    """Remove the file, since the script has caught the exception and goes on."""
+    """Remove the file, since the script has caught the exception and continues."""
     with contextlib.suppress(OSError):
         os.unlink(error_path())
 

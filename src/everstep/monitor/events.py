@@ -25,7 +25,7 @@ class WorkloadAction(enum.Enum):
     - `ShutdownWorkload`: stop the whole job without restarting it.
     """
 
-    # Everything goes on as usual.
+    # Everything continues as usual.
     Continue = 0
     # This node leaves the job, and stays out until `everstep nodes admit`.
     ExcludeThisNode = 1

@@ -19,7 +19,7 @@ from everstep.monitor.beats import attach, here
 SECTION = "everstep:checkpoint"
 # This one is opened for each batch that a resume reads again (memory/loaders/progress.py).
 REREAD_SECTION = "everstep:reread"
-# A save that goes on asks for this much more time, again and again.
+# A save that continues asks for this much more time, again and again.
 MORE_TIME_S = 5.0
 # SIGTERMs that come within this time belong to one shutdown. Another launcher or a shell may pass
 # its own signal on to a process that has got one directly, too.

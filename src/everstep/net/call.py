@@ -71,7 +71,7 @@ class Call:
         self.sock.close()
 
     def advance(self) -> bool:
-        """Go on as far as possible without waiting. Return whether both ends are authenticated.
+        """Proceed as far as possible without waiting. Return whether both ends are authenticated.
 
         Raise OSError if the connection fails, and NotProven if one end has the wrong secret.
         """
@@ -103,7 +103,7 @@ class Call:
         self._connect_errno = self.sock.connect_ex(self._target)
 
     def _continue_handshake(self) -> bool:
-        """Go on from the stage that the last call has reached: connect, hello, or the answer.
+        """Continue from the stage that the last call has reached: connect, hello, or the answer.
 
         While bytes are missing, `_read` raises BlockingIOError, and the next call resumes there.
         """

@@ -172,7 +172,7 @@ def _serve_joiner(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
         if snapshot.chunk_count:
             _send_chunks(pair, snapshot)
     except StepInterrupted:
-        # The joiner has the state or is gone, or this donor had to go on without the joiner.
+        # The joiner has the state or is gone, or this donor had to continue without the joiner.
         _log.debug("serving %s over a process group has ended", joiner)
     except (RemoteProtocolError, ConfigError) as error:
         _log.warning("serving %s over a process group failed: %s", joiner, error)
@@ -198,7 +198,7 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     for index in itertools.compress(range(snapshot.chunk_count), is_sent):
         _await_chunk(snapshot, index, timeout_s=None)
         # This copies the chunk. A GPU's tensors are copied to the host on a separate stream, while
-        # training goes on (recovery/snapshot.py).
+        # training continues (recovery/snapshot.py).
         chunk = b"".join(snapshot.chunk(index))
         buffer = bytearray().join([chunk, digest_of([memoryview(chunk)])])
         # This check must follow the copy. If the snapshot is not revoked even now, no tensor has

@@ -1,7 +1,7 @@
 """Groups that train alone for many steps and then average: LocalSGD and DiLoCo.
 
 LocalSGD is by Stich, 2018. DiLoCo is by Douillard et al., 2023 (arXiv 2311.08105). Their streaming
-variant of 2025 (arXiv 2501.18512) averages fragments of the model while training goes on.
+variant of 2025 (arXiv 2501.18512) averages fragments of the model while training continues.
 
 Each average counts as one step of the job. Every group has two sets of weights: the *local* ones,
 which it trains, and the *agreed* ones from the last average. Their difference is the outer

@@ -6,7 +6,7 @@ batches to the script, and tells the other groups what this group has read.
 
 A group never keeps the others waiting for a seek, or for a read that fails. It gets stand-ins
 instead, and has no weight in the step. All its ranks must do that in the same steps. A rank learns
-of a failure alone, though. So it goes on with as many stand-ins as it would have had batches, and
+of a failure alone, though. So it continues with as many stand-ins as it would have had batches, and
 the step aborts if its group peers have fared better. After any step that was not plain, the ranks
 tell each other which shards are ready.
 
@@ -46,7 +46,7 @@ Shard = TypeVar("Shard")
 # The others wait this long for a seek, once. That is about what a step without this group costs.
 SEEK_GRACE_S = 1.0
 # While no group has a batch, each waits this long for its shard before an attempt. The attempts
-# must go on, since groups join, leave and hear of each other only in them.
+# must continue, since groups join, leave and hear of each other only in them.
 IDLE_WAIT_S = 5.0
 _NO_BATCH = "no replica group has a batch: their shards are being opened, or cannot be read"
 
@@ -241,7 +241,7 @@ class ShardedLoader(Generic[Shard]):
             shard: LoaderState(*rest) for shard, *rest in state["states"]
         }
         self._was_plain = False
-        # A group that returns may take the state several times. Its seek goes on meanwhile.
+        # A group that returns may take the state several times. Its seek continues meanwhile.
         self._plan_again()
 
     # ---- drawing
@@ -284,7 +284,7 @@ class ShardedLoader(Generic[Shard]):
             yield batch
 
     def _has_iteration(self) -> bool:
-        """Return whether the loop goes on. A replay of its last iteration gets stand-ins."""
+        """Return whether the loop continues. A replay of its last iteration gets stand-ins."""
         return not self._queue.has_ended or self._engine.has_step_to_replay(self._start)
 
     def _plan_step(self) -> None:
@@ -349,7 +349,7 @@ class ShardedLoader(Generic[Shard]):
             if reader is None:
                 reader = self._shard_readers.begin(shard)
                 timeout_s = SEEK_GRACE_S
-            # When a job resumes, all groups seek. It then goes on as if it had never stopped.
+            # When a job resumes, all groups seek. It then continues as if it had never stopped.
             is_resuming = not self._queue.readers and not self._is_job_idle
             if is_resuming or self._slots <= self._engine.settings().min_replicas:
                 reader.wait_for_attempt()

@@ -52,7 +52,7 @@ def test_a_pause_counts_once_however_many_heartbeats_have_waited():
     for _ in range(5):
         job._feed_lighthouse(LinkMessage(job.actors["a"].link, Heartbeat()))
         job.lighthouse.next_deadline()
-    # b goes on sending heartbeats, but it never answers the round.
+    # b keeps sending heartbeats, but it never answers the round.
     for _ in range(6):
         job._feed_lighthouse(LinkMessage(job.actors["b"].link, Heartbeat()))
         job.do("wait 0.5")

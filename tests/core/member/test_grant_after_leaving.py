@@ -42,5 +42,5 @@ def test_a_leader_enters_its_quorum_only_while_the_followers_still_listen(have_l
     leader.receive(Notice(ROUND), NOW)
     if have_left:
         both_ranks_report(leader, Leave())
-    leader.receive(grant(Action.GO_ON), NOW)
+    leader.receive(grant(Action.CONTINUE), NOW)
     assert leader.quorum.id == quorum.id

@@ -119,7 +119,7 @@ def test_t1_who_was_given_fewer_results_has_received_the_missing_ones_when_the_b
     None
 ):
     replica = reduced()
-    replica.tell(Notice(ROUND), grant(Action.GO_ON, quorum=GROWN))
+    replica.tell(Notice(ROUND), grant(Action.CONTINUE, quorum=GROWN))
     assert replica.next_move() == Build(GROWN, Claim(genesis("h"), 0, 1))
     replica.tell(
         BarrierEnded(GROWN.id, tuple(Claim(genesis("h"), 0, units) for units in (1, 2, 0)))
@@ -162,7 +162,7 @@ def test_t3_the_vote_carries_the_highest_proposal_or_the_quorum_itself() -> None
 def test_t3_a_vote_never_changes() -> None:
     replica = voting()
     replica.tell(
-        Notice(ROUND), grant(Action.GO_ON), BarrierEnded(LATER.id, (Claim(genesis("h"), 0, 1),))
+        Notice(ROUND), grant(Action.CONTINUE), BarrierEnded(LATER.id, (Claim(genesis("h"), 0, 1),))
     )
     assert replica.cast_vote(NO) == VoteCast(LATER.id, True, LATER.id)
 
@@ -323,7 +323,7 @@ def test_a_vote_for_a_proposal_it_never_had_is_a_bug() -> None:
         replica.tell(VoteEnded(FIRST.id, True, GROWN.id, GROWN.id))
 
 
-def test_heartbeats_go_on_at_the_interval_of_the_welcome() -> None:
+def test_heartbeats_continue_at_the_interval_of_the_welcome() -> None:
     replica = settled()
     assert replica.next_deadline() == 1.5
     (beat,) = sent(replica.tick(1.5))
@@ -386,5 +386,5 @@ def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:
     effects = replica.tell(Notice(ROUND))
     assert isinstance(sent(effects)[-1], Ready)
     assert not [effect for effect in effects if isinstance(effect, AbortCollectives)]
-    replica.tell(UnitReduced(FIRST.id, 0))  # its collective goes on, and comes to nothing
+    replica.tell(UnitReduced(FIRST.id, 0))  # its collective continues, and comes to nothing
     assert replica.units == 0

@@ -77,7 +77,7 @@ def test_l1_a_notice_freezes_aborts_collectives_and_is_answered_at_once(
 
 def test_l1_a_notice_of_an_older_round_changes_nothing() -> None:
     replica = settled()
-    replica.tell(Notice(FailureRound(1, 2)), grant(Action.GO_ON, round_=FailureRound(1, 2)))
+    replica.tell(Notice(FailureRound(1, 2)), grant(Action.CONTINUE, round_=FailureRound(1, 2)))
     assert not told(replica, Notice(ROUND))
 
 
@@ -97,18 +97,18 @@ def test_l1_without_the_state_it_leaves_the_group_and_says_so() -> None:
     [
         (voting, grant(Action.COMMIT), 1, 0, 0),
         (voting, grant(Action.ABORT), 0, 1, 0),
-        (voting, grant(Action.GO_ON), 0, 0, 1),
-        (reduced, grant(Action.GO_ON), 0, 0, 1),
-        (settled, grant(Action.GO_ON), 0, 0, 0),
-        (voting, grant(Action.GO_ON, step=1), 1, 0, 0),
-        (voting, grant(Action.GO_ON, attempt=2), 0, 2, 0),
+        (voting, grant(Action.CONTINUE), 0, 0, 1),
+        (reduced, grant(Action.CONTINUE), 0, 0, 1),
+        (settled, grant(Action.CONTINUE), 0, 0, 0),
+        (voting, grant(Action.CONTINUE, step=1), 1, 0, 0),
+        (voting, grant(Action.CONTINUE, attempt=2), 0, 2, 0),
     ],
     ids=[
         "commit",
         "abort",
-        "go on",
-        "go on, not voted yet",
-        "go on, nothing yet",
+        "continue",
+        "continue, not voted yet",
+        "continue, nothing yet",
         "late commit",
         "late abort",
     ],
@@ -130,7 +130,7 @@ def test_l2_a_late_commit_appends_the_entry_of_the_vote() -> None:
     replica = voting()
     tag = replica.tag
     assert tag is not None
-    replica.tell(Notice(ROUND), grant(Action.GO_ON, step=1))
+    replica.tell(Notice(ROUND), grant(Action.CONTINUE, step=1))
     assert replica.lineage == genesis("h").extended(tag)
 
 
@@ -145,12 +145,12 @@ def test_l2_a_late_commit_that_was_not_promised_is_a_bug() -> None:
     replica = settled()
     replica.tell(Notice(ROUND))
     with pytest.raises(LocalProtocolError, match="late"):
-        replica.tell(grant(Action.GO_ON, step=1))
+        replica.tell(grant(Action.CONTINUE, step=1))
 
 
 def test_l2_a_grant_voids_proposals() -> None:
     replica = reduced()
-    replica.tell(proposal(GROWN), Notice(ROUND), grant(Action.GO_ON))
+    replica.tell(proposal(GROWN), Notice(ROUND), grant(Action.CONTINUE))
     assert not replica.has_proposal
 
 
@@ -158,7 +158,7 @@ def test_l2_a_grant_based_on_a_list_it_lacks_is_answered_with_hello() -> None:
     replica = settled()
     replica.tell(Notice(ROUND))
     change = full_list(LATER).__class__(QuorumId(9, 9), (), ())
-    (hello,) = sent(replica.tell(Grant(ROUND, LATER.id, change, 0, 0, Action.GO_ON)))
+    (hello,) = sent(replica.tell(Grant(ROUND, LATER.id, change, 0, 0, Action.CONTINUE)))
     assert isinstance(hello, Hello)
     assert replica.is_frozen
 
@@ -190,7 +190,7 @@ def test_l4_a_process_group_that_it_aborted_is_not_entered_again() -> None:
     assert replica.quorum is None
 
 
-def test_l5_the_evicted_goes_on_as_another_incarnation_without_the_state() -> None:
+def test_l5_the_evicted_continues_as_another_incarnation_without_the_state() -> None:
     replica = voting()
     refusal = Refused(RefusalCode.EVICTED, "left out", A, incarnation=9)
     (hello,) = sent(replica.tell(refusal))
@@ -261,5 +261,5 @@ def test_l7_after_a_freeze_a_late_result_changes_nothing(
     replica.tell(Notice(ROUND))
     assert not told(replica, late)
     assert replica.cast_vote(OK) is None
-    replica.tell(grant(Action.GO_ON))
+    replica.tell(grant(Action.CONTINUE))
     assert not told(replica, late), "nor after the Grant: it is of another quorum"

@@ -87,7 +87,7 @@ def test_it_is_over_when_the_only_one_that_had_not_finished_is_lost_as_it_ends()
     assert calls.lose(2, 2.2) == _to_all(Begin(1, (0, 1), "KeyboardInterrupt", 2), 0, 1)
 
 
-def test_one_that_does_not_leave_its_function_in_time_is_late_and_the_others_go_on() -> None:
+def test_one_that_does_not_leave_its_function_in_time_is_late_and_the_others_continue() -> None:
     calls = _running()
     calls.receive(1, Failed("bad record"), 2.0)
     calls.receive(0, Ready(), 2.1)

@@ -66,7 +66,7 @@ def test_a_job_whose_saves_fail_is_degraded_and_says_why():
     assert "The job is healthy" not in text
 
 
-def test_a_job_with_a_straggler_says_how_to_go_on_without_it():
+def test_a_job_with_a_straggler_says_how_to_continue_without_it():
     shown = seen(job(member("0"), member("1"), slow={"1": "it computes for 7 s"}))
     last_line = explanation.of_job(shown, HERE).splitlines()[-1]
     assert last_line.startswith("The job runs at the pace of group 1.")

@@ -70,9 +70,9 @@ def test_the_pause_for_a_lost_node_has_the_wait_for_it_and_the_new_connections()
     played = Job()
     played.do("doing a waiting; vanish b; agent_down b; wait 2.1")
     played.rebuild(0.5)
-    went_on = "others went on after 2.6 s, 0 steps lost"
-    assert played.log == [f"group b died (its node cannot be reached); {went_on}"]
-    assert played.shown["incidents"][0]["text"].endswith(went_on)
+    continued = "others went on after 2.6 s, 0 steps lost"
+    assert played.log == [f"group b died (its node cannot be reached); {continued}"]
+    assert played.shown["incidents"][0]["text"].endswith(continued)
 
 
 def test_in_a_long_step_a_death_is_logged_soon_and_the_computing_is_no_pause():

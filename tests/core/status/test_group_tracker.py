@@ -27,7 +27,7 @@ FAILED = JobEvent(
     cause=Cause.PROCESS_EXITED,
     evidence="ValueError: bad",
 )
-WENT_ON = JobEvent(
+CONTINUED = JobEvent(
     kind=EventKind.QUORUM_CHANGED,
     at=200.004,
     round="1/1",
@@ -50,7 +50,7 @@ BACK = JobEvent(kind=EventKind.QUORUM_CHANGED, at=201.1, joined=("1#3",))
 
 
 def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return() -> None:
-    tracker = told(FOUNDED, FAILED, WENT_ON, AGENT_SAYS)
+    tracker = told(FOUNDED, FAILED, CONTINUED, AGENT_SAYS)
     (incident,) = tracker.incidents
     assert incident.sentence == (
         "group 1 failed: ValueError: bad, train.py:48, gpu02; others went on after 4 ms, 0 steps lost; restart 2 of 10"
@@ -60,7 +60,7 @@ def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return()
 
 
 def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None:
-    tracker = told(FOUNDED, FAILED, WENT_ON)
+    tracker = told(FOUNDED, FAILED, CONTINUED)
     group = tracker.groups["1"]
     assert (group.state, group.since, group.step) == (GroupState.FAILED, 200.0, 7)
     tracker.hear(AGENT_SAYS)
@@ -81,7 +81,7 @@ def test_an_agent_that_gives_up_leaves_the_group_failed() -> None:
     assert (group.state, group.agent_action) == (GroupState.FAILED, "no restarts (--max-restarts)")
 
 
-def test_a_silent_group_has_failed_once_the_others_went_on_without_it() -> None:
+def test_a_silent_group_has_failed_once_the_others_continued_without_it() -> None:
     silent = JobEvent(
         kind=EventKind.MEMBER_FAILED,
         at=200.0,
@@ -92,7 +92,7 @@ def test_a_silent_group_has_failed_once_the_others_went_on_without_it() -> None:
     tracker = told(FOUNDED, silent)
     group = tracker.groups["1"]
     assert group.state is GroupState.SILENT
-    tracker.hear(WENT_ON)
+    tracker.hear(CONTINUED)
     assert (group.state, group.failure) == (GroupState.FAILED, "nothing heard for 2 s")
 
 

@@ -62,7 +62,7 @@ def test_two_groups_that_differ_stop_and_are_not_started_again() -> None:
         assert "0.weight of 'model'" in event.evidence
 
 
-def test_two_groups_that_differ_go_on_with_the_firsts_weights_where_the_script_says_so() -> None:
+def test_two_groups_that_differ_continue_with_the_firsts_weights_where_the_script_says_so() -> None:
     with Job(2) as job:
         options = {"on_difference": "level"}
         job.start_all({0: {"options": options}, 1: {"flip_at_step": STEP, "options": options}})

@@ -172,7 +172,7 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
     assert all(map(torch.equal, *(model.parameters() for model in models)))
 
 
-def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_goes_on_as_before() -> (
+def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_continues_as_before() -> (
     None
 ):
     models, comparisons = members(nn.Linear(3, 3), 2)

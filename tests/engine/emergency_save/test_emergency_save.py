@@ -1,4 +1,4 @@
-"""A group that holds the newest state, and cannot go on, saves its last committed step."""
+"""A group that holds the newest state, and cannot continue, saves its last committed step."""
 
 import contextlib
 import copy

@@ -167,7 +167,7 @@ def validates_by_its_own_count(run):
 
 
 @pytest.mark.parametrize("on", [None, Processes(ranks=2)], ids=["one rank", "two ranks"])
-def test_a_group_that_catches_up_and_validates_alone_lets_the_others_go_on(on):
+def test_a_group_that_catches_up_and_validates_alone_lets_the_others_continue(on):
     lives = with_a_return(validates_by_its_own_count, on=on, collective_timeout_s=70)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])

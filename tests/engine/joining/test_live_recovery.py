@@ -1,4 +1,4 @@
-"""Deaths while live state moves: whoever dies, the others go on, and who joins has all of the state or none."""
+"""Deaths while live state moves: whoever dies, the others continue, and who joins has all of the state or none."""
 
 import pytest
 

@@ -286,7 +286,7 @@ def test_half_of_a_state_is_never_the_beginning_of_a_history(network: Network) -
         first, donor = donors(job)
         first.process.kill()
         job.until_gone(first)
-        job.until(lambda: donor.participants == 1, "the other goes on alone")
+        job.until(lambda: donor.participants == 1, "the other continues alone")
         torn = start_slow(job, network, 0)
         donor.process.kill()
         job.until_gone(donor)

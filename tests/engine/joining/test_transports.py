@@ -117,7 +117,7 @@ def test_a_joiner_that_dies_in_the_middle_of_the_state_costs_nobody_a_step_and_c
 
 
 @pytest.mark.soak
-def test_a_member_with_another_transport_is_told_so_and_the_others_go_on() -> None:
+def test_a_member_with_another_transport_is_told_so_and_the_others_continue() -> None:
     with Job(2) as job:
         job.start_all()
         founders = list(job.running.values())

@@ -133,7 +133,7 @@ def test_a_loader_with_a_state_is_loaded_with_that_of_the_dead_rank():
     assert min(n for n in job.numbers["returned"].read if n > 6) == 2 * (2 * STATE_EVERY_BATCHES)
 
 
-def test_with_min_replicas_the_others_wait_and_go_on_with_the_same_epoch():
+def test_with_min_replicas_the_others_wait_and_continue_with_the_same_epoch():
     job = Job(min_replicas=2)
     job.assert_returned_in_place()
     assert job.batches["returned"][0][0] == 8

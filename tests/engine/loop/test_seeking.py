@@ -48,7 +48,7 @@ def within_logger(job):
 
 
 class Job:
-    """Group 1 dies in epoch 0, and the other waits until it is `ready_in` an epoch to go on."""
+    """Group 1 dies in epoch 0, and the other waits until it is `ready_in` an epoch to continue."""
 
     def __init__(
         self,

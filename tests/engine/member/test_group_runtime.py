@@ -1,4 +1,4 @@
-"""Presences of one replica group: a wish to leave is kept from the start on, and a script that goes on is ended."""
+"""Presences of one replica group: a wish to leave is kept from the start on, and a script that continues is ended."""
 
 import contextlib
 import os
@@ -89,7 +89,7 @@ def test_ranks_whose_store_has_an_ipv6_address_find_each_other() -> None:
 
 
 def obstinate(rank: int, port: int, pipe: Connection) -> None:
-    """A script that takes no notice: rank 1 never comes back to Everstep, the others go on whatever is raised."""
+    """A script that takes no notice: rank 1 never comes back to Everstep, the others continue whatever is raised."""
     os.environ |= {
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),

@@ -17,7 +17,7 @@ from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 DrainOnSigterm(lambda: os.write(1, b"asked")).install()
 os.close(2)
 os.kill(os.getpid(), signal.SIGTERM)
-os.write(1, b" and goes on")
+os.write(1, b" and continues")
 """
 
 HANDLES_IT_LATER = """
@@ -52,7 +52,7 @@ def test_sigterm_asks_to_leave_though_stderr_is_closed() -> None:
     asked = subprocess.run(
         [sys.executable, "-c", ASKED], stdout=subprocess.PIPE, timeout=LIMIT_S, check=True
     )
-    assert asked.stdout == b"asked and goes on"
+    assert asked.stdout == b"asked and continues"
 
 
 @pytest.mark.soak

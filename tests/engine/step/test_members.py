@@ -137,7 +137,7 @@ def test_min_replicas_above_the_number_of_groups_is_refused_before_anything_star
 
 
 @pytest.mark.soak
-def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_goes_on() -> None:
+def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_continues() -> None:
     with Job(2) as job:
         job.start_all()
         members = list(job.running.values())
@@ -151,7 +151,7 @@ def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_goes_
         assert_nothing_lost(members)
 
 
-def test_a_joiner_with_other_tensor_shapes_is_told_which_and_the_others_go_on() -> None:
+def test_a_joiner_with_other_tensor_shapes_is_told_which_and_the_others_continue() -> None:
     with Job(2) as job:
         job.start_all({1: {"die_in": "forward", "at_step": 4}})
         survivor = job.running[0]

@@ -1,8 +1,8 @@
 """torch's operations on CUDA tensors, computed by its CPU kernels on the same memory.
 
 If the stream is idle, the calling thread computes the operation at once. Otherwise the operation is
-queued, and the host goes on with outputs that are not written yet, as it does on a GPU. Plain copies
-stay torch's own, and go through the emulated runtime.
+queued, and the host continues with outputs that are not written yet, as it does on a GPU. Plain
+copies stay torch's own, and go through the emulated runtime.
 """
 
 import atexit

@@ -40,7 +40,7 @@ def test_two_groups_match_two_plain_processes_through_a_kill(
     torch.testing.assert_close(final_weights(tmp_path), final_weights(tmp_path / "plain"))
 
 
-def test_a_shuffled_stream_goes_on_in_the_same_order_after_a_kill(
+def test_a_shuffled_stream_continues_in_the_same_order_after_a_kill(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     settings = {"shards": 4, "samples": 64, "buffer_size": 6, "state_every": 2, "max_steps": 16}

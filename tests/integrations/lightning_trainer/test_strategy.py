@@ -85,7 +85,7 @@ def test_all_groups_stop_early_after_the_same_step_whoever_dies(
     assert end["ended"] == other_end["ended"] == validated[-1]
 
 
-def test_when_the_group_that_writes_dies_before_a_checkpoint_the_next_one_writes_it_and_goes_on_with_the_log(
+def test_when_the_group_that_writes_dies_before_a_checkpoint_the_next_one_writes_it_and_continues_with_the_log(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start(spawn, tmp_path, max_epochs=EPOCHS, dies_at=STEPS // 2, tensorboard=True)
@@ -106,7 +106,7 @@ def test_when_the_group_that_writes_dies_before_a_checkpoint_the_next_one_writes
     assert sorted(logged) == list(range(9, STEPS, 10))
 
 
-def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
+def test_a_job_that_is_stopped_saves_and_the_same_command_resumes(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start(spawn, tmp_path, max_epochs=EPOCHS)
@@ -124,7 +124,7 @@ def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
     assert_trained_once(tmp_path)
 
 
-def test_the_example_trains_through_a_kill_and_goes_on_from_its_last_checkpoint(
+def test_the_example_trains_through_a_kill_and_resumes_from_its_last_checkpoint(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     example, options = (
@@ -216,7 +216,7 @@ def test_alone_it_trains_a_module_that_steps_several_optimizers_itself(tmp_path:
 
 
 @pytest.mark.parametrize("step", [13, 17], ids=["between epochs", "within one"])
-def test_a_run_goes_on_from_a_checkpoint(tmp_path: Path, step: int) -> None:
+def test_a_run_resumes_from_a_checkpoint(tmp_path: Path, step: int) -> None:
     saves = pl.callbacks.ModelCheckpoint(
         dirpath=tmp_path, filename="{step}", every_n_train_steps=step, save_top_k=-1
     )

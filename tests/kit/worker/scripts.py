@@ -58,7 +58,7 @@ class Plan:
     signal: int = signal.SIGKILL  # that it sends itself there, once
     object_at_step: int = 0  # report_error in this one
     hold_at_step: int = 0  # between backward and step, until the test says go
-    tells_vote_at_step: int = 0  # as if it held there, and goes on
+    tells_vote_at_step: int = 0  # as if it held there, and continues
     lose_vote_at_step: int = 0  # the result of this vote never reaches the training thread
     lose_confirmation_at_step: int = 0  # it confirms its gradients, and never hears the others
     # Without this only every third group has `gradient_as_bucket_view`, so each job tries both ways.

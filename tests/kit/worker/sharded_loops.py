@@ -389,7 +389,7 @@ def pipeline(plan: "Plan", pipe: Connection) -> None:
     dist.destroy_process_group()
 
 
-def checkpoint_and_go_on(plan: "Plan", pipe: Connection) -> None:
+def checkpoint_and_resume(plan: "Plan", pipe: Connection) -> None:
     """Loads what is in the folder that `plan.loop` names after a colon, if anything; trains; the first group saves."""
     torch.set_num_threads(1)
     folder = plan.loop.partition(":")[2]
@@ -448,7 +448,7 @@ def make_manager(plan: "Plan", **options: Any) -> es.Manager:
 
 
 def run(plan: "Plan", pipe: Connection) -> None:
-    others = {"compare": compare, "pipeline": pipeline, "checkpoint": checkpoint_and_go_on}
+    others = {"compare": compare, "pipeline": pipeline, "checkpoint": checkpoint_and_resume}
     others.get(plan.loop.partition(":")[0], train)(plan, pipe)
 
 

@@ -403,19 +403,19 @@ try:
             if result.step == 10 and result.participants == 2:
                 open(os.path.join(folder, "went together"), "w").close()
             if alone == 20:
-                open(os.path.join(folder, "went on"), "w").close()
+                open(os.path.join(folder, "continued"), "w").close()
             if alone >= 20 and result.participants == 2:
                 open(os.path.join(folder, "end"), "w").close()
 finally:
     if sys.exc_info()[0] is ValueError:
-        wait_for("went on")  # as long as it takes: nobody ends this process
+        wait_for("continued")  # as long as it takes: nobody ends this process
         os.write(1, b"cleaned up\\n")
 os.write(1, b"done\\n")
 """
 
 
 @pytest.mark.soak
-def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cleans_up(
+def test_an_exception_in_one_group_is_one_line_and_the_others_continue_while_it_cleans_up(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     arguments = ("--no-standby", "--replica-groups", "2", "--max-restarts", "10")
@@ -476,20 +476,20 @@ import everstep as es
 from tests.kit.loop import wrap
 
 torch.set_num_threads(1)
-group, went_on = os.environ["REPLICA_GROUP_ID"], sys.argv[1]
+group, continued = os.environ["REPLICA_GROUP_ID"], sys.argv[1]
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     try:
         model, optimizer = wrap(manager, net)
-        while not os.path.exists(went_on):
+        while not os.path.exists(continued):
             optimizer.zero_grad()
             if group == "1" and manager.current_step() == 20:
                 raise ValueError("bad record")
             model(torch.randn(8, 4)).square().mean().backward()
             if optimizer.step().participants == 1 and manager.current_step() > 20:
-                open(went_on, "w").close()
+                open(continued, "w").close()
     finally:
-        while not os.path.exists(went_on):
+        while not os.path.exists(continued):
             time.sleep(0.005)
         os.write(1, f"group {group} cleaned up\\n".encode())
 """
@@ -499,12 +499,12 @@ with es.Manager() as manager:
 def test_cleaning_up_inside_the_manager_is_not_taken_for_a_hang(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    """The others wait for it as long as for one that is stuck, and then go on. It is not killed for that."""
+    """The others wait for it as long as for one that is stuck, and then continue. It is not killed for that."""
     source = script(tmp_path, CLEANS_UP_INSIDE)
     with Lighthouse.in_thread(LighthouseSettings(port=0, stuck_timeout_s=1.0)) as lighthouse:
         common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job")
         groups = ("--replica-groups", "2", "--num-replica-groups", "2", "--node-rank", "0")
-        agent = start_agent(spawn, tmp_path, *common, *groups, source, str(tmp_path / "went on"))
+        agent = start_agent(spawn, tmp_path, *common, *groups, source, str(tmp_path / "continued"))
         agent.expect_line("group 1 cleaned up", START_S)
         assert agent.wait(START_S) == 1
     said = stderr_of(agent)
@@ -582,7 +582,7 @@ def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path:
         wait_until((tmp_path / "went together").exists, START_S)
         agents[1].kill(signal.SIGKILL)
         agents[1].wait()
-        wait_until((tmp_path / "went on").exists, START_S)
+        wait_until((tmp_path / "continued").exists, START_S)
         (tmp_path / "end").touch()
         assert agents[0].wait(START_S) == 0
     (line,) = incidents(agents[0])

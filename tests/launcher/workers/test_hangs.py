@@ -470,7 +470,7 @@ print("done", sorted(client.section_timeouts.section), client.section_timeouts.w
 
 
 @pytest.mark.soak
-def test_the_calls_of_nvidias_example_of_sections_find_a_hang_and_go_on(
+def test_the_calls_of_nvidias_example_of_sections_find_a_hang_and_continue(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     config = tmp_path / "ft.yaml"

@@ -184,7 +184,7 @@ def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
         wait_until(lambda: proc.stat_of(standby).state in "TZ")  # type: ignore[union-attr]
         with Worker(starter, scripts.script(UP)) as worker:
             assert worker.read_line() == "up"
-            assert (worker.pid == standby) == (number == signal.SIGSTOP), "a stopped one goes on"
+            assert (worker.pid == standby) == (number == signal.SIGSTOP), "a stopped one continues"
         starter.close()
         assert proc.stat_of(standby) is None
 

@@ -15,7 +15,7 @@ from tests.launcher.workers.plain_scripts import line_of
 __all__ = ["lighthouse"]
 
 
-# Files say when the script goes on.
+# Files say when the script continues.
 PAUSES = """
 import os, pathlib, sys, time, torch
 

@@ -176,7 +176,7 @@ def test_a_client_whose_queue_is_full_gives_the_link_up_and_comes_back() -> None
         party.events.expect("open")
         party.events.expect("message")
         reasons = [party.client.send(beat(step)) for step in range(QUEUE_MESSAGES_MAX + 2)]
-        party.go_on.set()
+        party.proceed.set()
         assert set(reasons[:QUEUE_MESSAGES_MAX]) == {""}
         assert "are already queued" in reasons[-2]
         assert reasons[-1] == "the connection is down"

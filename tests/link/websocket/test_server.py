@@ -130,7 +130,7 @@ def test_a_reader_that_stops_reading_loses_its_link_while_the_others_are_served(
             closed = server.events.expect("closed")
             assert closed.link == stuck_link
             assert "is not reading" in closed.value
-            stuck.go_on.set()
+            stuck.proceed.set()
             stuck.events.expect("close")
             stuck.events.expect("open")
 

@@ -200,7 +200,7 @@ class AbortsWithoutAVote(Replica):
         super()._abort(next_attempt)
 
 
-class GoesOnFromTheFewest(Replica):
+class ContinuesFromTheFewest(Replica):
     """H24: the barrier ends with what every script was given, not with what any was."""
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
@@ -299,12 +299,12 @@ class ActsOtherwise(LighthouseMachine):
         return effect
 
 
-class GoesOnInsteadOfCommitting(ActsOtherwise):
-    replaced, by = Action.COMMIT, Action.GO_ON
+class ContinuesInsteadOfCommitting(ActsOtherwise):
+    replaced, by = Action.COMMIT, Action.CONTINUE
 
 
-class CommitsInsteadOfGoingOn(ActsOtherwise):
-    replaced, by = Action.GO_ON, Action.COMMIT
+class CommitsInsteadOfContinuing(ActsOtherwise):
+    replaced, by = Action.CONTINUE, Action.COMMIT
 
 
 class AbortsInsteadOfCommitting(ActsOtherwise):

@@ -181,7 +181,7 @@ class BeginsWithItsOwnLastRecord(Life):
 
 
 class TakesOverAtOnce(Successor):
-    """Without a record, it goes on from the first quorum whose members are all here or gone."""
+    """Without a record, it continues from the first quorum whose members are all here or gone."""
 
     def start(self, now):
         out = super().start(now)

@@ -29,7 +29,7 @@ class DoesNotKeepStill(Process):
 
 
 class RevokesAfterwards(Process):
-    """A donor that a failure round has freed goes on first."""
+    """A donor that a failure round has freed continues first."""
 
     def _revoke(self) -> None:
         move = self.replica.next_move()
@@ -139,7 +139,7 @@ class FollowerDoesNotKeepStill(_DoesNotKeepStill, FollowerParty):
 
 
 class _RevokesAfterwards(RankParty):
-    """A donor that a failure round has freed goes on first."""
+    """A donor that a failure round has freed continues first."""
 
     def _revoke(self) -> None:
         if self._try is not None:

@@ -68,7 +68,7 @@ class LeavesDuringAComparison(Leader):
         return False
 
 
-class GoesOnFromTheFewest(Leader):
+class ContinuesFromTheFewest(Leader):
     """H24: the barrier ends with what every script was given, not with what any was."""
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:

@@ -90,7 +90,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
     assert len(world.lighthouse.rounds_opened()) == 1
 
 
-def test_nothing_goes_on_from_a_learner_when_the_last_whole_one_dies() -> None:
+def test_nothing_continues_from_a_learner_when_the_last_whole_one_dies() -> None:
     triggers = (*A_RETURN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
     worlds = [world_of(seed, triggers, groups=2) for seed in range(4)]
     # With min_replicas=2 nobody catches up.
@@ -167,7 +167,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
 def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
     replica_type: type[Replica], is_granted: bool
 ) -> None:
-    """A leaver that has voted for that quorum must not go on alone: the others may be further."""
+    """A leaver that has voted for that quorum must not continue alone: the others may be further."""
     world = world_of(0, A_RETURN, trouble=Trouble.SCRIPT_OBJECTS, replica_type=replica_type)
     assert world.run().is_ok
     leaver, joiner, silent = (world.processes[name].replica for name in ("g0", "g1", "g2"))

@@ -65,7 +65,7 @@ def verdicts(process_type, seeds):
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(300), marks=pytest.mark.soak)])
-def test_the_job_goes_on_whatever_fails_while_the_founder_reads(seeds):
+def test_the_job_continues_whatever_fails_while_the_founder_reads(seeds):
     assert list(verdicts(FindsDamage, seeds)) == []
 
 

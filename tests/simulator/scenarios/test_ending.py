@@ -107,15 +107,15 @@ class EndingWorld(World):
         if not any(other.finished_at for other in self._started):
             raise Violation(f"E1 {process.name} ends with a job that nobody has finished")
         for other in process.last_members:
-            goes_on = (
+            continues = (
                 other.is_alive
                 and not other.replica.departure.has_left
                 and other.replica.holds_state
             )
             is_member = process.replica.quorum.is_member(other.replica.member)
             is_older = other.is_older_than(process) and not self._has_returned(other)
-            if goes_on and is_member and is_older:
-                raise Violation(f"E1 {process.name} ends, and the older {other.name} goes on")
+            if continues and is_member and is_older:
+                raise Violation(f"E1 {process.name} ends, and the older {other.name} continues")
 
     def check_step(self, process):
         replica = process.replica

@@ -94,7 +94,7 @@ def test_a_job_begins_anew_when_all_die_after_they_fell_silent_together(lighthou
     assert outcome.verdict == verdict, outcome
 
 
-def test_a_group_that_was_left_out_goes_on_when_all_others_die_after_they_fell_silent():
+def test_a_group_that_was_left_out_continues_when_all_others_die_after_they_fell_silent():
     def plot(story):
         story.processes["g2"].cut_off(15.0)
         until_logged(story, "member evicted")
@@ -108,7 +108,7 @@ def test_a_group_that_was_left_out_goes_on_when_all_others_die_after_they_fell_s
     assert story.operator.did == []
 
 
-def test_the_job_goes_on_when_the_last_member_loses_power_after_a_failover():
+def test_the_job_continues_when_the_last_member_loses_power_after_a_failover():
     """In this schedule the former leader's group is left out, and then alone holds the state."""
     world = FailoverWorld(1335, groups=3, skew=2.0)
     outcome = world.run()
@@ -258,17 +258,17 @@ def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica
     assert outcome.verdict.startswith(verdict), outcome
 
 
-class _GoesOnWithTheFirstBack(FailureRounds):
+class _ContinuesWithTheFirstBack(FailureRounds):
     def await_others_after_outage(self, member, now, *, has_new_link):
         return []
 
 
-class GoesOnWithTheFirstBack(SabotagedLighthouse):
-    changes_type = _GoesOnWithTheFirstBack
+class ContinuesWithTheFirstBack(SabotagedLighthouse):
+    changes_type = _ContinuesWithTheFirstBack
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "keeps_all"), [(LighthouseMachine, True), (GoesOnWithTheFirstBack, False)]
+    ("lighthouse", "keeps_all"), [(LighthouseMachine, True), (ContinuesWithTheFirstBack, False)]
 )
 @pytest.mark.parametrize("agents", [False, True], ids=["alone", "with agents"])
 def test_nobody_is_evicted_when_all_links_close_and_open_again_seconds_apart(

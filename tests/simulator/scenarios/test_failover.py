@@ -1,4 +1,4 @@
-"""A job goes on without the node of its lighthouse, and never has two leaders or two models."""
+"""A job continues without the node of its lighthouse, and never has two leaders or two models."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.simulator.failovers import FailoverWorld
 from tests.simulator.raft_clusters import ClusterWorld
 from tests.simulator.sabotage import sabotaged_clusters as sabotaged
 
-GOES_ON_S = 5.0
+CONTINUES_WITHIN_S = 5.0
 SIZES = (3, pytest.param(5, marks=pytest.mark.soak))
 
 
@@ -22,7 +22,7 @@ SIZES = (3, pytest.param(5, marks=pytest.mark.soak))
 def lose_leader(world):
     leader = world.leader
     world.lose_power(leader)
-    world.until_step_of(world.others(), GOES_ON_S)
+    world.until_step_of(world.others(), CONTINUES_WITHIN_S)
     return leader
 
 
@@ -30,7 +30,7 @@ def leader_dies_at(point):
     def story(world):
         world.kill_worker("g1")
         assert world.at_point(point, lambda: world.lose_power("g0"))
-        world.until_step_of(world.others("g1"), GOES_ON_S)
+        world.until_step_of(world.others("g1"), CONTINUES_WITHIN_S)
 
     return story
 
@@ -54,13 +54,13 @@ def all_but_one_get_a_notice_of_a_second(world):
     for name in noticed:
         world.give_notice(name, 1.0)
     world.run_for(1.1)
-    world.until_step_of([last], GOES_ON_S)
+    world.until_step_of([last], CONTINUES_WITHIN_S)
 
 
 def only_one_side_commits(world, minority):
     majority = world.others(*minority)
     world.cut_off(*minority)
-    world.until_step_of(majority, GOES_ON_S)
+    world.until_step_of(majority, CONTINUES_WITHIN_S)
     stands_at = world.steps_of(minority)
     world.run_for(8.0)
     if world.steps_of(minority) != stands_at:
@@ -123,7 +123,7 @@ def most_die_and_the_operator_forces_the_lead(world):
     world.run_for(20.0)
     assert world.steps_of([last]) == stands_at
     world.fleet.nodes[last].feed(ForceLead())
-    world.until_step_of([last], GOES_ON_S)
+    world.until_step_of([last], CONTINUES_WITHIN_S)
 
 
 STORIES = {
@@ -165,13 +165,13 @@ def check(world):
 
 @pytest.mark.parametrize("groups", SIZES)
 @pytest.mark.parametrize("name", STORIES)
-def test_the_job_goes_on_with_one_model(name, groups):
+def test_the_job_continues_with_one_model(name, groups):
     check(FailoverWorld(1, groups=groups, story=STORIES[name]))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", STORIES)
-def test_the_job_goes_on_with_one_model_whatever_the_seed(name):
+def test_the_job_continues_with_one_model_whatever_the_seed(name):
     for seed in range(2, 42):
         check(FailoverWorld(seed, groups=3 + seed % 2 * 2, story=STORIES[name]))
 
@@ -192,7 +192,7 @@ def the_only_voter_returns_and_hears_evicted_groups_first(world):
 
 
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.soak)])
-def test_a_lead_that_is_forced_without_a_record_goes_on_from_the_newest_state(seeds):
+def test_a_lead_that_is_forced_without_a_record_continues_from_the_newest_state(seeds):
     story = the_only_voter_returns_and_hears_evicted_groups_first
     for seed in seeds:
         world = FailoverWorld(seed, groups=4, story=story)
@@ -208,7 +208,7 @@ def test_a_lighthouse_that_takes_over_at_once_without_a_record_is_caught():
     assert has_had_two_states(world)
 
 
-def test_of_two_equal_halves_one_goes_on():
+def test_of_two_equal_halves_one_continues():
     def story(world):
         voters = [voter.address[:2] for voter in world.fleet.leader().cluster.voters]
         only_one_side_commits(world, ["g0", *world.others(*voters)])

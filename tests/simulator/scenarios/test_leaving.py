@@ -30,7 +30,7 @@ class Hangs(Process):
         super().wait_for(what, delay, then)
 
 
-class GoesOnWithoutIt(LighthouseMachine):
+class ContinuesWithoutIt(LighthouseMachine):
     """The group that hangs is soon left out, and is a joiner from then on."""
 
     def __init__(self, config: JobConfig, *args: Any, **more: Any) -> None:
@@ -40,15 +40,15 @@ class GoesOnWithoutIt(LighthouseMachine):
         super().__init__(config, *args, **more)
 
 
-class NeedsIt(GoesOnWithoutIt):
+class NeedsIt(ContinuesWithoutIt):
     """The group that hangs stays a member, as under `min_replicas`."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._stuck._can_go_on_without = lambda newcomer: False
+        self._stuck._can_continue_without = lambda newcomer: False
 
 
-class AwaitsAnyJoiner(GoesOnWithoutIt):
+class AwaitsAnyJoiner(ContinuesWithoutIt):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
         self._proposer.handover.expects_successor = lambda now: bool(self._joiners)
@@ -95,7 +95,7 @@ def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: boo
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("is_stop", [True, False])
-@pytest.mark.parametrize("lighthouse", [GoesOnWithoutIt, NeedsIt])
+@pytest.mark.parametrize("lighthouse", [ContinuesWithoutIt, NeedsIt])
 def test_all_leave_after_one_step_within_their_grace(
     lighthouse: type[LighthouseMachine], is_stop: bool, seed: int
 ) -> None:

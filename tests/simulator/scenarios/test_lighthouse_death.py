@@ -115,12 +115,12 @@ class IgnoresALostProposal(LighthouseMachine):
 @pytest.mark.parametrize(
     ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (IgnoresALostProposal, "STUCK")]
 )
-def test_the_job_goes_on_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, verdict):
+def test_the_job_continues_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, verdict):
     outcome = World(5727, groups=4, has_relays=False, steps=12, lighthouse_type=lighthouse).run()
     assert outcome.verdict.startswith(verdict), outcome
 
 
-def test_a_lighthouse_that_lost_its_journal_goes_on_from_the_quorum_of_those_that_train() -> None:
+def test_a_lighthouse_that_lost_its_journal_continues_from_the_quorum_of_those_that_train() -> None:
     for seed in range(8):
         world = World(seed, groups=3, steps=6, faults=Faults(), climate=LAN)
         outcome = world.run()

@@ -31,7 +31,7 @@ class CompilesOnGpu(LoadsKernels):
 class WaitsForNewcomers(Lighthouse):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._stuck._can_go_on_without = lambda newcomer: False
+        self._stuck._can_continue_without = lambda newcomer: False
 
 
 class IgnoresTheCostOfNccl(Lighthouse):

@@ -39,7 +39,7 @@ def an_old_record_meets_who_was_left_out(others: str, restarts: int = 0) -> Call
     return plot
 
 
-def who_went_on_dies(story: Story) -> None:
+def the_survivors_die(story: Story) -> None:
     story.processes["g1"].cut_off(6.0)
     story.wait(5.0)
     story.processes["g0"].kill()
@@ -72,7 +72,7 @@ THE_HOLDER_IS_LATE = after_a_return("behind", ("dies", "is heard late"))
 SABOTAGES = {
     sabotaged.TakesARestartForProof: (A_FORK, "I8"),
     sabotaged.ForgetsTheGapsOfEarlierStarts: (A_FORK_AND_A_RESTART, "I8"),
-    sabotaged.EvictsForTheDead: (who_went_on_dies, "I8"),
+    sabotaged.EvictsForTheDead: (the_survivors_die, "I8"),
     sabotaged.BelievesTheEnd: (the_record_of_an_earlier_end_is_put_back, "I8"),
     sabotaged.JudgesBeforeItLearns: (THE_HOLDER_IS_LATE, "I8"),
     sabotaged.BeginsBesideTheMissed: (who_named_a_late_group_dies, "I9"),
@@ -104,8 +104,8 @@ def a_new_history_begins_beside_who_was_left_out(story: Story) -> None:
     story.wait(8.0)
 
 
-@pytest.mark.parametrize("plot", [who_went_on_dies, a_new_history_begins_beside_who_was_left_out])
-def test_no_agent_ends_a_group_that_was_left_out_once_those_are_dead_that_went_on(plot) -> None:
+@pytest.mark.parametrize("plot", [the_survivors_die, a_new_history_begins_beside_who_was_left_out])
+def test_no_agent_ends_a_group_that_was_left_out_once_those_are_dead_that_continued(plot) -> None:
     for seed in range(4):
         outcome = Story(seed, plot, groups=2, agents=True).run()
         assert outcome.verdict == "ok", str(outcome)

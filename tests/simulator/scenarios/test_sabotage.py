@@ -123,7 +123,7 @@ CASES = {
     ),
     "a vote may change, and COMMIT is voted on again": Sabotage(
         replica=sabotage.ChangesItsVote,
-        lighthouse=sabotage.GoesOnInsteadOfCommitting,
+        lighthouse=sabotage.ContinuesInsteadOfCommitting,
         expect="I1",
         groups=3,
         climate=LAN,
@@ -168,8 +168,8 @@ CASES = {
     "a script has a result before it counts": Sabotage(
         process=sabotage.GivesBeforeItIsCounted, expect="F1", seed=7, **_UNITS
     ),
-    "the others go on from what every script was given": Sabotage(
-        replica=sabotage.GoesOnFromTheFewest, expect="F1", seed=2, **_UNITS
+    "the others continue from what every script was given": Sabotage(
+        replica=sabotage.ContinuesFromTheFewest, expect="F1", seed=2, **_UNITS
     ),
     "one no ends an attempt that others have not voted on": Sabotage(
         replica=sabotage.AbortsWithoutAVote,
@@ -188,7 +188,7 @@ CASES = {
         seed=2,
     ),
     "a step is committed that not all have voted on": Sabotage(
-        lighthouse=sabotage.CommitsInsteadOfGoingOn, expect="nothing to commit"
+        lighthouse=sabotage.CommitsInsteadOfContinuing, expect="nothing to commit"
     ),
     "an evicted member returns as a survivor": Sabotage(
         lighthouse=sabotage.TakesEvictedBackAsSurvivors,
@@ -262,8 +262,8 @@ CASES = {
     "what a group's scripts were given is forgotten in the next quorum": Sabotage(
         leader=sabotaged_ranks.ForgetsItsUnits, expect="F1", **_UNITS_OF_RANKS
     ),
-    "the other groups go on from what every group was given": Sabotage(
-        leader=sabotaged_ranks.GoesOnFromTheFewest, expect="F1", **_UNITS_OF_RANKS
+    "the other groups continue from what every group was given": Sabotage(
+        leader=sabotaged_ranks.ContinuesFromTheFewest, expect="F1", **_UNITS_OF_RANKS
     ),
     "a rank's script has a result before it counts": Sabotage(
         rank_types=(LeaderParty, sabotaged_ranks.GivesBeforeItIsCounted),
@@ -301,7 +301,7 @@ CASES = {
     "donors do not keep still": Sabotage(
         process=sabotaged_offers.DoesNotKeepStill, expect="R2", **_OFFER
     ),
-    "a donor revokes its offer after it went on": Sabotage(
+    "a donor revokes its offer after it continued": Sabotage(
         process=sabotaged_offers.RevokesAfterwards, expect="R2", **_OFFER
     ),
     "a notice does not end the meeting": Sabotage(
@@ -331,7 +331,7 @@ CASES = {
         is_sharded=True,
         **_OFFER_OF_RANKS,
     ),
-    "a donor's ranks revoke their offers after they went on": Sabotage(
+    "a donor's ranks revoke their offers after they continued": Sabotage(
         rank_types=(
             sabotaged_offers.LeaderRevokesAfterwards,
             sabotaged_offers.FollowerRevokesAfterwards,

@@ -69,7 +69,7 @@ def steps_fetched(*triggers, **options):
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("fault", ["kill", "kill_unnoticed", "error", "lighthouse"])
-def test_an_interrupted_tree_goes_on_with_the_same_weights(fault, ranks):
+def test_an_interrupted_tree_continues_with_the_same_weights(fault, ranks):
     options = {"groups": 5, "ranks": ranks, "climate": LONG_TRANSFERS, "allows_catch_up": True}
     steps = steps_fetched(at("Relayed", fault, nth=3), **options)
     assert len(steps) > 4 * ranks

@@ -109,7 +109,7 @@ def test_faults_while_state_moves_most_of_the_time_end_well() -> None:
 
 @pytest.mark.parametrize("climate", [LAN, HEAVY], ids=lambda climate: str(climate.name))
 def test_without_faults_there_is_no_round_and_nobody_is_evicted(climate: Climate) -> None:
-    """Long compute and slow transfers are no failures: heartbeats go on."""
+    """Long compute and slow transfers are no failures: heartbeats continue."""
     for seed in range(5):
         world = World(seed, groups=4, steps=6, faults=Faults(), climate=climate)
         outcome = world.run()
@@ -147,7 +147,7 @@ def test_faults_while_all_are_asked_to_leave_end_well() -> None:
     assert ended
 
 
-def test_a_broken_path_costs_a_few_rounds_and_the_others_go_on() -> None:
+def test_a_broken_path_costs_a_few_rounds_and_the_others_continue() -> None:
     for seed in range(20):
         broken = Faults(
             broken_path=1 + seed % 3, kill=seed % 2, link=seed % 3 == 0, join=seed % 5 == 0

@@ -36,7 +36,7 @@ def test_a_job_in_two_parts_ends_with_the_bits_of_one_in_a_single_part(
 
 
 def test_a_checkpoint_holds_exactly_the_step_that_it_is_named_after(tmp_path: Path) -> None:
-    """Training goes on while it is written."""
+    """Training continues while it is written."""
     training = Training(tmp_path, every_steps=2, keep=100)
     training.run(20)
     weights = dict(training.seen)
@@ -70,7 +70,7 @@ def test_a_later_checkpoint_that_appears_in_the_folder_is_named(
     )
 
 
-def test_one_that_cannot_be_written_is_an_error_in_the_log_and_training_goes_on(
+def test_one_that_cannot_be_written_is_an_error_in_the_log_and_training_continues(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     folder = tmp_path / "checkpoints"
@@ -196,7 +196,7 @@ def train_sharded(spawn: Spawner, folder: Path, steps: int, ranks: int = 2) -> l
 
 
 @pytest.mark.soak
-def test_the_ranks_of_a_group_save_their_shards_and_go_on_with_the_same_bits(
+def test_the_ranks_of_a_group_save_their_shards_and_resume_with_the_same_bits(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     whole = train_sharded(spawn, tmp_path / "one", 10)
@@ -205,7 +205,7 @@ def test_the_ranks_of_a_group_save_their_shards_and_go_on_with_the_same_bits(
 
 
 @pytest.mark.soak
-def test_a_group_of_more_ranks_or_fewer_goes_on_with_the_same_state(
+def test_a_group_of_more_ranks_or_fewer_continues_with_the_same_state(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     def whole(ends: list[dict[str, Any]]) -> list[Any]:

@@ -22,7 +22,7 @@ def test_on_a_storage_that_fails_at_random_every_start_has_the_last_saved_weight
     assert starts.run(0, groups=groups, ranks=ranks) == 0, starts.log
 
 
-def test_a_job_that_is_killed_at_each_file_boundary_goes_on_from_the_last_whole_one(
+def test_a_job_that_is_killed_at_each_file_boundary_resumes_from_the_last_whole_one(
     spawn, tmp_path
 ):
     starts = Starts(spawn, tmp_path, f"faulty://{tmp_path}/run")
@@ -46,7 +46,7 @@ def test_a_last_save_that_hangs_is_no_hang_of_the_rank(spawn, tmp_path):
     assert starts.last_saved == 5
 
 
-def test_groups_of_several_ranks_go_on_from_the_checkpoint_before_a_damaged_one(spawn, tmp_path):
+def test_groups_of_several_ranks_resume_from_the_checkpoint_before_a_damaged_one(spawn, tmp_path):
     starts = Starts(spawn, tmp_path, tmp_path / "run")
     assert starts.run(7, groups=2, ranks=2) == 0, starts.log
     flip_in(tmp_path / "run" / "step-7", "rank1.rng.torch")
@@ -55,7 +55,7 @@ def test_groups_of_several_ranks_go_on_from_the_checkpoint_before_a_damaged_one(
     assert starts.began_at == 5
 
 
-def test_a_job_of_copies_goes_on_with_other_numbers_of_groups_and_ranks(spawn, tmp_path):
+def test_a_job_of_copies_continues_with_other_numbers_of_groups_and_ranks(spawn, tmp_path):
     starts = Starts(spawn, tmp_path, tmp_path / "run")
     samples, drawn = [], []
     for number, (groups, ranks) in enumerate([(2, 2), (4, 1), (1, 3)]):

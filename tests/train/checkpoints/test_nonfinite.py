@@ -26,7 +26,7 @@ def test_the_last_finite_checkpoint_is_kept_and_a_resume_prefers_it(tmp_path, ca
     assert saved(tmp_path) == [16, 18, 20]
 
 
-def test_without_a_finite_checkpoint_the_job_goes_on_from_the_newest(tmp_path, caplog):
+def test_without_a_finite_checkpoint_the_job_resumes_from_the_newest(tmp_path, caplog):
     training = Drifting(tmp_path, every_steps=2)
     diverge(training, at=1, steps=8)
     training.run(8)

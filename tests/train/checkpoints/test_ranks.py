@@ -1,4 +1,4 @@
-"""A group of several ranks saves and goes on without torch.distributed. Its ranks are threads."""
+"""A group of several ranks saves and resumes without torch.distributed. Its ranks are threads."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -54,7 +54,7 @@ def test_each_rank_gets_its_own_state_back_and_what_all_share_is_written_once(tm
     assert train([tmp_path] * 3, steps=3) == [(3, 3, 3, 3), (3, 3, 103, 4), (3, 3, 203, 5)]
 
 
-def test_a_group_goes_on_with_fewer_ranks_and_with_more(tmp_path):
+def test_a_group_continues_with_fewer_ranks_and_with_more(tmp_path):
     train([tmp_path] * 2, steps=1)
     assert train([tmp_path] * 3, steps=1) == [(1, 1, 1, 1), (1, 1, 101, 2), (1, 1, 1, 1)]
     assert train([tmp_path], steps=1) == [(1, 1, 1, 1)]

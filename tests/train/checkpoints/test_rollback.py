@@ -44,7 +44,7 @@ def run(tmp_path):
     return tmp_path / "run"
 
 
-def test_an_ended_job_goes_on_from_the_step_and_later_ones_stay_whole(run, rollback):
+def test_an_ended_job_resumes_from_the_step_and_later_ones_stay_whole(run, rollback):
     later = contents(run / "step-6")
     assert rollback(2, "--folder", run).code == 0
     training = Drifting(run, every_steps=2)

@@ -81,7 +81,7 @@ def steps_in(s3, folder):
 
 
 @pytest.mark.parametrize("folder", ["bucket/run", "bucket", "bucket/a b/[7]/"])
-def test_a_job_begins_in_a_folder_that_is_not_there_and_goes_on_from_it(s3, folder):
+def test_a_job_begins_in_a_folder_that_is_not_there_and_resumes_from_it(s3, folder):
     url = f"s3://{folder}"
     net = Training(url, every_steps=2, keep=2).run(7, after_step=wait_for_saves)
     assert steps_in(s3, folder) == [6, 7]
@@ -134,7 +134,7 @@ def test_a_folder_with_too_many_entries_is_refused_without_listing_them_all(s3):
         Drifting("s3://bucket/data").run(1)
 
 
-def test_real_groups_of_several_ranks_save_there_and_go_on(s3, spawn, tmp_path):
+def test_real_groups_of_several_ranks_save_there_and_resume(s3, spawn, tmp_path):
     starts = Starts(spawn, tmp_path, "s3://bucket/run")
     for steps, groups, ranks in [(6, 2, 2), (12, 2, 1)]:
         assert starts.run(steps, groups=groups, ranks=ranks) == 0, starts.log

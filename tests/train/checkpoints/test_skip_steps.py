@@ -69,7 +69,7 @@ def samples_of_steps(*arguments, on=None):
 
 @pytest.mark.parametrize("on", [None, pytest.param(Processes(ranks=2), marks=pytest.mark.soak)])
 @pytest.mark.parametrize("source", [sampler_steps, constant_batch, accumulation, shards, streams])
-def test_the_job_goes_on_with_the_data_after_those_steps_however_often_it_starts(
+def test_the_job_continues_with_the_data_after_those_steps_however_often_it_starts(
     tmp_path, rollback, source, on
 ):
     def train_to(step):

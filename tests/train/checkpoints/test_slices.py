@@ -55,7 +55,7 @@ def test_an_emergency_save_is_sliced(tmp_path):
     ],
     ids=["rank 0 last", "rank 0 first", "one by one"],
 )
-def test_ranks_go_on_without_a_late_one_which_relies_on_their_copies(tmp_path, turns, sizes):
+def test_ranks_continue_without_a_late_one_which_relies_on_their_copies(tmp_path, turns, sizes):
     on = Processes(ranks=3)
     states = run_groups(1, train, tmp_path, "", "cpu", turns, on=on)
     assert states_by_rank(tmp_path) == pytest.approx(sizes, abs=0.06)

@@ -183,7 +183,7 @@ def test_files_that_a_user_has_put_into_a_checkpoint_are_not_deleted_with_it(tmp
 # ---- kills
 
 
-def test_after_a_kill_at_any_call_of_a_save_the_job_goes_on_from_the_last_whole_one(
+def test_after_a_kill_at_any_call_of_a_save_the_job_resumes_from_the_last_whole_one(
     tmp_path, faulty, caplog
 ):
     """What a kill leaves is what the disk holds at that moment, so copies stand for kills."""
@@ -255,7 +255,7 @@ def test_a_full_disk_never_takes_the_newest_whole_one_nor_another_jobs(
     assert "No space left on device" in caplog.text
 
 
-def test_a_job_goes_on_from_a_disk_that_has_no_room_for_a_single_file(tmp_path, faulty):
+def test_a_job_resumes_from_a_disk_that_has_no_room_for_a_single_file(tmp_path, faulty):
     net = Drifting(tmp_path).run(1)
 
     def refuse(call, path):

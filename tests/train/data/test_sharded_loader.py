@@ -43,7 +43,7 @@ def with_a_length(shard: range) -> Iterable[torch.Tensor]:
 
 
 class Stateful:
-    """A loader with a state: it goes on after the last batch that it gave."""
+    """A loader with a state: it resumes after the last batch that it gave."""
 
     def __init__(self, shard: range) -> None:
         self._shard = shard
@@ -65,7 +65,7 @@ class Stateful:
 
 
 class Shuffled(Stateful):
-    """Its state lacks the buffer that it shuffles in: it goes on elsewhere. So does `datasets` with a shuffle."""
+    """Its state lacks the buffer that it shuffles in: it resumes elsewhere. So does `datasets` with a shuffle."""
 
     def __iter__(self) -> Iterator[torch.Tensor]:
         random, buffer = Random(0), list[int]()
@@ -146,7 +146,7 @@ def test_every_sample_counts_once_while_groups_die_and_return(
     assert not deaths[2]
 
 
-def test_a_job_that_goes_on_reads_again_only_what_came_after_the_last_state(tmp_path: Path) -> None:
+def test_a_job_that_resumes_reads_again_only_what_came_after_the_last_state(tmp_path: Path) -> None:
     opened: list[Stateful] = []
 
     def open_shard(shard: range) -> Stateful:
@@ -166,7 +166,7 @@ def test_a_job_that_goes_on_reads_again_only_what_came_after_the_last_state(tmp_
     assert second.read <= 8 + 2 * OftenKept.STATE_EVERY < first.read
 
 
-def test_whoever_goes_on_from_a_checkpoint_reads_the_shards_of_the_dead_from_the_first_step_on() -> (
+def test_whoever_resumes_from_a_checkpoint_reads_the_shards_of_the_dead_from_the_first_step_on() -> (
     None
 ):
     with es.Manager() as manager:

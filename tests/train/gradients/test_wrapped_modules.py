@@ -136,7 +136,7 @@ def test_gradients_keep_their_identity(manager: es.Manager) -> None:
     )
 
 
-def test_a_module_that_is_cast_after_it_was_wrapped_goes_on(manager: es.Manager) -> None:
+def test_a_module_that_is_cast_after_it_was_wrapped_continues(manager: es.Manager) -> None:
     net = make_net()
     model, optimizer = wrap(manager, net)
     train(model, optimizer)

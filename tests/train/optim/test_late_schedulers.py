@@ -1,4 +1,4 @@
-"""A schedule goes on after a resume or a return, wherever the script makes its scheduler."""
+"""A schedule continues after a resume or a return, wherever the script makes its scheduler."""
 
 import logging
 
@@ -199,7 +199,7 @@ def test_a_scheduler_that_the_resumed_script_does_not_make_is_named(tmp_path, ca
     assert "count 4" in line
 
 
-def test_a_scheduler_whose_state_cannot_be_saved_is_named_and_the_job_goes_on(tmp_path, caplog):
+def test_a_scheduler_whose_state_cannot_be_saved_is_named_and_the_job_continues(tmp_path, caplog):
     def with_a_function(optimizer):
         scheduler = linear(optimizer)
         scheduler.report = print
@@ -265,7 +265,7 @@ def test_a_phase_that_begins_at_the_resume_does_not_get_the_state_of_the_one_bef
 
 
 @pytest.mark.parametrize("stop", [STOP, STOP + 1])
-def test_a_scheduler_that_is_made_for_each_cycle_goes_on_within_a_cycle_only(stop, tmp_path):
+def test_a_scheduler_that_is_made_for_each_cycle_continues_within_a_cycle_only(stop, tmp_path):
     def script(training, steps):
         scheduler = None
         for step in training.manager.steps(steps):

@@ -1,7 +1,7 @@
 """Lets joiners in at the top of a loop that reduces tensors between its steps.
 
 Joiners are let in by a vote. But at the vote in `optimizer.step()` nobody knows whether the script
-goes on to reduce a loss for its log, which a joiner at the top of its loop would not do. So once a
+proceeds to reduce a loss for its log, which a joiner at the top of its loop would not do. So once a
 script has reduced between two steps, only a vote at the top of its loop lets joiners in.
 That is the entry vote of core/loop/machine.py.
 """
@@ -59,7 +59,7 @@ class LoopTop:
     @property
     def decides_entry(self) -> bool:
         """Whether joiners are let in at the top, and not where the order of the steps suggests."""
-        # The script may have gone on to a loop without a start.
+        # The script may have moved on to a loop without a start.
         is_top_near = self._steps_since_top <= self._most_steps_between_tops < JOINER_WAIT_STEPS_MAX
         return self._reduces_between_steps and is_top_near and not self._may_prefetch
 

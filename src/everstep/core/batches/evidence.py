@@ -116,7 +116,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deaths: tuple[Death, ...] = ()
     # The samples of open cases that are no longer to be drawn, as after their commit.
     settled: Batch = ()
-    # The script's loop can neither go on nor end without what is set aside.
+    # The script's loop can neither continue nor end without what is set aside.
     is_blocked: bool = False
     unreadable: tuple[Unreadable, ...] = ()
     # The rank has a shard that is not ready.

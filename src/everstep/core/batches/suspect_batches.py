@@ -279,8 +279,8 @@ class SuspectBatches(msgspec.Struct):
         resolution.abort = _why_aborted(reasons) if reasons else troubled[0].why
         sole_failer = next(iter(reasons)) if len(reasons) == 1 else None
         # A batch that is skipped explains the failures so far.
-        goes_on = sole_failer == self.sole_failer and not resolution.skips
-        self.sole_failures = self.sole_failures + 1 if goes_on else 1
+        extends_streak = sole_failer == self.sole_failer and not resolution.skips
+        self.sole_failures = self.sole_failures + 1 if extends_streak else 1
         self.sole_failer = sole_failer
         # An outage has its own limit, which is a time (read_trial.py).
         if reasons or not any(each.awaits_data for each in rank_reports):

@@ -1,4 +1,4 @@
-"""Decides which of two jobs with one name and endpoint goes on (rule V13 of docs/internals/protocol.md).
+"""Decides which of two jobs with one name and endpoint continues (rule V13 of docs/internals/protocol.md).
 
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
 then the other's *twin*. When they meet, their leaders tell each other how far they have trained.

@@ -1,6 +1,6 @@
 """Decides whether a job's work is done, or fails, or needs its script's last lines once more.
 
-The groups leave the job when the training ends, but their scripts go on: they test the model, or
+The groups leave the job when the training ends, but their scripts continue: they test the model, or
 export it. Those are the *last lines*. Only the agents see how they end. So an agent does not exit
 when its workers have, but sends an EndReport and waits. This is rule G15 of docs/internals/protocol.md:
 

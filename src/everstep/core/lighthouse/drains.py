@@ -36,7 +36,7 @@ class Drains:
     # ---- the operator asks
 
     def drain_group(self, group: str, now: float) -> list[Effect]:
-        """Have the group leave, while the job goes on if it can."""
+        """Have the group leave, while the job continues if it can."""
         out: list[Effect] = []
         # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
         for member in list(self._state.quorums.known_as(group)):

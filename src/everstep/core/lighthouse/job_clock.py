@@ -199,7 +199,7 @@ class JobClock:
     # ---- what is decided
 
     def judge(self, now: float) -> JobFailure | None:
-        """Return why the job must end, or None while it may go on."""
+        """Return why the job must end, or None while it may continue."""
         failure = self.refused_start or self._judge(now)
         return failure and self.after_first_failure(failure)
 

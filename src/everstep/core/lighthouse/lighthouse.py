@@ -280,7 +280,7 @@ class LighthouseMachine:
         return out
 
     def _forget_the_gone(self, now: float) -> None:
-        """Once in each quorum, forget the processes that the job has long gone on without."""
+        """Once in each quorum, forget the processes that the job has long continued without."""
         current = self._state.quorums.current
         if current is None or current.id == self._tidied_in:
             return
@@ -453,7 +453,7 @@ class LighthouseMachine:
         #   to let in. It opens a round to end that wait.
         # - It only removes leavers. The other members train on, and no round is needed. A round
         #   would even be risky. A leaver could answer it with the step at which it has stopped. If
-        #   the Grant went on from that step, the other members would lose their newer weights.
+        #   the Grant continued from that step, the other members would lose their newer weights.
         if (
             message.has_joiners
             and self._is_lost_proposal(quorum_id)
@@ -528,7 +528,8 @@ class LighthouseMachine:
     def _on_diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
         """Publish that weights differ, and open a round if the sender is the member that deviates.
 
-        In that case the sender has dropped its state. It joins again when the others have gone on.
+        In that case the sender has dropped its state. It joins again when the others have
+        continued.
         """
         state = self._state
         member = peer.member

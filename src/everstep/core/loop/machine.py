@@ -97,7 +97,7 @@ class LoopMachine:
 
         # An optimizer has stepped since the latest start, so the next one may be a boundary.
         self._has_stepped = True
-        # The script's iterations go on after their step, as with a reduction for its log.
+        # The script's iterations continue after their step, as with a reduction for its log.
         self._has_work_after_step = False
         # The latest step took several batches, so batches left over at the end are not skipped.
         self._accumulates = False
@@ -393,7 +393,7 @@ class LoopMachine:
             self._fire(Event.ARRIVED)
 
     def _leave_replay(self) -> None:
-        """End a replay, since the script goes on to something that the state does not have."""
+        """End a replay, since the script moves on to something that the state does not have."""
         if self.phase is not Phase.REPLAYING:
             return
         if self.discards_step:
@@ -514,7 +514,7 @@ class LoopMachine:
             self._leave_boundaries()
 
     def range_ends(self, number: int) -> None:
-        """Note that the script's range loop has ended. A resume would go on with `number`."""
+        """Note that the script's range loop has ended. A resume would continue with `number`."""
         self.is_between_epochs = False
         self._leave_replay()
         self._fire(Event.ARRIVED)

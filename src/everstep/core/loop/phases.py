@@ -4,7 +4,7 @@ An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each s
 phases are for a script that is not where the job is:
 
 - A group that is left out of the quorum must get the job's state again, and may do so only at a
-  boundary. Until then it is LEFT_OUT: its script goes on, but nothing is reduced or voted on.
+  boundary. Until then it is LEFT_OUT: its script continues, but nothing is reduced or voted on.
 - A group that has just got a state is LOADED. When its loop reports where the script is, the state's
   position may be further on: at a batch within this epoch, in a later epoch, or in a later loop.
   The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.

@@ -315,7 +315,7 @@ class Follower(ReplicaState):
                 }
                 out.append(Log("collective failed", fields))
             case DropOut():
-                # This joiner cannot go on in the quorum. It waits as after a failed collective.
+                # This joiner cannot continue in the quorum. It waits as after a failed collective.
                 if event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id

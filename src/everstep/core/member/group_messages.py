@@ -130,7 +130,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # How many such answers have come. The count reveals a new answer that equals the old one.
     donors_named: int = 0
     # True from the moment the group is asked to leave, and also once it has left. A group that is
-    # only asked still trains: its followers go on until `has_left` is True.
+    # only asked still trains: its followers continue until `has_left` is True.
     is_departing: bool = False
     # The script has ended on some rank of the group.
     has_some_script_ended: bool = False

@@ -318,7 +318,7 @@ class Leader(Replica):
                 # must not be counted in these cases:
                 # - The group is frozen. It keeps its count until the failure round ends.
                 # - The group has left the job. The followers' scripts then stop waiting for the
-                #   unit, and the leader's script must not go on alone with the results.
+                #   unit, and the leader's script must not proceed alone with the results.
                 may_count = not self.is_frozen and not self.departure.has_left
                 # `self.units` counts the attempt's complete units, and so is the next one's number.
                 return is_current and unit == self.units and may_count
@@ -359,7 +359,8 @@ class Leader(Replica):
                 return super().receive(event, now)
             case Compared():
                 worst = _worst_difference(reports)
-                # If this group's weights are right, replica.py goes on to decide the step as voted.
+                # If this group's weights are right, replica.py proceeds to decide the step as
+                # voted.
                 could_commit_step = worst.difference is Difference.NONE
                 if self.departure.has_left and could_commit_step:
                     # The group has left the job, and its scripts no longer wait for this step.

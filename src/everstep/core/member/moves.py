@@ -116,7 +116,7 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     is_asked: bool = False
     # The script names the places where others may join, and none follows this step (T4d).
     holds_joiners: bool = False
-    # The script's iteration goes on after this step, and the job should not end before it (T4e).
+    # The script's iteration continues after this step, and the job should not end before it (T4e).
     holds_end: bool = False
     # The script is within `manager.enumerate()`, where some joiners cannot enter (T4f).
     is_mid_epoch: bool = False

@@ -35,7 +35,7 @@ class Left(Log, frozen=True, kw_only=True):
 
 
 class LeftBehind(Log, frozen=True, kw_only=True):
-    """The others have gone on without this stuck group, which has `reprieve_s` to wake up."""
+    """The others have continued without this stuck group, which has `reprieve_s` to wake up."""
 
     detail: str
     reprieve_s: float

@@ -17,8 +17,8 @@ A step goes through these phases. After the vote, the next step or the next atte
 
     RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING
 
-A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
-new quorum. The table of all transitions is in transitions.py.
+A Notice freezes the machine wherever it is. The round's Grant then says how the step continues, in
+a new quorum. The table of all transitions is in transitions.py.
 
 A result that any script has seen is final, and is never reduced again. Suppose that a group dies
 when member A has completed a unit, such as the reductions of one `backward()`, and member B has
@@ -430,15 +430,15 @@ class Replica(ReplicaState):
         return not has_left_during_vote
 
     def _apply_action(self, grant: Grant) -> str:
-        """Commit, abort or go on with the step. Return the name of that action, for the log.
+        """Commit, abort or continue with the step. Return the name of that action, for the log.
 
         Usually `grant.action` says which of the three to do. The exception is a failure that
         strikes when only some of the survivors have seen the result of a vote. Those members have
         committed or aborted already, and the Grant names the step and attempt that they have
         reached. The other members catch up by a *late* commit or abort. They can ignore
-        `grant.action`, which is always GO_ON in that situation.
+        `grant.action`, which is always CONTINUE in that situation.
         """
-        action_name = grant.action.name.lower()
+        action_name = grant.action.label
         if self.step < grant.step:
             # Others have seen the vote commit, so this member must have voted ok on that step.
             has_voted_ok = self.phase is Phase.VOTING and self.vote is True
@@ -456,7 +456,7 @@ class Replica(ReplicaState):
         elif grant.action is Action.ABORT:
             self._abort(grant.attempt + 1)
         else:
-            self._change_phase(Transition.WENT_ON)
+            self._change_phase(Transition.CONTINUED)
         return action_name
 
     def _switch(self, switch: Switch) -> list[Effect]:
@@ -548,7 +548,7 @@ class Replica(ReplicaState):
     def _check_reprieve(self, reprieve: Reprieve, now: float) -> list[Effect]:
         beat = self.heartbeat(now)
         reprieve.check_later(beat, now)
-        # A group that has left will never wait for the job. Its script may go on after its loop.
+        # A group that has left will never wait for the job. Its script may continue after its loop.
         if reprieve.has_woken(beat) or (self.departure.has_left and reprieve.has_moved(beat)):
             self.departure.reprieve = None
         elif reprieve.is_over(beat):

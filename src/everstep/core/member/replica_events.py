@@ -61,7 +61,7 @@ class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
 
 
 class DropOut(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
-    """This group does not hold the whole state yet, and cannot go on in this quorum.
+    """This group does not hold the whole state yet, and cannot continue in this quorum.
 
     `detail` is for people.
     """

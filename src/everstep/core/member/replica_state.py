@@ -295,7 +295,7 @@ class ReplicaState:
 
         Suppose that a group has two ranks. Rank 0's script has got the results of a unit, and rank
         1's script has not got them yet. Now the group is evicted and drops its state. Rank 0's
-        script goes on, and may wait for rank 1 in a collective of the group. So rank 1's script
+        script continues, and may wait for rank 1 in a collective of the group. So rank 1's script
         must still get that unit's results.
         """
         if attempt_id == self.attempt_id:
@@ -428,7 +428,7 @@ class ReplicaState:
             has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
             is_away=self._must_not_be_proposed,
-            waits_for_tree=self.joining.tree_wait.may_go_on and not self.departure.has_left,
+            waits_for_tree=self.joining.tree_wait.may_continue and not self.departure.has_left,
         )
 
     def hello(self) -> Hello:

@@ -159,7 +159,7 @@ class Stopwatch:
         self._is_loading = not is_over
 
     def step_ended(self) -> None:
-        """Note that the script goes on to its next step."""
+        """Note that the script proceeds to its next step."""
         self._loop_part = BETWEEN if self._sees_forward_passes else MODEL
         self._recent_longest_s = (*self._recent_longest_s, self._longest_in_step_s)[-STEPS_RECENT:]
         self._longest_in_step_s = 0.0

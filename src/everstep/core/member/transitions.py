@@ -1,7 +1,7 @@
 """The table of transitions between the phases of a member's step, RUNNING and VOTING.
 
 The member's state machine (replica.py) changes its phase only by calling the function `after`. A
-Grant's action is COMMIT, ABORT or GO_ON.
+Grant's action is COMMIT, ABORT or CONTINUE.
 """
 
 import enum
@@ -16,8 +16,8 @@ class Transition(enum.Enum):
     VOTE_CAST = "T3: the vote is issued, and is a promise from here on"
     COMMITTED = "T4: everybody voted ok; L2: COMMIT, or the others committed already (late commit)"
     ABORTED = "T4: somebody voted no; L2: ABORT, or the others aborted already (late abort)"
-    WENT_ON = (
-        "L2: GO_ON; what the script was given stands, and so does the vote, "
+    CONTINUED = (
+        "L2: CONTINUE; what the script was given stands, and so does the vote, "
         "which is cast again in the new quorum"
     )
     EVICTED = "L5: left out of the quorum, or found to differ from it; the state counts no more"
@@ -31,11 +31,11 @@ class Transition(enum.Enum):
 TRANSITIONS: dict[tuple[Phase, Transition], Phase] = {
     (Phase.RUNNING, Transition.STATE_TAKEN): Phase.RUNNING,
     (Phase.RUNNING, Transition.VOTE_CAST): Phase.VOTING,
-    (Phase.RUNNING, Transition.WENT_ON): Phase.RUNNING,
+    (Phase.RUNNING, Transition.CONTINUED): Phase.RUNNING,
     (Phase.RUNNING, Transition.EVICTED): Phase.RUNNING,
     (Phase.VOTING, Transition.COMMITTED): Phase.RUNNING,
     (Phase.VOTING, Transition.ABORTED): Phase.RUNNING,
-    (Phase.VOTING, Transition.WENT_ON): Phase.RUNNING,
+    (Phase.VOTING, Transition.CONTINUED): Phase.RUNNING,
     (Phase.VOTING, Transition.EVICTED): Phase.RUNNING,
 }
 

@@ -24,7 +24,7 @@ class TreeWait:
     _retries: int = 0
 
     @property
-    def may_go_on(self) -> bool:
+    def may_continue(self) -> bool:
         return self.is_on and self._retries < RETRIES_MAX
 
     def note_plan(self, plan: RecoveryPlan) -> None:

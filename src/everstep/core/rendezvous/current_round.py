@@ -158,7 +158,7 @@ class CurrentRound:
 
     @property
     def has_too_few_nodes(self) -> bool:
-        """Whether the round is COMPLETE, but has too few nodes to go on.
+        """Whether the round is COMPLETE, but has too few nodes to continue.
 
         It needs `min_healthy` healthy nodes or, if that is 0, all of its nodes.
         """

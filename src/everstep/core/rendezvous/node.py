@@ -302,5 +302,5 @@ class NodeMachine:
         return [CloseRendezvous(reason, exit_code=exit_code)]
 
     def regroup(self, *, wants_job_ranks: bool) -> list[FromNode]:
-        """Close the job-wide rendezvous, so that each node goes on as its own replica group."""
+        """Close the job-wide rendezvous, so that each node continues as its own replica group."""
         return [CloseRendezvous(regroups=True, wants_job_ranks=wants_job_ranks)]

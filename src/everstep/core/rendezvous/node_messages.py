@@ -73,7 +73,7 @@ class NodeHealth(str, enum.Enum):
 
     # All of its workers run.
     HEALTHY = "healthy"
-    # One of its workers has failed, and `NodeSpec.min_healthy` lets the round go on for now.
+    # One of its workers has failed, and `NodeSpec.min_healthy` lets the round continue for now.
     UNHEALTHY = "unhealthy"
     # All of its workers have ended cleanly.
     FINISHED = "finished"
@@ -108,8 +108,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     domain: str = ""
     # The number of nodes in a complete domain. 0 means the size of the largest domain.
     domain_size: int = 0
-    # A round goes on while at least this many of its nodes are healthy. The value 0 is special: the
-    # round then ends as soon as it loses any node.
+    # A round continues while at least this many of its nodes are healthy. The value 0 is special:
+    # the round then ends as soon as it loses any node.
     min_healthy: int = 0
     # The agent's maximum number of restarts after failures. It is used only for the status.
     max_restarts: int = 0
@@ -244,7 +244,7 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
     """The node closes the rendezvous for all nodes, for good."""
 
     reason: str = ""
-    # The world closes for regrouping: each node goes on as a replica group by itself.
+    # The world closes for regrouping: each node continues as a replica group by itself.
     regroups: bool = False
     # All agents are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
@@ -548,10 +548,10 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
 
 
 class NodeMissed(msgspec.Struct, frozen=True, tag="node_missed"):
-    """The round goes on, although the lighthouse has lost contact to one of its nodes.
+    """The round continues, although the lighthouse has lost contact to one of its nodes.
 
     The round's other nodes are told at once, and the node itself when it is back. Workers may yet
-    fail of that loss: their peers may be dead, or the job may have gone on without them.
+    fail of that loss: their peers may be dead, or the job may have continued without them.
     """
 
     round: RendezvousRound
@@ -576,7 +576,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     reason: str
     # This node was a spare: it waited while the round already had `max_nodes`.
     was_spare: bool = False
-    # The world has closed for regrouping: each node goes on as a replica group by itself.
+    # The world has closed for regrouping: each node continues as a replica group by itself.
     is_regrouped: bool = False
     # This is the code that CloseRendezvous gave.
     exit_code: int | None = None
@@ -621,7 +621,7 @@ class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
 
 
 class Fence(msgspec.Struct, frozen=True, tag="fence"):
-    """Kill this worker, since the others have gone on without it, or else for this reason."""
+    """Kill this worker, since the others have continued without it, or else for this reason."""
 
     worker: str
     why: str = ""

@@ -6,7 +6,7 @@ lighthouse/rendezvous.py feeds this state machine with events and ticks. The mac
 nodes are connected, have died or have come back, and leaves the rest to its parts:
 
     current_round.py, rounds.py   the round, and how it is formed and dissolved
-    restoration.py                how the round goes on after an outage or a restart
+    restoration.py                how the round continues after an outage or a restart
     closure.py                    when a closed rendezvous opens again
     contenders.py                 two processes that claim one node_id
     group_exclusions.py           machines that are barred from the job

@@ -1,4 +1,4 @@
-"""Lets a rendezvous go on after an outage or a restart of the lighthouse, by its nodes' reports.
+"""Lets a rendezvous continue after an outage or a restart of the lighthouse, by its nodes' reports.
 
 A round's stage is FORMING while nodes gather, and COMPLETE while their workers run
 (current_round.py).
@@ -28,7 +28,7 @@ from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
 from everstep.core.rendezvous.rounds import Rounds, send_to
 from everstep.core.types import REPLICA_ID_CHARS_MAX, Log
 
-_WENT_ON_WITHOUT = "the others continued without this node, because it was unresponsive"
+_CONTINUED_WITHOUT = "the others continued without this node, because it was unresponsive"
 # The loss of contact to a node excuses failures of workers for this many timeouts of a node. That
 # covers the wait for the node, and the job's own wait for its groups after an outage (rule G1b).
 EXCUSE_TIMEOUTS = 3
@@ -119,7 +119,7 @@ class Restoration:
         if node.spec.is_of_replica_group and self._round.has_place_for(last):
             return self._put_back(node, last) + self.tell_of_loss(node.spec.machine_name, [node])
         # The node is out of the round without knowing it.
-        return send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+        return send_to(node, RoundDissolved(last.round, _CONTINUED_WITHOUT))
 
     def _note_pre_restart_report(self, last: RoundInfo) -> None:
         known = next(iter(self._pre_restart_reports.values()), last)
@@ -141,7 +141,7 @@ class Restoration:
         }
 
     def tell_of_loss(self, machine: str, nodes: Iterable[Node]) -> list[Effect]:
-        """Tell these nodes that their round goes on, although contact to `machine` was lost."""
+        """Tell these nodes that their round continues, although contact to `machine` was lost."""
         assert self._round.id is not None
         excuse_s = EXCUSE_TIMEOUTS * self._config.heartbeat_timeout_s
         missed = NodeMissed(self._round.id, machine, excuse_s)
@@ -174,7 +174,7 @@ class Restoration:
         # The node has a place if the current round is the reported one, and its old rank is free.
         if not self._round.has_place_for(last):
             self._remember_rank(node, last)
-            return out + send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+            return out + send_to(node, RoundDissolved(last.round, _CONTINUED_WITHOUT))
         return out + self._put_back(node, last)
 
     def _put_back(self, node: Node, last: RoundInfo) -> list[Effect]:
@@ -187,7 +187,7 @@ class Restoration:
                 "round": str(self._round.id),
                 "nodes": self._round.size,
             }
-            out.append(Log("round goes on, its nodes are back", fields))
+            out.append(Log("round continues, its nodes are back", fields))
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:

@@ -183,7 +183,7 @@ class Rounds:
         return out
 
     def restore(self, last: RoundInfo) -> None:
-        """Go on with the round that a node reports, instead of forming the next one."""
+        """Continue with the round that a node reports, instead of forming the next one."""
         self.deserted = None
         self._round.restore(last)
 
@@ -244,7 +244,7 @@ class Rounds:
     # ---- ending a round
 
     def remove(self, node_id: str, reason: str, now: float, *, keeps_place: bool) -> list[Effect]:
-        """Go on without a node that is lost or has left. With `keeps_place` its round stands."""
+        """Continue without a node that is lost or has left. With `keeps_place` its round stands."""
         self.barrier.remove(node_id)
         was_in_round = self._round.take_out(node_id)
         if not was_in_round:
@@ -263,13 +263,13 @@ class Rounds:
         if keeps_place:
             return []
         if self._round.min_healthy:
-            # With this setting the round goes on while at least `min_healthy` nodes are healthy.
+            # With this setting the round continues while at least `min_healthy` nodes are healthy.
             # `dissolve_if_too_few` checks that.
             return []
         return self.dissolve(reason)
 
     def dissolve_if_too_few(self, why: str) -> list[Effect]:
-        """Dissolve the round if it has too few nodes to go on. `why` says what has changed."""
+        """Dissolve the round if it has too few nodes to continue. `why` says what has changed."""
         if self.is_closed or not self._round.ranks or not self._round.has_too_few_nodes:
             return []
         return self.dissolve(why)

@@ -98,7 +98,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     min_ranks: int = 1
     # The timeout for missing ranks to join.
     join_timeout_s: float = 600.0
-    # The timeout for a rank to leave its function. After it, the others go on without that rank.
+    # The timeout for a rank to leave its function. After it, the others continue without that rank.
     end_timeout_s: float = 60.0
 
 
@@ -139,7 +139,7 @@ class Calls:
                 return [(other, message) for other in self._ranks_in(_Stage.RUNNING)]
 
     def lose(self, rank: int, now: float) -> list[Send]:
-        """Go on without a rank whose connection has closed."""
+        """Continue without a rank whose connection has closed."""
         stage = self._stages.pop(rank, None)
         sends: list[Send] = []
         if stage in (_Stage.RUNNING, _Stage.ENDING):

@@ -148,7 +148,7 @@ class GroupState(msgspec.Struct):
 
     @property
     def code(self) -> int | None:
-        """The exit code that the group ends with, or None while the group is to go on."""
+        """The exit code that the group ends with, or None while the group is to continue."""
         return self.outcome.code if self.outcome is not None else None
 
     # ---- one start of the workers

@@ -130,7 +130,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
 class RoundOver(msgspec.Struct, frozen=True):
     """The group's rendezvous round is over for this node.
 
-    Another node has died, has left or asks for the next round, or the others go on without this
+    Another node has died, has left or asks for the next round, or the others continue without this
     node.
     """
 
@@ -141,7 +141,7 @@ class RoundOver(msgspec.Struct, frozen=True):
 
 
 class ContactLost(msgspec.Struct, frozen=True):
-    """The lighthouse has lost contact to this node or another of its round. The round goes on."""
+    """The lighthouse has lost contact to this node or another of its round. The round continues."""
 
     group: str
     node_id: str

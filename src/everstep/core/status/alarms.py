@@ -111,7 +111,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     again_s: float = ASK_S
     # The asker's *position*: if the lighthouse dies, the asker waits this many hours before it
     # sends LIGHTHOUSE_GONE. The askers get the positions 0, 1, 2 and so on, so the receiver gets
-    # one alarm an hour, not all at once. The field's name is fixed, since it goes on the wire.
+    # one alarm an hour, not all at once. The field's name is fixed, since it is sent on the wire.
     turn: int = 0
 
 
@@ -357,7 +357,7 @@ def _groups_that_cannot_rejoin(summary: Summary) -> list[_Occurrence]:
 
 
 def _failing_groups(summary: Summary) -> list[_Occurrence]:
-    """Return the series of failures of the groups that are restarted, while the job goes on."""
+    """Return the series of failures of the groups that are restarted, while the job continues."""
     has_groups = JobMode(summary.get("mode", JobMode.REPLICA_GROUPS)).has_groups
     if has_groups and summary["state"] not in STEPPING_STATES:
         return []

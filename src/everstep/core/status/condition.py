@@ -89,7 +89,7 @@ def _have_all_left(states: Collection[GroupState]) -> bool:
 
 
 def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
-    """Return how the job has ended, or None while a group or an agent of it may go on."""
+    """Return how the job has ended, or None while a group or an agent of it may continue."""
     agents = job.get("agents", {})
     if agents.get("connected") or summary["training"]:
         return None

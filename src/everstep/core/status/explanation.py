@@ -152,7 +152,7 @@ def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:
 
 def _last_failure(summary: Summary, group: Summary) -> str:
     """Describe the failure from which a group has come back."""
-    # Prefer the incident's text, which also says how the job went on. The summary has only the
+    # Prefer the incident's text, which also says how the job continued. The summary has only the
     # newest incidents, so fall back to the group's own row.
     failures = (incident for incident in summary["incidents"] if not incident.get("is_ordered"))
     texts = (failure["text"] for failure in failures if failure["group"] == group["name"])

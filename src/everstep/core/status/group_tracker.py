@@ -17,7 +17,7 @@ import msgspec
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.job_mode import WORLD
 from everstep.core.messages import LEFT_WITHOUT_ERROR
-from everstep.core.pause import how_others_went_on
+from everstep.core.pause import how_others_continued
 from everstep.core.recovery import RecoveryOutcome
 from everstep.core.types import NAMES_MAX, BoundedDict, Cause
 
@@ -44,7 +44,7 @@ class GroupState(str, enum.Enum):
     STARTING = "starting"
     # The workers run a script without a Manager, so nothing is known of it but perhaps its steps.
     RUNNING = "running"
-    # Nothing is heard of the group. The others are about to go on without it.
+    # Nothing is heard of the group. The others are about to continue without it.
     SILENT = "silent"
     # The group has failed, and no agent has announced a restart.
     FAILED = "failed"
@@ -94,7 +94,7 @@ class GroupRecord(msgspec.Struct):
     log: str = ""
     # The worker's traceback, or else the end of its stderr.
     last_words: str = ""
-    # The step that the group had reached, or else at which the others went on without it.
+    # The step that the group had reached, or else at which the others continued without it.
     step: int | None = None
     # The failure is that the group is stuck. It waits as a joiner, until it wakes up or is killed.
     is_left_behind: bool = False
@@ -127,19 +127,19 @@ class GroupRecord(msgspec.Struct):
 
 
 class Incident(msgspec.Struct):
-    """A group's failure and how it went on, or a restart that an operator has ordered."""
+    """A group's failure and what followed it, or a restart that an operator has ordered."""
 
     at: float
     group: str
     cause: str
-    # How the other groups went on, such as "others went on after 40 ms, 0 steps lost".
-    went_on: str = ""
+    # How the other groups continued, such as "others went on after 40 ms, 0 steps lost".
+    about_others: str = ""
     # What the group's agent does about the failure.
     agent_action: str = ""
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
     is_ordered: bool = False
-    # The failure round after which the others went on, and how long they stood still.
+    # The failure round after which the others continued, and how long they stood still.
     round: str = ""
     pause_s: float | None = None
     is_node_lost: bool = False
@@ -167,7 +167,7 @@ class Incident(msgspec.Struct):
             afterwards = f"back after {self.back_after_s:.1f} s"
         elif self.next_round:
             afterwards = "the workers were restarted"
-        return "; ".join(filter(None, (failed, self.went_on, afterwards)))
+        return "; ".join(filter(None, (failed, self.about_others, afterwards)))
 
 
 class Resumed(msgspec.Struct, frozen=True):
@@ -260,7 +260,7 @@ class GroupTracker:
         for incident in self.incidents:
             if incident.round in pauses:
                 incident.pause_s = pauses[incident.round]
-                incident.went_on = how_others_went_on(incident.pause_s)
+                incident.about_others = how_others_continued(incident.pause_s)
 
     def note_restart(self, name: str, at: float) -> None:
         """Note an operator's `everstep restart`. It is no failure, so no event tells of it."""
@@ -336,10 +336,10 @@ class GroupTracker:
             record = self._record_of(name)
             record.step = event.step
             if record.state is GroupState.SILENT:
-                # The others have now gone on without the silent group.
+                # The others have now continued without the silent group.
                 record.enter(GroupState.FAILED, event.at, record.why)
             if name in self._open_incidents:
-                self._open_incidents[name].went_on = event.evidence
+                self._open_incidents[name].about_others = event.evidence
                 self._open_incidents[name].round = event.round
 
     def _note_training(self, name: str, at: float) -> None:

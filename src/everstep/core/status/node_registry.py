@@ -120,8 +120,8 @@ class NodeRegistry:
         is_new_run = not self._nodes and launched.started_at > self._newest_started_at
         if self._first_launch is None or is_new_run:
             self._begin_run(launched)
-        # `last_stall` helps to explain why the run has ended. A new link shows that the run goes
-        # on, unless the operator has stopped it.
+        # `last_stall` helps to explain why the run has ended. A new link shows that the run
+        # continues, unless the operator has stopped it.
         if not self.is_stopped:
             self.last_stall = ""
         self._newest_started_at = max(self._newest_started_at, launched.started_at)

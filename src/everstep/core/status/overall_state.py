@@ -19,7 +19,7 @@ class OverallState(str, enum.Enum):
     TRAINING = "training"
     # The workers run a script without a Manager.
     RUNNING = "running"
-    # The job cannot go on until something happens, such as that absent groups or nodes come.
+    # The job cannot continue until something happens, such as that absent groups or nodes come.
     WAITING = "waiting"
     # The groups are there, but have made no step for unusually long.
     STALLED = "stalled"

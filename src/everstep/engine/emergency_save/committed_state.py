@@ -69,7 +69,7 @@ class CommittedState:
         self._mark = _Mark(step, self._state.loads, fingerprint, gpu)
 
     def forget(self) -> None:
-        """Note that the script goes on to update its state."""
+        """Note that the script proceeds to update its state."""
         self._mark = None
 
     def obstacle(self) -> str:

@@ -13,7 +13,7 @@ The training thread may be anywhere by then, so a thread of its own does the wor
 2. Each rank holds its training thread (parking.py), and checks that it has the state of the last
    committed step (committed_state.py).
 3. The leader makes sure that no other group saves that step. A thousand may stand still together.
-4. Each rank copies its state, lets the training thread go on, and writes the copy.
+4. Each rank copies its state, lets the training thread continue, and writes the copy.
 """
 
 import contextlib
@@ -205,7 +205,7 @@ class EmergencySaver:
         if not self._has_saved_for_leaving and self._need.may_leave_last():
             if self._leaving_since is None:
                 self._leaving_since = time.monotonic()
-            # A script that is between two steps may yet begin the next, so those tries go on.
+            # A script that is between two steps may yet begin the next, so those tries continue.
             if self._is_patience_over and self._state.step is not None:
                 self._has_saved_for_leaving = True
                 return _Cause.FAILING
@@ -254,7 +254,7 @@ class EmergencySaver:
         if obstacle and obstacle != self._logged_obstacle:
             self._say(f"the last committed step cannot be saved now: {obstacle}")
         self._logged_obstacle = obstacle
-        # While a vote ends, some ranks may have gone on to the next step already.
+        # While a vote ends, some ranks may have moved on to the next step already.
         are_at_one_step = len({rank.step for rank in ranks}) == 1
         return ranks[0].step if are_at_one_step and not obstacle else None
 

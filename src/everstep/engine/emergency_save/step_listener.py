@@ -54,7 +54,7 @@ class EmergencySaveListener(Listener):
         self._saver.start()
 
     def committed_state(self) -> Save | None:
-        """Return what reads the last committed step, if the script has gone on from there."""
+        """Return what reads the last committed step, if the script has moved on from there."""
         return None if self._state.step is None else self._state.read
 
     def between_steps(self) -> None:
@@ -74,7 +74,7 @@ class EmergencySaveListener(Listener):
             self._loop.left_out_between_steps()
 
     def step_decided(self, step: DecidedStep) -> None:
-        # The script goes on to update its weights, or to its own code at the end of an iteration.
+        # The script proceeds to update its weights, or to its own code at the end of an iteration.
         if step.result.committed or (not step.is_skipped and self._loop.may_end_iteration):
             self._state.forget()
 
@@ -83,7 +83,7 @@ class EmergencySaveListener(Listener):
 
     def batches_end(self) -> None:
         if self._loop.is_resumable:
-            # The script may go on to swap in other weights.
+            # The script may proceed to swap in other weights.
             self.between_steps()
         else:
             self._state.forget()

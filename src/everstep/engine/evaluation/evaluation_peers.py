@@ -181,7 +181,7 @@ class EvaluationPeers:
         """Return whether that member, or this one, has left the quorum."""
         view = self._runtime.view()
         # If this group has left the job on request, `quorum` is outdated: it still lists the
-        # others, who have gone on in a new quorum.
+        # others, who have continued in a new quorum.
         is_drained = view.has_left and view.others_stay
         quorum = view.quorum
         return is_drained or quorum is None or not quorum.is_member(self.members[number])

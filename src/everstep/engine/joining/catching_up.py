@@ -368,7 +368,7 @@ class CatchUp:
         assert progress is not None
         progress.has_stepped |= outcome.committed
         if outcome.has_lost_state:
-            # The others go on without this group.
+            # The others continue without this group.
             progress.was_exact = False
             progress.report.end(RecoveryOutcome.CUT_SHORT)
         elif is_full_member:

@@ -43,8 +43,8 @@ SMALL_STATE_BYTES = 256 << 10
 # The timeout for the lighthouse to name a donor. Without an answer, a group that is about to join
 # does so.
 ANSWER_TIMEOUT_S = 2.0
-# Where the script would otherwise go on with its own weights, the request is repeated this often.
-# That outlasts a failover or a restart of the lighthouse.
+# Where the script would otherwise continue with its own weights, the request is repeated this
+# often. That outlasts a failover or a restart of the lighthouse.
 REQUESTS_MAX = 30
 # During the fetch, the lighthouse is asked at this interval whether the donor still trains.
 DONOR_CHECK_INTERVAL_S = 0.25
@@ -197,7 +197,7 @@ class FirstWeights:
         try:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
                 # Give up if the lighthouse no longer names this donor. If it does not answer at
-                # all, the fetch goes on.
+                # all, the fetch continues.
                 if self._ask_for_donor(current=donor) != donor:
                     break
         finally:

@@ -119,7 +119,7 @@ class HeldState:
             with self._runtime.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
             # To read a checkpoint the ranks exchange values, which leaves this thread marked as
-            # COMPUTING. Undo that, since the thread goes on to wait for the other members.
+            # COMPUTING. Undo that, since the thread proceeds to wait for the other members.
             self._runtime.timekeeper.mark(Activity.WAITING)
         self._evictions_at_load = evictions
         if self.is_torn:

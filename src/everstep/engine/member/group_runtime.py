@@ -48,7 +48,7 @@ from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
-# Once the script has ended on some rank, another rank waits this long for a step to go on.
+# Once the script has ended on some rank, another rank waits this long for a step to advance.
 ABANDONED_S = 60.0
 # The size of the queue of requests to leave. When it is full, the oldest request is dropped.
 REQUESTS_TO_LEAVE_MAX = 64
@@ -122,7 +122,7 @@ class RankRuntime(MemberRuntime):
 
     def check_within(self, timeout_s: float) -> None:
         """Do as `check`, but wait that long for an error."""
-        # `check` returns None, so the wait goes on until it raises.
+        # `check` returns None, so the wait continues until it raises.
         with self.changed:
             self.changed.wait_for(self.check, timeout_s)
 

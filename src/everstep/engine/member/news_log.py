@@ -21,7 +21,7 @@ from everstep.core.member.news import (
     RoundOpened,
 )
 from everstep.core.member.replica import Replica
-from everstep.core.pause import Pause, afterword, how_others_went_on
+from everstep.core.pause import Pause, afterword, how_others_continued
 from everstep.core.status.event_sentences import PLAIN_CAUSES
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog, announce
@@ -115,7 +115,7 @@ class NewsLog:
         gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
         if gone:
             how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
-            others = how_others_went_on(pause_s=None)
+            others = how_others_continued(pause_s=None)
             is_wanted = opening.notice.cause in (Cause.LEFT, Cause.WARMING_UP)
             level = logging.INFO if is_wanted else logging.WARNING
             why = PLAIN_CAUSES.get(opening.notice.cause, opening.notice.detail)

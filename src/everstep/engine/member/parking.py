@@ -36,7 +36,7 @@ class Parking:
         self._is_parked = True
 
     def unpark(self, *_: object) -> None:
-        """Go on, once this thread is not held. Call it without the machine's lock."""
+        """Resume, once this thread is not held. Call it without the machine's lock."""
         self._is_parked = False
         if self.is_held:
             self.stop_if_held()

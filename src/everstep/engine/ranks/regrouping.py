@@ -2,8 +2,8 @@
 
 By default the agent (`everstep run`) starts all workers as one torch.distributed world, as torchrun
 does, since a model may be sharded over all of them. Only the script knows whether its ranks hold
-copies of the model instead. If they do, they can run as replica groups, and the job can go on when
-some of them die.
+copies of the model instead. If they do, they can run as replica groups, and the job can continue
+when some of them die.
 
 In a replica group, RANK and WORLD_SIZE cover that group. A script that keeps torchrun's world needs
 *job ranks*, which cover all groups, and may have read both variables before it says so.

@@ -176,7 +176,7 @@ class Checkpoints:
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write the last checkpoint, and return when nothing is being written any more.
 
-        `state` is None if other groups go on with the job. Then no last checkpoint is written.
+        `state` is None if other groups continue with the job. Then no last checkpoint is written.
         """
 
 

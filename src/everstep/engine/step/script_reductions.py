@@ -42,9 +42,9 @@ class AllReduce:
     ) -> None:
         """`stepper` is None if nothing is reduced.
 
-        A group may lose its place in the quorum in the middle of an iteration. Its script then goes
-        on, but nothing is reduced until that iteration ends. `counter` is called at the first
-        `wait`.
+        A group may lose its place in the quorum in the middle of an iteration. Its script then
+        continues, but nothing is reduced until that iteration ends. `counter` is called at the
+        first `wait`.
         """
         self._stepper = stepper
         self._reduction = reduction

@@ -422,7 +422,7 @@ class Stepper:
                 self._make_move(move)
 
     def _next_move(self, is_reached: Callable[[Move], bool]) -> Move | _HandOver | None:
-        """Return what to do next, or None if the script may go on. Call this under the lock."""
+        """Return what to do next, or None if the script may proceed. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.choose_account(move)
         # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must

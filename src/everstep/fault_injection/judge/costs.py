@@ -1,6 +1,6 @@
 """Works out what each failure has cost, in steps and in time.
 
-A `Commit` is one step of the job. `history.heads` lists the commits that the job went on with, in
+A `Commit` is one step of the job. `history.heads` lists the commits that the job continued with, in
 order of time. If the job makes three steps and then falls back to its checkpoint of step 1, the
 heads are 1, 2, 3, 2, 3, ...
 

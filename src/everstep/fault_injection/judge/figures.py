@@ -19,7 +19,7 @@ from .records import Failure, Records, Shown
 
 SAYS_TRUE = "The log and the status give true figures"
 
-_WENT_ON = re.compile(r"others went on after ([\d.]+) (ms|s), (\d+) steps lost")
+_OTHERS_CONTINUED = re.compile(r"others went on after ([\d.]+) (ms|s), (\d+) steps lost")
 _BEGAN = re.compile(r"the job (?:resumes|begins) at step (\d+)")
 # The status has its step from heartbeats, which may be this old.
 STATUS_AGE_S = 2.0
@@ -44,7 +44,7 @@ class _Figure(NamedTuple):
 
 
 def has_figure(line: str) -> bool:
-    return bool(_WENT_ON.search(line) or _BEGAN.search(line))
+    return bool(_OTHERS_CONTINUED.search(line) or _BEGAN.search(line))
 
 
 def says_true(history: History, records: Records) -> Finding:
@@ -75,14 +75,14 @@ def _of_log(history: History, records: Records) -> Iterator[_Figure]:
             if failure.at < it.at <= end and it.node != failure.node
         )
         struck = _struck_commits(history, failure)
-        if struck and (went_on := _WENT_ON.search(text)):
-            said_s = float(went_on[1]) / (1000 if went_on[2] == "ms" else 1)
+        if struck and (continued := _OTHERS_CONTINUED.search(text)):
+            said_s = float(continued[1]) / (1000 if continued[2] == "ms" else 1)
             most_s = struck[-1].at - struck[0].at + SLACK_S
             # A bad GPU aborts attempts before its group ends, and the log's pause begins only then.
             least_s = 0.0 if failure.kind == "bad-gpu" else _certain_pause_s(struck, step_s)
             yield _Figure(f"{name} pause in s", said_s, round(least_s, 2), round(most_s, 2))
             lost = steps_lost(struck)
-            yield _Figure(f"{name} count of lost steps", int(went_on[3]), lost, lost)
+            yield _Figure(f"{name} count of lost steps", int(continued[3]), lost, lost)
         resumed = [it for it in history.heads if failure.at < it.at <= end and it.is_resumed]
         began = _BEGAN.search(text)
         if failure.is_total and resumed and began and _counts_alike(history):

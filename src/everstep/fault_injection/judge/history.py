@@ -78,7 +78,7 @@ class Commit:
 
 @dataclasses.dataclass
 class History:
-    # The *heads* are the commits that the job went on with, in the order of time. They include
+    # The *heads* are the commits that the job continued with, in the order of time. They include
     # commits that were lost later. In the picture above, the heads are 1, 2, 3, 4, 3, 4, 5, 6.
     heads: list[Commit]
     # All other commits. Their workers had other weights than the rest of the job.
@@ -188,16 +188,16 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
 
 
 def _is_new_head(head: Commit | None, commit: Commit) -> bool:
-    """Return whether the job goes on with this commit. Otherwise the commit has diverged."""
+    """Return whether the job continues with this commit. Otherwise the commit has diverged."""
     if head is None:
         return True
     # These are the commits that workers have made by simply training on from the head.
     continuations = [child for child in head.children if not child.is_resumed]
     # Usually there is one continuation. If there are several, the workers have diverged, and the
-    # job goes on with the continuation that has the most workers.
+    # job follows the continuation that has the most workers.
     if continuations:
         return commit is max(continuations, key=lambda child: len(child.steps))
-    # Nobody has trained on from the head. So the job goes on with the next commit that resumes.
+    # Nobody has trained on from the head. So the job continues with the next commit that resumes.
     return commit.is_resumed
 
 

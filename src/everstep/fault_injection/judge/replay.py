@@ -47,7 +47,7 @@ def replay(
         moved = torch.dist(replayed, last_compared)
         errors[number] = float(torch.dist(replayed, recorded) / moved)
         # The replay and the job round their sums differently, so they drift apart. After thousands
-        # of steps, no limit could tell that drift from a mistake. So the replay goes on from the
+        # of steps, no limit could tell that drift from a mistake. So the replay continues from the
         # job's weights after each comparison.
         _load_flat(parameters, recorded)
         # It takes the job's optimizer state too. Otherwise the momentum would carry rounding errors

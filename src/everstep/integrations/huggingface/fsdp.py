@@ -1,8 +1,8 @@
 """Lets Hugging Face's Trainer shard its model over the ranks of one replica group, with FSDP2.
 
-accelerate goes on as under torchrun, with this group as its world: it shards the model, divides an
-evaluation among the ranks, and gathers the weights for a checkpoint. So all ranks of a group must
-save and load together. replica_group.py adds the other groups.
+accelerate continues as under torchrun, with this group as its world: it shards the model, divides
+an evaluation among the ranks, and gathers the weights for a checkpoint. So all ranks of a group
+must save and load together. replica_group.py adds the other groups.
 """
 
 import contextlib

@@ -104,7 +104,7 @@ class EndlessEpochs:
         So a step normally has `accumulation` batches. Here is the exception, with a value of 4:
 
         1. The epoch's final step gets only two batches, the 9th and the 10th. It is *short*.
-        2. That step aborts, so the epoch goes on with an 11th batch.
+        2. That step aborts, so the epoch continues with an 11th batch.
         3. The Trainer will step after the 12th batch, so the next step has two batches.
         """
         count = accumulation - self._batches_in_epoch % accumulation

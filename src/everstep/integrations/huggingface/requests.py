@@ -51,7 +51,7 @@ class SaveRequests:
 def remove_jit_checkpoint(trainer: Any) -> bool:
     """Take back the SIGTERM handler of `enable_jit_checkpoint`. Return whether there was one.
 
-    It would save and stop in the middle of a step, and the script would go on as if the training
+    It would save and stop in the middle of a step, and the script would continue as if the training
     were complete. The Manager's handler lets the group leave after its step instead.
     """
     for callback in trainer.callback_handler.callbacks:

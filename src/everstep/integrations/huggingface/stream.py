@@ -316,7 +316,7 @@ class _Part:
 
     def _own_batches(self) -> Iterator[Any]:
         part, parts, ranks = self._cut
-        # The trainer ends an epoch at the loader's length, even if the stream goes on.
+        # The trainer ends an epoch at the loader's length, even if the stream continues.
         length = len(self._loader) if isinstance(self._loader.dataset, Sized) else math.inf
         if self._count >= length:
             return
@@ -332,7 +332,7 @@ class _Part:
 
 
 class _ResumablePart(_Part):
-    """A part in which another group can go on without reading it from its beginning."""
+    """A part in which another group can resume without reading it from its beginning."""
 
     def __init__(
         self, loader: Any, cut: _Cut, guard: Guard, state_holder: Any, *, has_own_shuffle: bool

@@ -65,7 +65,7 @@ def _is_whole_epoch(setting: Any) -> bool:
 
 
 def end_restart(loop: Any) -> None:
-    """Make a loop and its inner loops go on as if they had never loaded a state.
+    """Make a loop and its inner loops continue as if they had never loaded a state.
 
     After a load, Lightning expects to be somewhere within a batch's hooks, and lacks the metrics. So
     it treats the next validation and the epoch's end in a special way, as by leaving out a step of

@@ -319,7 +319,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                 self._join()
             run_loop()
         except BaseException as error:
-            self._go_on_alone(error)
+            self._continue_alone(error)
             raise
 
     def _join(self) -> None:
@@ -386,7 +386,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._epoch_entered = self._trainer.current_epoch
 
     def _reset_epoch(self, original: Callable[[], None]) -> None:
-        """Let Lightning keep the counters that it has loaded, and then go on with the next batch."""
+        """Let Lightning keep the counters that it has loaded, and continue with the next batch."""
         has_nothing_to_finish = is_between_batches(self._trainer)
         original()
         if has_nothing_to_finish:
@@ -460,7 +460,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         correct_step_count(self._trainer, self._manager.current_step())
         if is_mid_accumulation(self._trainer):
             # Lightning has stepped in the middle of an accumulation, because the epoch was to end.
-            # If a group has died in this step, the epoch goes on with that group's samples.
+            # If a group has died in this step, the epoch continues with that group's samples.
             # Lightning would then add the next batch's gradients to the old ones, so clear those.
             self.lightning_module.zero_grad()
         assert self._loader is not None
@@ -567,7 +567,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     # ---- the end
 
-    def _go_on_alone(self, error: BaseException) -> None:
+    def _continue_alone(self, error: BaseException) -> None:
         """Prepare for the callbacks' `on_exception`, to which the other groups do not come.
 
         Only the main process saves there. After an error it stays in the job until it has, so that

@@ -46,7 +46,7 @@ class ListedNodes:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Read the file, and go on doing so until the block ends. Raises ConfigError."""
+        """Read the file, and keep doing so until the block ends. Raises ConfigError."""
         self._file.check_protocol()
         stop = threading.Event()
 

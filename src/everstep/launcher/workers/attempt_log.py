@@ -67,7 +67,7 @@ class AttemptTimer:
         stepped = [stage for stage in stages if stage.steps] or [latest]
         last_at = stepped[-1].last_step_at
         if latest.has_left_loop and counted.last_at > last_at:
-            # The script goes on to train without its checkpointer.
+            # The script proceeds to train without its checkpointer.
             self._steps_after_loops[latest.began_at] = counted.steps - self._counted_in_loop
             last_at = counted.last_at
         else:

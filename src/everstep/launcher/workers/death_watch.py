@@ -1,10 +1,10 @@
 """Notices the death of a worker as early as possible, and clears away what it leaves behind.
 
-The sooner a death is reported, the sooner the job goes on without that worker. But wait(2) returns
-only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for each GB. So each
-worker has a thread that looks in /proc whether the process is exiting. It looks every 10 ms, and at
-once when the worker's mutex is released (monitor/life_mutex.py). That thread then reports the
-death, kills the rest of the worker's process group, and reaps the worker.
+The sooner a death is reported, the sooner the job continues without that worker. But wait(2)
+returns only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for each GB.
+So each worker has a thread that looks in /proc whether the process is exiting. It looks every 10
+ms, and at once when the worker's mutex is released (monitor/life_mutex.py). That thread then
+reports the death, kills the rest of the worker's process group, and reaps the worker.
 
 In this file, a "group" is a Unix process group or a cgroup, never a replica group.
 """

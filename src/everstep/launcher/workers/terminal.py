@@ -148,7 +148,7 @@ class TerminalHandler(logging.Handler):
 
 
 def write_console(fd: int, data: bytes) -> None:
-    """Write to the agent's stdout or stderr. Training goes on even if the reader has gone."""
+    """Write to the agent's stdout or stderr. Training continues even if the reader has gone."""
     with _lock, contextlib.suppress(OSError):
         while data:
             data = data[os.write(fd, data) :]

@@ -269,7 +269,7 @@ class GroupWorkers:
             worker.process.why_ended = why
 
     def fence(self, name: str) -> None:
-        """Kill the named worker, if it belongs to this start: the job has gone on without it."""
+        """Kill the named worker, if it belongs to this start: the job has continued without it."""
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others continued without it", name)

@@ -1,4 +1,4 @@
-"""Runs one save while training goes on, and logs when it is late, fails, or times out."""
+"""Runs one save while training continues, and logs when it is late, fails, or times out."""
 
 import logging
 import time
@@ -49,7 +49,7 @@ class BackgroundSave:
         self._on_complete = on_complete
         self._on_failure = on_failure
         self._started_at = time.monotonic()
-        # Rank 0 sets this once the checkpoint is written. The save then goes on to delete old
+        # Rank 0 sets this once the checkpoint is written. The save then proceeds to delete old
         # checkpoints, and an error or a timeout during that is not a failure of the checkpoint.
         self._is_complete = False
         self._has_warned_late = False
@@ -104,7 +104,7 @@ class BackgroundSave:
         except NotReadable as error:
             self._report_failure(str(error), outcome="is unusable")
         except Exception as error:
-            # No exception may escape this thread. The failure is logged, and training goes on.
+            # No exception may escape this thread. The failure is logged, and training continues.
             is_expected_error = isinstance(error, EverstepError)
             self._report_failure(
                 str(error) if is_expected_error else f"{type(error).__name__}: {error}"

@@ -14,7 +14,7 @@ two jobs that start at the same moment still agree on one owner. The owner then 
 claim where its lighthouse is. The claim of a history that has a subfolder does not count, since
 one of its groups may have reached the owner while another did not.
 
-A history may also put a claim into its subfolder, so that a later start can go on from there
+A history may also put a claim into its subfolder, so that a later start can resume from there
 (succession.py). Its NUMBER is the folder's highest when the history began, which tells whether a
 rollback has come since.
 """

@@ -159,7 +159,7 @@ class _Choice:
             self._seen[step] = self._seen[step]._replace(nonfinite=tuple(paths))
 
     def explain(self, chosen: int) -> None:
-        """Log why the job does not go on from the later checkpoints."""
+        """Log why the job does not resume from the later checkpoints."""
         later = {step: standing for step, standing in self._seen.items() if step > chosen}
         for step, standing in later.items():
             why = _DOUBTED if standing.is_doubted else describe_nonfinite(standing.nonfinite or ())

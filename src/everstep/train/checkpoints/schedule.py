@@ -1,7 +1,7 @@
 """Says when a Checkpointer's next checkpoint is due: after a number of steps, or after a time.
 
 Every replica group keeps a schedule, though only one writes the checkpoints. So another group can
-go on with it when that one dies.
+continue with it when that one dies.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""Finds the checkpoints that a start may go on from, in the folder and in its subfolders.
+"""Finds the checkpoints that a start may resume from, in the folder and in its subfolders.
 
 The job that lives on is not always the folder's owner. It may have been started shortly before the
 owner was cancelled, or have lost the folder to a twin that has yielded since. So a subfolder takes
@@ -9,7 +9,7 @@ which was given the same folder by mistake. The jobs' commands tell the two case
 Nobody asks whether the subfolder's job still runs. All groups must come to the same result, and a
 job that is about to replace a running one needs that one's checkpoint.
 
-A job that goes on from a subfolder takes the subfolder's name as its own (files.py). So it deletes
+A job that resumes from a subfolder takes the subfolder's name as its own (files.py). So it deletes
 none of the former owner's checkpoints, and its own say where those before them are.
 """
 

@@ -2,7 +2,7 @@
 
 A batch has two seeds: one for reading it, which covers the dataset and `collate_fn`, and one for
 its forward and backward pass. Both follow from the position of its first sample. The manual gives
-the formula, and a job that resumes must go on with the same numbers, so it may never change.
+the formula, and a job that resumes must continue with the same numbers, so it may never change.
 """
 
 import contextlib

@@ -137,7 +137,7 @@ class SamplerProgress:
         `epoch_count` is 0 if it is unknown, and then any epoch may be the last.
 
         Without `global_batch_size` the result is always False: if a step lacks samples, the epoch
-        goes on until they are committed.
+        continues until they are committed.
         """
         if self.global_batch_size is None:
             return False

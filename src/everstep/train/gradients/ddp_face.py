@@ -1,7 +1,7 @@
 """Lets a wrapper pass for torch's DistributedDataParallel, without any of that class's machinery.
 
 Scripts and libraries ask `isinstance` before they take `model.module` or enter `model.no_sync()`.
-Some then go on to attributes of torch's class, which this file supplies.
+Some then use attributes of torch's class, which this file supplies.
 """
 
 from collections.abc import Mapping

@@ -99,7 +99,7 @@ class FrozenBuffers:
             if self._frozen[written[0]].on_host is None:
                 log.warning(_NOT_UNDONE, written[0].name)
         self._thaw(written)
-        # An aborted step may have ended before it came to a buffer, so the trial goes on.
+        # An aborted step may have ended before it came to a buffer, so the trial continues.
         if keeps_buffers:
             for known in self._frozen.values():
                 known.on_host = None

@@ -38,7 +38,7 @@ from everstep.train.optim.scheduler_search import SchedulerSearch
 # The key of the further schedulers in an optimizer's state. It is absent if there are none.
 FURTHER = "further_schedulers"
 
-_GOES_ON = (
+_CONTINUES = (
     "the script's %s continues at count %d, as in the job's state. If it should begin a new cycle, "
     "end each cycle with `del scheduler`"
 )
@@ -165,7 +165,7 @@ class SchedulerStates:
         self._search = SchedulerSearch(*optimizers)
         self._has_searched = False
         self.followed: list[FollowedScheduler] = []
-        # This rises when a schedule begins or ends, but not when one goes on from a saved state.
+        # This rises when a schedule begins or ends, but not when one resumes from a saved state.
         self.changes = 0
         # The schedulers that the script has dropped most recently. A new one may replace them.
         self._dropped: list[FollowedScheduler] = []
@@ -344,7 +344,7 @@ class SchedulerStates:
                 stepped.append(followed.scheduler)
             followed.scheduler.load_state_dict(saved.state)
             if saved_count > 0:
-                self._say(logging.INFO, _GOES_ON, saved.class_name, saved_count)
+                self._say(logging.INFO, _CONTINUES, saved.class_name, saved_count)
         if counterparts:
             _set_rates(self._optimizer, loaded.rates)
             loaded.counts |= {it: it.count for it in counterparts}
@@ -355,7 +355,7 @@ class SchedulerStates:
         return [it for it in new if it not in counterparts]
 
     def _report(self, loaded: _Loaded) -> None:
-        """Name the schedules that do not go on. After the second update, stop waiting."""
+        """Name the schedules that do not continue. After the second update, stop waiting."""
         updates_since_load = self._updates() - loaded.updates
         for followed in loaded.without_state:
             # A higher count means that the script has brought the scheduler there by itself.

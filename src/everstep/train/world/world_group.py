@@ -138,7 +138,7 @@ class WorldGroup(MembersGroup):
         return super()._gather(source, copy_results, min_bytes)
 
     def _abort_for_missing(self, member: object, task: str) -> None:
-        """Let the step go on. A rank may be away for an hour, and no step would commit."""
+        """Let the step continue. A rank may be away for an hour, and no step would commit."""
 
     @untraced
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:

@@ -107,7 +107,7 @@ def slow_resolve(said: list[Report]) -> Resolution | None:
     if any(r.step < top or r.attempt < highest for r in said) or any(
         r.phase == Phase.RUNNING for r in said
     ):
-        action = Action.GO_ON
+        action = Action.CONTINUE
     elif any(r.tag != said[0].tag for r in said):
         return None
     else:
@@ -234,5 +234,5 @@ def test_a_no_aborts_only_when_all_have_voted() -> None:
     no = Report(NAMES[0], CURRENT, True, ONE, 0, Phase.VOTING, False, entry(2, 0, b"x"))
     running = Report(NAMES[1], CURRENT, True, ONE, 0, Phase.RUNNING, None, None)
     ok = Report(NAMES[1], CURRENT, True, ONE, 0, Phase.VOTING, True, entry(2, 0, b"x"))
-    assert resolve([no, running]).action is Action.GO_ON
+    assert resolve([no, running]).action is Action.CONTINUE
     assert resolve([no, ok]).action is Action.ABORT

@@ -128,7 +128,7 @@ def left_out_and_the_other_dies() -> Job:
     return job
 
 
-def test_a_group_that_was_left_out_is_gone_on_from_when_all_that_went_on_are_dead() -> None:
+def test_a_group_that_was_left_out_provides_the_state_when_all_that_continued_are_dead() -> None:
     job = left_out_and_the_other_dies()
     trained = job.held("b")
     job.do("start a'")
@@ -304,7 +304,7 @@ def a_new_history_beside_trained_state() -> Job:
 
 
 def a_fork() -> Job:
-    """An old record has let a' go on alone, although b had done so."""
+    """An old record has let a' continue alone, although b had done so."""
     job = Job("a'", "b")
     old = job.record
     job.do("disconnect a'", "wait 1")
@@ -350,7 +350,7 @@ def test_the_state_that_the_operator_keeps_is_taken_over_by_the_others(
 
 
 @RIVALS
-def test_a_rival_is_gone_on_from_when_the_served_state_dies(rivals: Any) -> None:
+def test_a_rival_provides_the_state_when_the_served_state_dies(rivals: Any) -> None:
     job = rivals()
     job.do("kill a'", "wait 1", "start a''")
     assert_takes_over(job, "a''", "b", job.held("b"))

@@ -202,7 +202,7 @@ def test_the_recovery_of_one_that_left_the_quorum_is_forgotten() -> None:
     assert progress.judge_newcomer(A, 4.0, lambda: True) is not None
 
 
-def test_nobody_goes_on_without_others_while_all_begin_or_one_of_the_old_computes() -> None:
+def test_nobody_continues_without_others_while_all_begin_or_one_of_the_old_computes() -> None:
     progress = judge()
     progress.beat(B, waiting(steps=3), 0.0)
     progress.beat(A, newcomer(50.0), 50.0)

@@ -128,7 +128,7 @@ def test_a_drain_of_one_group_does_not():
     assert job.reaches(lambda: job["g1"].departure.has_left, 2 * STEP_S)
 
 
-def test_too_few_members_commit_nothing_up_to_the_top_and_go_on_with_the_joiner():
+def test_too_few_members_commit_nothing_up_to_the_top_and_continue_with_the_joiner():
     job = Job(min_replicas=3)
     job.replace_g2()
     assert job.step_of_entry() == 10

@@ -150,13 +150,13 @@ class RestoresNoRound(RendezvousMachine):
         return out
 
 
-class GoesOnWithTheFirstBack(RendezvousMachine):
+class ContinuesWithTheFirstBack(RendezvousMachine):
     def _wait_for_the_others(self, returned, hello, now):
         pass
 
 
 @pytest.mark.parametrize(
-    "sabotaged", [KeepsNoPlace, TakesSilenceForDeath, RestoresNoRound, GoesOnWithTheFirstBack]
+    "sabotaged", [KeepsNoPlace, TakesSilenceForDeath, RestoresNoRound, ContinuesWithTheFirstBack]
 )
 def test_a_lighthouse_that_ends_workers_for_its_own_outage_is_caught(sabotaged) -> None:
     assert any("workers were ended" in OutageWorld(s, sabotaged).run().verdict for s in range(60))

@@ -38,7 +38,7 @@ def begin_a_second_job(world, new, seconds):
     return [world.processes[name].replica.lineage.history for name in ("g1", "g0")]
 
 
-def all_go_on_with(world, history):
+def all_continue_with(world, history):
     world.run_for(5.0)
     world.until_step_of(world.others(), 20.0)
     if {process.replica.lineage.history for process in world.living()} != {history}:
@@ -47,7 +47,7 @@ def all_go_on_with(world, history):
 
 def the_later_job_repeats_steps_and_yields(world):
     old, _ = begin_a_second_job(world, ["g0", "g3", "g4"], 0.0)
-    all_go_on_with(world, old)
+    all_continue_with(world, old)
 
 
 def both_halt(world):
@@ -67,20 +67,20 @@ def both_halt(world):
 def the_operator_keeps_the_earlier_job(world):
     old, _ = both_halt(world)
     world.lighthouse.life_of("g1").ask(KeepState("g1"))
-    all_go_on_with(world, old)
+    all_continue_with(world, old)
 
 
 def the_operator_keeps_the_later_job(world):
     _, new = both_halt(world)
     world.lighthouse.life_of("g0").ask(KeepState("g3"))
-    all_go_on_with(world, new)
+    all_continue_with(world, new)
 
 
 def the_operator_switches_one_job_off(world):
     old, _ = both_halt(world)
     for name in world.others(*OLD):
         world.lose_power(name)
-    all_go_on_with(world, old)
+    all_continue_with(world, old)
 
 
 def nobody_yields(world):
@@ -95,7 +95,7 @@ def a_halted_job_loses_groups(world):
     world.lose_power("g5")
     nobody_yields(world)
     world.lighthouse.life_of("g0").ask(KeepState("g3"))
-    all_go_on_with(world, new)
+    all_continue_with(world, new)
 
 
 def meet_after(world, new, change):
@@ -107,7 +107,7 @@ def meet_after(world, new, change):
     world.mend()
     nobody_yields(world)
     world.lighthouse.life_of("g1").ask(KeepState("g1"))
-    all_go_on_with(world, world.processes["g1"].replica.lineage.history)
+    all_continue_with(world, world.processes["g1"].replica.lineage.history)
 
 
 def the_later_job_has_shrunk_and_moved_its_lighthouse(world):

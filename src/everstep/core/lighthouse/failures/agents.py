@@ -8,8 +8,8 @@ An agent starts the workers of its node, and helps the lighthouse to tell who ha
   decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
   agent does not answer either, the member is suspected for its silence.
 
-An agent also kills the workers that the job has gone on without (fencing.py), and logs a line after
-each failure (incidents.py). worker_registry.py records which agent runs which worker.
+An agent also kills the workers that the job has continued without (fencing.py), and logs a line
+after each failure (incidents.py). worker_registry.py records which agent runs which worker.
 
 Agents speak of workers by name, and a name identifies one start of one process. A member's first
 message, Hello, lists the names of all its ranks. That is how a worker is traced to its member.
@@ -253,7 +253,7 @@ class Agents:
                 (worker, self._registry.agent_of.get(worker)) for worker in peer.hello.workers
             )
             return [SendToNodes(Fence(it, why), (link,)) for it, link in agents if link is not None]
-        # If the member was computing or evaluating, assume that this activity goes on. Otherwise
+        # If the member was computing or evaluating, assume that this activity continues. Otherwise
         # assume that the member began to compute when it was last heard.
         if beat.activity in SCRIPT_ACTIVITIES:
             assumed = msgspec.structs.replace(beat, activity_s=beat.activity_s + silent_s)

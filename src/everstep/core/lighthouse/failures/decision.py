@@ -122,9 +122,9 @@ def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: Round
 
 
 class Resolution(msgspec.Struct, frozen=True, kw_only=True):
-    """The survivors go on from committed step `step`, attempt `attempt`, with `action`.
+    """The survivors continue from committed step `step`, attempt `attempt`, with `action`.
 
-    The action is to commit the interrupted step, to abort it, or to finish it and vote (GO_ON).
+    The action is to commit the interrupted step, to abort it, or to finish it and vote (CONTINUE).
     """
 
     step: int
@@ -151,7 +151,7 @@ def resolve(reports: Sequence[Report]) -> Resolution:
         _check_that_it_can_follow(report, reference)
     # A member that is behind catches up first, and has not voted on the latest attempt. So that
     # attempt can neither commit nor abort yet.
-    action = Action.GO_ON if behind else _action_of(latest)
+    action = Action.CONTINUE if behind else _action_of(latest)
     return Resolution(step=step, attempt=attempt, action=action)
 
 
@@ -195,7 +195,7 @@ def _are_consistent(reports: Sequence[Report]) -> bool:
 
 def _action_of(reports: Sequence[Report]) -> Action:
     if not all(report.phase is Phase.VOTING for report in reports):
-        return Action.GO_ON
+        return Action.CONTINUE
     # A report's `tag` is the entry that the member appends to its lineage if the step commits.
     if len({report.tag for report in reports}) > 1:
         raise LocalProtocolError(

@@ -50,7 +50,7 @@ class FailureRounds:
         self._why_halted = ""
 
     def halt(self, why: str, now: float) -> list[Effect]:
-        """Keep the members frozen in a round, for this reason. With "" they go on."""
+        """Keep the members frozen in a round, for this reason. With "" they continue."""
         was_halted = bool(self._why_halted)
         self._why_halted = why
         if not why:
@@ -250,7 +250,7 @@ class FailureRounds:
         timeout_s = state.config.heartbeat_timeout_s
         out: list[Effect] = []
         # After a restart of the lighthouse, each member that has yet to reconnect has a return
-        # deadline of its own. The round goes on waiting for such a member until that deadline.
+        # deadline of its own. The round keeps waiting for such a member until that deadline.
         still_expected = OrderedSet(
             m for m in round_.unanswered if now < state.return_deadlines.get(m, now)
         )

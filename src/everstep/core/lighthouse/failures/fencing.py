@@ -1,4 +1,4 @@
-"""Has agents kill the processes of a member that the others have gone on without.
+"""Has agents kill the processes of a member that the others have continued without.
 
 That is called *fencing* (rule G7a of docs/internals/protocol.md). It ends a silent or stuck member, which may
 not end by itself. A stuck member first gets its reprieve. If it says Hello meanwhile, it keeps that
@@ -38,9 +38,9 @@ def fence_left_out(
         workers = _workers_to_kill(state, registry, member)
         has_group_restarted = cause is Cause.SUPERSEDED
         if not has_group_restarted:
-            # Tell people how the job has gone on while the group is away. If the agent of its node
-            # is missing too, this reports the node as lost.
-            incidents.note_how_others_went_on(member)
+            # Tell people how the job has continued while the group is away. If the agent of its
+            # node is missing too, this reports the node as lost.
+            incidents.note_how_others_continued(member)
         stuck = state.suspicions.stuck.get(member)
         if cause is Cause.STUCK and stuck is not None and stuck.reprieve_s:
             registry.reprieve(workers, until=now + stuck.reprieve_s)
@@ -73,9 +73,9 @@ def _workers_to_kill(state: JobState, registry: WorkerRegistry, member: MemberId
 def fence_on_reconnect(
     state: JobState, registry: WorkerRegistry, workers: Iterable[str]
 ) -> list[Effect]:
-    """Tell a reconnected agent to kill the workers that the job has gone on without.
+    """Tell a reconnected agent to kill the workers that the job has continued without.
 
-    The workers are spared if the members that went on have died since, because the job then
+    The workers are spared if the members that continued have died since, because the job then
     needs the workers' state.
     """
     condemned = registry.to_fence(workers, state.quorums.history)

@@ -1,7 +1,7 @@
 """Closes a failure round that has been decided (rules G3 and G7 of docs/internals/protocol.md).
 
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
-there are *survivors*, the members that go on. They become the next quorum, and get a Grant that
+there are *survivors*, the members that continue. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
 is *left out*. Only the joiners of an interrupted tree stay too (rule T1b).
 
@@ -16,7 +16,7 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import note_suspect
 from everstep.core.lighthouse.state.suspicions import OpenRound
 from everstep.core.messages import Effect, Grant, Send
-from everstep.core.pause import how_others_went_on
+from everstep.core.pause import how_others_continued
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 
 
@@ -40,7 +40,7 @@ def close_round(
     joiners = [] if is_stopped else _joiners_that_stay(state, round_, survivors)
     kept = OrderedSet([*survivors, *joiners])
     left_out = [m for m in old_and_proposed if m not in kept]
-    new = state.quorums.go_on_with({m.id: m for m in old.members if m.id in kept})
+    new = state.quorums.continue_with({m.id: m for m in old.members if m.id in kept})
     # For each suspect, the cause for which it was suspected.
     causes = state.suspicions.close_round(left_out)
     # A group that has rejoined after a failure must not train past the job's end. Once all older
@@ -74,8 +74,8 @@ def close_round(
         old,
         round_id=round_.id,
         step=resolution.step,
-        action=resolution.action.name.lower(),
-        evidence=how_others_went_on(pause_s=None),
+        action=resolution.action.label,
+        evidence=how_others_continued(pause_s=None),
     )
     out.append(changed)
     return out
@@ -84,11 +84,11 @@ def close_round(
 def _joiners_that_stay(
     state: JobState, round_: OpenRound, survivors: tuple[MemberId, ...]
 ) -> list[MemberId]:
-    """Return the members without state that go on with their transfers in the next quorum."""
+    """Return the members without state that continue with their transfers in the next quorum."""
     if not all(round_.reports[member].waits_for_tree for member in survivors):
         return []
 
-    def can_go_on(member: MemberId) -> bool:
+    def can_continue(member: MemberId) -> bool:
         report = round_.reports.get(member)
         if report is None or not report.never_had_state or report.is_away:
             return False
@@ -96,7 +96,7 @@ def _joiners_that_stay(
         is_well = state.roster.is_connected(member) and member not in state.suspicions.suspects
         return is_well and not is_going
 
-    return list(filter(can_go_on, state.quorums.member_ids))
+    return list(filter(can_continue, state.quorums.member_ids))
 
 
 def _leave_out(

@@ -13,7 +13,7 @@ import msgspec
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, FailedRun, SendToNodes
-from everstep.core.pause import Pause, afterword, how_others_went_on
+from everstep.core.pause import Pause, afterword, how_others_continued
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
 
@@ -31,7 +31,8 @@ class Line(NamedTuple):
     failed: WorkersFailed
     incident: Incident
     made_at: float
-    # The round after which the others have gone on. Without one, `about_others` says what they do.
+    # The round after which the others have continued. Without one, `about_others` says what they
+    # do.
     round: FailureRound | None
     about_others: str = ""
 
@@ -101,9 +102,9 @@ class IncidentLines:
     def _send_line(self, line: Line) -> Effect:
         about_others = line.about_others
         # The survivors may have died too while the line was held.
-        has_gone_on = line.round in self.pauses or any(self._state.connected_holders())
-        if line.round is not None and has_gone_on:
-            about_others = how_others_went_on(self.pauses.get(line.round))
+        has_continued = line.round in self.pauses or any(self._state.connected_holders())
+        if line.round is not None and has_continued:
+            about_others = how_others_continued(self.pauses.get(line.round))
             if line.round not in self.pauses and self._is_pause_expected():
                 self._sent_without_pause.append(line)
         text = "; ".join(filter(None, (line.failed.what, about_others, line.failed.then)))

@@ -1,11 +1,11 @@
 """Sends every agent an incident to log after each failure of a group.
 
-The line says what happened to the failed group, and how the others went on. Those two parts come
+The line says what happened to the failed group, and how the others continued. Those two parts come
 from two sides, in either order:
 
 - What happened: the group's agent reports the failure, with WorkersFailed (via agents.py). If the
   whole node has died, no agent is left to report, and this file makes the report itself.
-- How the others went on: that is known when a Grant leaves the group out (via fencing.py).
+- How the others continued: that is known when a Grant leaves the group out (via fencing.py).
   incident_lines.py adds how long they have stood still.
 
 lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.
@@ -72,8 +72,8 @@ class Incidents:
         self._registry.has_run_trained |= failed.step > 0
         self._pending_failures.append(failed)
 
-    def note_how_others_went_on(self, member: MemberId) -> None:
-        """Note how the others went on, now that a Grant has left this member out.
+    def note_how_others_continued(self, member: MemberId) -> None:
+        """Note how the others continued, now that a Grant has left this member out.
 
         The round is kept until the member's agent reports the failure. If the whole node has died,
         that report never comes, so this method makes the report itself.
@@ -133,7 +133,7 @@ class Incidents:
     # ---- the announcement
 
     def announce_failures(self, pace: Pace, now: float) -> list[Effect]:
-        """Tell every agent of each failure, once it is known whether the others go on or wait."""
+        """Tell all agents of each failure, once it is known if the others continue or wait."""
         if pace.saves.saved_at is not None or self._state.quorums.start_step > 0:
             self._knows_checkpoint = True
         if not self._pending_failures or not self._is_outcome_known():
@@ -213,7 +213,7 @@ class Incidents:
         return history == earlier_history and step > earlier_step
 
     def _is_outcome_known(self) -> bool:
-        """Return whether it is clear by now what the other groups do: go on, or wait."""
+        """Return whether it is clear by now what the other groups do: continue, or wait."""
         round_ = self._state.suspicions.round
         if round_ is None:
             return not any(map(self._is_awaited, self._pending_failures))

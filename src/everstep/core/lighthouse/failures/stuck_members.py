@@ -61,12 +61,12 @@ class StuckMembers:
         self._progress.beat(member, beat, now)
         if state.suspicions.round is not None:
             return []
-        # There are three reasons to go on without a member: it hangs, its first steps keep the
+        # There are three reasons to continue without a member: it hangs, its first steps keep the
         # others from training, or its first steps keep the leavers from leaving.
         stuck = self._progress.verdict(member, now)
         if stuck is None:
             stuck = self._progress.judge_newcomer(
-                member, now, lambda: self._can_go_on_without(peer), peer.hello.reentry_s
+                member, now, lambda: self._can_continue_without(peer), peer.hello.reentry_s
             )
         if stuck is None:
             stuck = leaving.judge_delay_of_leavers(
@@ -88,7 +88,7 @@ class StuckMembers:
             news += spare(self._registry, peer.hello.workers, stuck.reprieve_s)
         return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
-    def _can_go_on_without(self, newcomer: Peer) -> bool:
+    def _can_continue_without(self, newcomer: Peer) -> bool:
         """Return whether enough members remain to commit without this one, which is warming up."""
         members = self._state.quorums.member_ids
         peers = [

@@ -71,7 +71,7 @@ class JobEnd:
         if self._gone_at_most() < len(state.quorums.current.members):
             return False
         # At least one member must have said Goodbye while it held the weights. If all holders have
-        # failed instead, the job has not ended, and founding.py decides how it goes on.
+        # failed instead, the job has not ended, and founding.py decides how it continues.
         if not any(state.departed.values()):
             return False
         members = state.quorums.current.member_ids

@@ -102,7 +102,7 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
 
     To give a group like C time to connect, the lighthouse waits until `returns_due_at`, which is
     `return_timeout_s` after its start. The exception is a quorum whose members have all come as
-    strangers: none of them has gone on to a later quorum, so the lighthouse need not wait.
+    strangers: none of them has moved on to a later quorum, so the lighthouse need not wait.
     """
     if not state.has_lost_quorums or now >= state.returns_due_at:
         return False

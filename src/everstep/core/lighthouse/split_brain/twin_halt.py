@@ -1,8 +1,8 @@
 """Halts a job while a second one trains under its name (rule V13 of docs/internals/protocol.md).
 
 The second job, its twin, has a lighthouse of its own. The agents find it, and decide which of the
-two goes on (core/failover/twins.py). This file tells them how far our job has come, and whether the
-operator has kept it. The halt is a failure round whose Grant is held back, so nothing is lost.
+two continues (core/failover/twins.py). This file tells them how far our job has come, and whether
+the operator has kept it. The halt is a failure round whose Grant is held back, so nothing is lost.
 """
 
 from everstep.core.failover.messages import Course, Twin

@@ -1,7 +1,7 @@
 """Keeps a group that was restarted after a failure from training past the job's end.
 
 A group has *returned* if it has rejoined after a failure. Most scripts count their own steps, as in
-`for step in range(1000)`. That count restarts with the process, so a returned group would go on
+`for step in range(1000)`. That count restarts with the process, so a returned group would keep
 training alone after the others have finished.
 
 The members that started before the returned group know where the end is. Once all of them have

@@ -22,7 +22,7 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
 def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
-    A stuck process without a reprieve ends. Any other one goes on under a new incarnation.
+    A stuck process without a reprieve ends. Any other one continues under a new incarnation.
     """
     state.evict(member)
     if not state.roster.is_connected(member):

@@ -107,7 +107,7 @@ class Holders:
         if not is_marked:
             self.obsolete_branches = (*self.obsolete_branches, branch)[-OBSOLETE_KEPT_MAX:]
 
-    def go_on_from(self, branch: Branch) -> None:
+    def continue_from(self, branch: Branch) -> None:
         """Stop waiting for the missed groups, unless one is known to be on another branch."""
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)

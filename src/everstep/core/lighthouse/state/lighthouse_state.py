@@ -291,7 +291,7 @@ class JobState:
         self.leaving.clear()
 
     def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
-        """Let the job go on from the training state that some strangers hold.
+        """Let the job continue from the training state that some strangers hold.
 
         `branch` led to that state, and ends with `quorum`. The record forgets its own quorums, and
         continues `branch` instead, with `quorum` as the current quorum.
@@ -302,7 +302,7 @@ class JobState:
         self.suspicions.forget_stuck()
         hellos = [stranger.hello for stranger in self.holders.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        self.holders.go_on_from(branch)
+        self.holders.continue_from(branch)
 
     # ---- incarnations
 

@@ -12,7 +12,7 @@ heartbeat (`ask`), and that heartbeat decides (`verdict`).
 Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
 state or is in a section.
 
-If a newcomer keeps the others waiting for too long, they go on without it (`judge_newcomer`). It
+If a newcomer keeps the others waiting for too long, they continue without it (`judge_newcomer`). It
 joins again when it is done. So does a stuck member, unless its reprieve runs out first
 (core/hangs/reprieve.py).
 
@@ -46,7 +46,7 @@ SAME_START_S = 0.05
 
 
 class Stuck(msgspec.Struct, frozen=True):
-    """The verdict that the others are to go on without this member."""
+    """The verdict that the others are to continue without this member."""
 
     member: MemberId
     detail: str
@@ -105,7 +105,7 @@ class ProgressJudge:
         self._last_wait_began_at = 0.0
         # How long each member's most recent fetch of the training state took.
         self._recovery_s: dict[MemberId, float] = {}
-        # How often the others have gone on without each newcomer, by replica_id.
+        # How often the others have continued without each newcomer, by replica_id.
         self._times_left_out: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
@@ -228,11 +228,11 @@ class ProgressJudge:
         return kill_limit_s(self._wait_limit_s(laggard), self._kill_timeout_s)
 
     def judge_newcomer(
-        self, member: MemberId, now: float, can_go_on: Callable[[], bool], reentry_s: float = 0.0
+        self, member: MemberId, now: float, can_continue: Callable[[], bool], reentry_s: float = 0.0
     ) -> Stuck | None:
         """Judge after a heartbeat whether the others wait too long for this member's first steps.
 
-        `can_go_on` returns whether enough other members remain to commit without this one. To
+        `can_continue` returns whether enough other members remain to commit without this one. To
         leave it out and let it in again would cost them `reentry_s`.
         """
         laggard = self._laggards.get(member)
@@ -251,7 +251,7 @@ class ProgressJudge:
         times = self._times_left_out.get(member.replica_id, 0)
         limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times + reentry_s
         waited_s = now - self._awaited_since(laggard)
-        if waited_s < limit or not can_go_on():
+        if waited_s < limit or not can_continue():
             return None
         self._times_left_out[member.replica_id] = times + 1
         detail = (

@@ -126,7 +126,7 @@ class Quorums:
             del self.proposals[other]
         return self.current
 
-    def go_on_with(self, survivors: dict[MemberId, Member]) -> Quorum:
+    def continue_with(self, survivors: dict[MemberId, Member]) -> Quorum:
         """Make the survivors of a failure the current quorum, and return it. No proposal stays."""
         self.current = self._issue(survivors)
         self._count_groups(self.current)
