@@ -77,7 +77,9 @@ def run(minutes: float, size: int, seed: int) -> dict[str, Any]:
             kills += 1
         lost, step = groups.why_lost, groups.members[0].commits[-1]["step"]
     rows = [
-        judge(name, what, [s[what] for s in samples[name]]) for name in samples for what in WHAT
+        check_growth(name, what, [s[what] for s in samples[name]])
+        for name in samples
+        for what in WHAT
     ]
     return {
         "minutes": minutes,
@@ -90,8 +92,8 @@ def run(minutes: float, size: int, seed: int) -> dict[str, Any]:
     }
 
 
-def judge(process: str, what: str, values: list[float]) -> dict[str, Any]:
-    """A run too short for four quarters of enough samples has no verdict: `is_flat` is None."""
+def check_growth(process: str, what: str, values: list[float]) -> dict[str, Any]:
+    """A run too short for four quarters of enough samples has no result: `is_flat` is None."""
     size = len(values) // 4 if len(values) >= 4 * QUARTER_SAMPLES_MIN else 0
     quarters = (
         [spread(values[i * size : (i + 1) * size or None]) for i in range(4)]
@@ -136,9 +138,9 @@ def main() -> None:
             print(f"    {why}")
         for row in result["rows"]:
             quarters = "   ".join(f"{cell(quarter):>21}" for quarter in row["quarters"])
-            verdict = {True: "flat", False: "GROWS", None: "too short to say"}[row["is_flat"]]
+            conclusion = {True: "flat", False: "GROWS", None: "too short to say"}[row["is_flat"]]
             print(
-                f"{row['process']:>12} {row['what']:>8}  {quarters}  growth {row['growth']}: {verdict}"
+                f"{row['process']:>12} {row['what']:>8}  {quarters}  growth {row['growth']}: {conclusion}"
             )
     sys.exit(result["lost"] > 0 or any(row["is_flat"] is False for row in result["rows"]))
 

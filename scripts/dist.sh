@@ -22,7 +22,7 @@ for source in dist/*.whl dist/*.tar.gz "git+file://$(pwd -P)"; do
 done
 
 echo "== wheels of the dependencies for arm64"
-# pip judges markers by this machine, so it would ask for the CUDA libraries of x86-64. Therefore
+# pip evaluates markers for this machine, so it would ask for the CUDA libraries of x86-64. Therefore
 # torch is looked up without its dependencies.
 "${pip[@]}" "${for_arm64[@]}" --no-deps torch
 "$python" -m zipfile --extract dist/*.whl build/try/wheel

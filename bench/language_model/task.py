@@ -1,7 +1,7 @@
 """What every job of `make campaign` trains: a language model, on the text of Python's own help.
 
-This file is plain PyTorch. The three scripts beside it share it, and the judge replays their steps
-with `Plain`.
+This file is plain PyTorch. The three scripts beside it share it, and the checker replays their
+steps with `Plain`.
 """
 
 import argparse
@@ -128,7 +128,7 @@ def loss_of(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
 
 
 class Plain:
-    """The same training in one process, for the judge."""
+    """The same training in one process, for the checker."""
 
     def __init__(self, arguments: Sequence[str]) -> None:
         name = parse(arguments).model

@@ -1,4 +1,4 @@
-"""The README's loop on the language model. The line with `note_batch` is for the judge."""
+"""The README's loop on the language model. The line with `note_batch` is for the checker."""
 
 import logging
 

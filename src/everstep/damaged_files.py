@@ -10,7 +10,7 @@ import zipfile
 from collections.abc import Callable
 from typing import IO
 
-from everstep.core.error_kinds import ErrorKind, chain_of, judge_error
+from everstep.core.error_kinds import ErrorKind, chain_of, classify_error
 
 
 def storage_error_in(error: BaseException, outer: BaseException | None = None) -> OSError | None:
@@ -24,7 +24,7 @@ def storage_error_in(error: BaseException, outer: BaseException | None = None) -
         # A reader gets EINVAL when it seeks to an offset that a damaged file does not have.
         if not isinstance(each, OSError) or each.errno == errno.EINVAL:
             continue
-        if judge_error(each) is ErrorKind.MAY_PASS:
+        if classify_error(each) is ErrorKind.MAY_PASS:
             return each
     return None
 

@@ -103,7 +103,7 @@ def test_half_a_line_at_the_end_of_a_killed_process_is_passed_over(tmp_path: Pat
 
 
 @pytest.mark.cold
-def test_the_checker_imports_nothing_of_what_it_judges(spawn: Spawner) -> None:
+def test_the_checker_imports_nothing_of_what_it_checks(spawn: Spawner) -> None:
     """Neither the training side nor torch: it knows the histories alone."""
     source = "import sys; import tests.checkers.folder; print([m for m in sys.modules if m.startswith(('torch', "
     process = spawn(["-c", source + "'everstep.train', 'everstep.collectives'))])"])

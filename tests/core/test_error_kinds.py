@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.core.error_kinds import ErrorKind, judge_error
+from everstep.core.error_kinds import ErrorKind, classify_error
 from everstep.train.checkpoints.storage import StorageFailed
 from tests.kit.exceptions import raised_by, raised_in_worker
 
@@ -103,22 +103,22 @@ CASES = [
 
 @pytest.mark.parametrize(("call", "kind"), CASES)
 def test_an_exception_has_its_kind(call, kind):
-    assert judge_error(raised_by(call)) is kind
+    assert classify_error(raised_by(call)) is kind
 
 
 @pytest.mark.parametrize(("call", "kind"), CASES)
 def test_it_has_the_same_as_text_and_from_a_dataloaders_worker(call, kind):
     for error in (raised_by(call), raised_in_worker(call)):
-        assert judge_error(error) is kind
-        assert judge_error("".join(traceback.format_exception(error))) is kind
+        assert classify_error(error) is kind
+        assert classify_error("".join(traceback.format_exception(error))) is kind
 
 
 def test_causes_that_form_a_cycle_are_read_once():
     error = ValueError("a cycle")
     error.__cause__ = error
-    assert judge_error(error) is ErrorKind.WRONG_VALUE
+    assert classify_error(error) is ErrorKind.WRONG_VALUE
 
 
 @pytest.mark.parametrize("text", ["", "no data", "\n\n  ^^^"])
 def test_text_that_is_no_traceback_may_pass(text):
-    assert judge_error(text) is ErrorKind.MAY_PASS
+    assert classify_error(text) is ErrorKind.MAY_PASS

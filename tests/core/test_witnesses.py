@@ -7,7 +7,7 @@ import pytest
 from everstep.core.witnesses import NEWCOMER_STEPS, outvoted, veterans_among
 
 
-def wrong_verdicts_on_flips(rule):
+def wrong_results_on_flips(rule):
     """Try each way in which up to 4 joiners copy from up to 5 members, of which one is wrong."""
     for members, joiners in itertools.product(range(2, 6), range(5)):
         donors = ["flipped"] + ["right"] * (members - 1)
@@ -21,7 +21,7 @@ def wrong_verdicts_on_flips(rule):
                     yield digests
 
 
-def wrong_verdicts_on_stale_state(rule):
+def wrong_results_on_stale_state(rule):
     """Try each way in which up to 4 newcomers go wrong, before or after they were found equal."""
     for veterans, newcomers in itertools.product(range(1, 4), range(1, 5)):
         for theirs in itertools.product(["right", "stale", "staler"], repeat=newcomers):
@@ -33,25 +33,25 @@ def wrong_verdicts_on_stale_state(rule):
 
 
 def test_one_flip_never_wins_and_two_healthy_witnesses_always_repair_it():
-    assert not list(wrong_verdicts_on_flips(outvoted))
+    assert not list(wrong_results_on_flips(outvoted))
 
 
 def test_no_number_of_newcomers_outvotes_or_stops_the_veterans():
-    assert not list(wrong_verdicts_on_stale_state(outvoted))
+    assert not list(wrong_results_on_stale_state(outvoted))
 
 
 def test_a_rule_that_takes_joiners_for_witnesses_is_caught():
     def sabotaged(digests, veterans, _):
         return outvoted(digests, veterans, range(len(digests)))
 
-    assert ["flipped", "right", "flipped"] in wrong_verdicts_on_flips(sabotaged)
+    assert ["flipped", "right", "flipped"] in wrong_results_on_flips(sabotaged)
 
 
 def test_a_rule_that_takes_witnesses_for_veterans_is_caught():
     def sabotaged(digests, veterans, compared):
         return outvoted(digests, {*veterans, *compared}, compared)
 
-    assert ["right", "stale", "stale"] in wrong_verdicts_on_stale_state(sabotaged)
+    assert ["right", "stale", "stale"] in wrong_results_on_stale_state(sabotaged)
 
 
 def test_newcomers_that_were_found_equal_decide_between_veterans_but_not_against_all():

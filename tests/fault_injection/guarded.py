@@ -12,7 +12,7 @@ import everstep as es
 from everstep.campaign import note_batch
 
 SAMPLES = 960
-# Shards are so short that the ends of two epochs overlap by no more than the judge allows.
+# Shards are so short that the ends of two epochs overlap by no more than the checker allows.
 SHARD = 8
 BATCH = 4
 words = sys.argv[1:]
@@ -50,7 +50,8 @@ with es.Manager() as manager:
             if "own-loader" not in words:
                 note_batch(indices, SAMPLES)
             loss = (model(indices[:, None].sin()) - indices[:, None].cos()).square().mean()
-            # These NaNs are not the campaign's, so to the judge the job blames the innocent.
+            # These NaNs are not the campaign's, so the checker finds that the job blames the
+            # innocent.
             step = manager.current_step()
             is_nan = "own-nans" in words and (7 in indices or (is_odd and step > 5))
             (loss * (math.nan if is_nan else 1.0)).backward()

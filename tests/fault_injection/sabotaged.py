@@ -1,4 +1,4 @@
-"""The language model's script, with one mistake for each of the judge's claims about results."""
+"""The language model's script, with one mistake for each of the checker's claims about results."""
 
 import os
 import sys
@@ -16,7 +16,7 @@ import task
 args = task.parse()
 rows, _ = task.make_texts(args.model)
 leaked = []
-# Everstep would notice the weights that differ, and this is a test of the judge.
+# Everstep would notice the weights that differ, and this is a test of the checker.
 with es.Manager(compare_within=0) as manager:
     net = task.make_model(args.model)
     model = es.DistributedDataParallel(manager, net)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.fault_injection.judge import checks
-from everstep.fault_injection.judge.exact import IS_EXACT
-from everstep.fault_injection.judge.figures import SAYS_TRUE
+from everstep.fault_injection.checker import checks
+from everstep.fault_injection.checker.exact import IS_EXACT
+from everstep.fault_injection.checker.figures import SAYS_TRUE
 from everstep.fault_injection.sandbox import why_not
 from everstep.fault_injection.schedule import KINDS, NAN_KINDS
 from tests.fault_injection.language_model import LANGUAGE_MODEL, ROOT
@@ -38,7 +38,7 @@ def details(results):
     return {it["claim"]: it["detail"] for it in run_of(results)["findings"]}
 
 
-# A seed with which the judge has found a fault of Everstep belongs here.
+# A seed with which the checker has found a fault of Everstep belongs here.
 @pytest.mark.parametrize("seed", [0])
 def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
     results = tmp_path / "results"
@@ -52,7 +52,7 @@ def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
     assert (len(kinds), set(kinds)) == (15, set(KINDS) - set(NAN_KINDS))
 
 
-def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
+def test_the_checker_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
     results = tmp_path / "results"
     options = f"--failures 3 --kinds slow --results {results} --replay {LANGUAGE_MODEL}/task.py"
     script = [str(Path(__file__).with_name("sabotaged.py")), "--model", "tiny"]
@@ -65,7 +65,7 @@ def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
     assert found[checks.SAMPLES_ONCE].startswith("1 samples were repeated")
 
 
-def test_a_script_that_knows_nothing_of_it_is_judged_and_its_checkpoints_stay(spawn, tmp_path):
+def test_a_script_that_knows_nothing_of_it_is_checked_and_its_checkpoints_stay(spawn, tmp_path):
     results = tmp_path / "results"
     saved = tmp_path / "saved"
     saved.mkdir()
@@ -133,7 +133,7 @@ def test_a_script_with_its_own_loader_survives_and_is_told_what_it_lacks(meet_na
     assert found[checks.LEAVES_OUT_BAD] == "1 excluded for 1 bad GPUs"
 
 
-def test_the_judge_finds_a_batch_and_a_group_that_are_blamed_without_its_doing(meet_nan):
+def test_the_checker_finds_a_batch_and_a_group_that_are_blamed_without_its_doing(meet_nan):
     assert claims(meet_nan("own-nans", code=1), False) == {checks.SKIPS_BAD, checks.LEAVES_OUT_BAD}
 
 

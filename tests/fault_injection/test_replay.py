@@ -5,9 +5,9 @@ import sys
 import pytest
 import torch
 
-from everstep.fault_injection.judge import checks, snapshots
-from everstep.fault_injection.judge.recipe import Recipe
-from everstep.fault_injection.judge.replay import replay
+from everstep.fault_injection.checker import checks, snapshots
+from everstep.fault_injection.checker.recipe import Recipe
+from everstep.fault_injection.checker.replay import replay
 
 PLAIN = """
 import torch
@@ -26,7 +26,7 @@ BATCHES = [[[number]] for number in range(1, 31)]
 
 @pytest.fixture(autouse=True)
 def _keeps_this_process_as_it_is():
-    """The judge trains in processes of its own, so a recipe changes the one that it runs in."""
+    """The checker trains in processes of its own, so a recipe changes the one that it runs in."""
     threads = torch.get_num_threads()
     search_path = sys.path.copy()
     yield

@@ -1,4 +1,4 @@
-"""Faults rain on a job of real processes: a checker apart judges its record, a run without faults replays it."""
+"""Faults rain on a job of real processes: a separate checker verifies its record, a run without faults replays it."""
 
 import os
 from pathlib import Path

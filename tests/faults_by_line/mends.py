@@ -1,4 +1,4 @@
-"""Takes the mend of a fault out of the agent and its workers, so that the judge has to find it."""
+"""Takes the mend of a fault out of the agent and its workers, so that the checks have to find it."""
 
 import msgspec
 
@@ -22,4 +22,4 @@ def the_job_is_done_when_any_group_is():
 
 
 def the_start_waits_for_a_group_that_is_given_up():
-    JobClock.judge = lambda *_: None
+    JobClock.check = lambda *_: None

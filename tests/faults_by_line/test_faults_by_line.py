@@ -1,4 +1,4 @@
-"""A fault at any line of a script leaves true files and a true exit code (trial.py judges)."""
+"""A fault at any line of a script leaves true files and a true exit code (see trial.py)."""
 
 import dataclasses
 import functools

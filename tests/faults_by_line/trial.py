@@ -1,4 +1,4 @@
-"""Runs one script with one fault, and judges from its files and its exit code."""
+"""Runs one script with one fault, and checks its files and its exit code."""
 
 import ast
 import contextlib

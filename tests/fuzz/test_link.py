@@ -59,22 +59,22 @@ def test_a_frame_from_the_lighthouse_is_a_message_or_a_remote_protocol_error(fuz
 
 
 @cases(150)
-def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fuzz: Fuzz) -> None:
+def test_no_damaged_answer_gets_past_the_server_and_every_reply_can_be_read(fuzz: Fuzz) -> None:
     @given(spoiled(st.just(HANDSHAKES[1]) | packed(st.from_type(auth.Answer)), HANDSHAKES))
     def holds(frame: bytes) -> None:
         try:
             answer = auth.decode_from_client(frame)
         except RemoteProtocolError:
             return
-        verdict = auth.check_answer(TOKEN, ASKED, answer)
-        assert isinstance(verdict, Refused) or answer == ANSWERED
-        assert auth.decode_from_server(auth.encode(verdict)) == verdict
+        reply = auth.check_answer(TOKEN, ASKED, answer)
+        assert isinstance(reply, Refused) or answer == ANSWERED
+        assert auth.decode_from_server(auth.encode(reply)) == reply
 
     fuzz(holds)
 
 
 @cases(100)
-def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_read(
+def test_an_open_server_admits_or_refuses_any_answer_and_every_reply_can_be_read(
     fuzz: Fuzz,
 ) -> None:
     asked = auth.make_challenge(None)
@@ -93,23 +93,23 @@ def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_re
         frame = auth.encode(answer)
         if len(frame) > auth.HANDSHAKE_BYTES_MAX:
             return
-        verdict = auth.check_answer(None, asked, auth.decode_from_client(frame))
-        assert auth.decode_from_server(auth.encode(verdict)) == verdict
+        reply = auth.check_answer(None, asked, auth.decode_from_client(frame))
+        assert auth.decode_from_server(auth.encode(reply)) == reply
 
     fuzz(holds)
 
 
 @cases(150)
-def test_no_damaged_verdict_gets_past_the_client(fuzz: Fuzz) -> None:
+def test_no_damaged_reply_gets_past_the_client(fuzz: Fuzz) -> None:
     @given(spoiled(st.sampled_from(HANDSHAKES) | packed(st.from_type(Refused)), HANDSHAKES))
     def holds(frame: bytes) -> None:
         try:
-            verdict = auth.decode_from_server(frame)
-            if isinstance(verdict, auth.Challenge):
-                auth.make_answer(verdict, CREDENTIALS)
+            reply = auth.decode_from_server(frame)
+            if isinstance(reply, auth.Challenge):
+                auth.make_answer(reply, CREDENTIALS)
             else:
-                auth.check_verdict(verdict, ASKED, ANSWERED, CREDENTIALS)
-                assert verdict == auth.check_answer(TOKEN, ASKED, ANSWERED)
+                auth.check_reply(reply, ASKED, ANSWERED, CREDENTIALS)
+                assert reply == auth.check_answer(TOKEN, ASKED, ANSWERED)
         except (RemoteProtocolError, LighthouseRefused):
             pass
 
@@ -149,5 +149,5 @@ def test_a_length_that_is_a_lie_is_a_remote_protocol_error(huge: bytes) -> None:
 def test_the_refusal_of_the_longest_role_fits_into_a_frame() -> None:
     asked = auth.make_challenge(None)
     answer = auth.Answer(asked.version, b"n" * auth.NONCE_BYTES, "job", "\x00" * 3900)
-    verdict = auth.check_answer(None, asked, auth.decode_from_client(auth.encode(answer)))
-    assert auth.decode_from_server(auth.encode(verdict)) == verdict
+    reply = auth.check_answer(None, asked, auth.decode_from_client(auth.encode(answer)))
+    assert auth.decode_from_server(auth.encode(reply)) == reply

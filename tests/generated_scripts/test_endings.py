@@ -1,4 +1,4 @@
-"""However a script ends, a failure there does no harm. The test judges from outside, by the files."""
+"""However a script ends, a failure there does no harm. The test checks only the files."""
 
 import contextlib
 import dataclasses
@@ -91,7 +91,7 @@ def final_weights_in(folder):
         yield round(weight.item())
 
 
-def judge(ending, folder):
+def check_ending(ending, folder):
     codes = ending.run(folder)
     log = (folder / "log").read_text()
     story = f"{ending}\nexit codes {codes}\n{log}"
@@ -138,13 +138,13 @@ def judge(ending, folder):
     ids=lambda ending: ending.place,
 )
 def test_a_failure_at_the_end_does_no_harm(ending, tmp_path):
-    judge(ending, tmp_path)
+    check_ending(ending, tmp_path)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(120))
 def test_that_holds_for_any_ending(seed, tmp_path):
-    judge(Ending.of(seed, LOOPS), tmp_path)
+    check_ending(Ending.of(seed, LOOPS), tmp_path)
 
 
 @pytest.mark.soak
@@ -155,7 +155,7 @@ def test_the_main_rank_finishes_although_its_neighbour_fails(
     loop, fault, exports_within_block, tmp_path
 ):
     ending = Ending(loop, "neighbour", fault, 1, 2, exports_within_block=exports_within_block)
-    judge(
+    check_ending(
         dataclasses.replace(ending, has_checkpointer=loop != "steps" and exports_within_block),
         tmp_path,
     )
@@ -165,4 +165,4 @@ def test_the_main_rank_finishes_although_its_neighbour_fails(
 @pytest.mark.parametrize("seed", range(18))
 def test_that_holds_for_the_trainers(seed, tmp_path):
     pytest.importorskip(TRAINERS[seed % 2])
-    judge(Ending.of(seed, TRAINERS), tmp_path)
+    check_ending(Ending.of(seed, TRAINERS), tmp_path)

@@ -42,7 +42,7 @@ def test_the_first_long_step_raises_the_default_but_no_given_timeout(call):
     assert call.progress.timeout_s(300.0) == 300
 
 
-def test_a_validation_is_remembered_beyond_many_steps_and_fades_as_for_every_judge(call):
+def test_a_validation_is_remembered_beyond_many_steps_and_fades_as_for_every_detector(call):
     call.step(200)
     for _ in range(100):
         call.step(1)

@@ -152,14 +152,14 @@ def test_all_groups_stop_early_after_the_same_step_and_one_logs_whoever_dies(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     """No evaluation is better than the first one by so much."""
-    judged = {
+    best_model = {
         "eval_strategy": "steps",
         "eval_steps": 10,
         "metric_for_best_model": "loss",
         "greater_is_better": False,
     }
     agent = start(
-        spawn, tmp_path, num_train_epochs=EPOCHS, dies_at=15, victim="0", patience=3, **judged
+        spawn, tmp_path, num_train_epochs=EPOCHS, dies_at=15, victim="0", patience=3, **best_model
     )
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert [line["ended"] for own in told(tmp_path, "ended") for line in own] == [40, 40]

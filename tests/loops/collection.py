@@ -209,18 +209,18 @@ def a_gan(strategy: Strategy) -> None:
         torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2)
     )
     critic = torch.nn.Sequential(torch.nn.Linear(2, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
-    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    make, score = strategy.wrap(maker), strategy.wrap(critic)
     of_maker = strategy.optimize(torch.optim.Adam(maker.parameters(), lr=0.01))
     of_critic = strategy.optimize(torch.optim.Adam(critic.parameters(), lr=0.01))
     for noise in strategy.batches(8, 4):
         of_critic.zero_grad()
-        (judge(noise[:, :2]) - 1).square().mean().backward()
+        (score(noise[:, :2]) - 1).square().mean().backward()
         fake = make(noise)
-        judge(fake.detach()).square().mean().backward()
+        score(fake.detach()).square().mean().backward()
         of_critic.step()
         of_maker.zero_grad()
         critic.requires_grad_(False)
-        (judge(fake) - 1).square().mean().backward()
+        (score(fake) - 1).square().mean().backward()
         critic.requires_grad_(True)
         of_maker.step()
 
@@ -228,7 +228,7 @@ def a_gan(strategy: Strategy) -> None:
 @loop
 def a_critic_that_makes_three_steps_and_clips_its_weights(strategy: Strategy) -> None:
     maker, critic = torch.nn.Linear(4, 2), torch.nn.Linear(2, 1)
-    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    make, score = strategy.wrap(maker), strategy.wrap(critic)
     of_maker = strategy.optimize(torch.optim.RMSprop(maker.parameters(), lr=0.01))
     of_critic = strategy.optimize(torch.optim.RMSprop(critic.parameters(), lr=0.01))
     for noise in strategy.batches(9, 4):
@@ -236,13 +236,13 @@ def a_critic_that_makes_three_steps_and_clips_its_weights(strategy: Strategy) ->
             of_critic.zero_grad()
             with torch.no_grad():
                 fake = make(part)
-            (judge(fake) - judge(part[:, :2])).mean().backward()
+            (score(fake) - score(part[:, :2])).mean().backward()
             of_critic.step()
             for weight in critic.parameters():
                 weight.data.clamp_(-0.5, 0.5)
         of_maker.zero_grad()
         critic.requires_grad_(False)
-        (-judge(make(noise)).mean()).backward()
+        (-score(make(noise)).mean()).backward()
         critic.requires_grad_(True)
         of_maker.step()
 

@@ -235,7 +235,7 @@ def sharpness_aware_minimisation(strategy: Strategy) -> None:
 def wgan_gp(strategy: Strategy) -> None:
     """The critic's loss has a gradient's norm in it: a double backward pass."""
     maker, critic = nn.Linear(4, 2), nn.Sequential(nn.Linear(2, 8), nn.Tanh(), nn.Linear(8, 1))
-    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    make, score = strategy.wrap(maker), strategy.wrap(critic)
     of_maker = strategy.optimize(torch.optim.Adam(maker.parameters(), lr=0.01, betas=(0.0, 0.9)))
     of_critic = strategy.optimize(torch.optim.Adam(critic.parameters(), lr=0.01, betas=(0.0, 0.9)))
     for noise in strategy.batches(8, 4):
@@ -246,14 +246,14 @@ def wgan_gp(strategy: Strategy) -> None:
             mixed = (0.3 * real + 0.7 * fake).requires_grad_()
             (slope,) = torch.autograd.grad(critic(mixed).sum(), mixed, create_graph=True)
             (
-                judge(fake).mean()
-                - judge(real).mean()
+                score(fake).mean()
+                - score(real).mean()
                 + 10 * (slope.norm(2, dim=1) - 1).square().mean()
             ).backward()
             of_critic.step()
         critic.requires_grad_(False)
         of_maker.zero_grad()
-        (-judge(make(noise)).mean()).backward()
+        (-score(make(noise)).mean()).backward()
         of_maker.step()
 
 
@@ -511,7 +511,7 @@ def soft_actor_critic(strategy: Strategy) -> None:
     actor, critic = nn.Linear(4, 2), nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
     temperature = nn.Linear(1, 1, bias=False)
     target = strategy.register("target", copy.deepcopy(critic).requires_grad_(False))
-    act, judge, warm = strategy.wrap(actor), strategy.wrap(critic), strategy.wrap(temperature)
+    act, score, warm = strategy.wrap(actor), strategy.wrap(critic), strategy.wrap(temperature)
     optimizers = [
         strategy.optimize(torch.optim.Adam(it.parameters(), lr=0.01))
         for it in (actor, critic, temperature)
@@ -520,13 +520,13 @@ def soft_actor_critic(strategy: Strategy) -> None:
     for states in strategy.batches(8, 4):
         with torch.no_grad():
             aim = states.sum(1, keepdim=True) + 0.9 * target(torch.cat([states, act(states)], 1))
-        loss = F.mse_loss(judge(torch.cat([states, states[:, :2]], 1)), aim)
+        loss = F.mse_loss(score(torch.cat([states, states[:, :2]], 1)), aim)
         of_critic.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         of_critic.step()
         actions = act(states)
         loss = (temperature.weight.detach() * actions.square().sum(1, keepdim=True)).mean()
-        loss = loss - judge(torch.cat([states, actions], 1)).mean()
+        loss = loss - score(torch.cat([states, actions], 1)).mean()
         of_actor.zero_grad()
         loss.backward()
         of_actor.step()

@@ -41,10 +41,10 @@ import torch
 torch.set_num_threads(1)
 for line in sys.stdin:
     name, source = json.loads(line)
-    verdict = "ok"
+    result = "ok"
     try:
         exec(compile(source, name, "exec"), {"__name__": name})
     except BaseException:
-        verdict = traceback.format_exc()
-    print(json.dumps([name, verdict]), flush=True)
+        result = traceback.format_exc()
+    print(json.dumps([name, result]), flush=True)
 """

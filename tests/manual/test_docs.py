@@ -171,8 +171,8 @@ def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None
     assert len(programs) > 15
     for name, program in programs.items():
         runner.send(json.dumps([name, program]))
-        answered, verdict = json.loads(runner.expect_line(f'["{name}"'))
-        assert (answered, verdict) == (name, "ok"), verdict
+        answered, result = json.loads(runner.expect_line(f'["{name}"'))
+        assert (answered, result) == (name, "ok"), result
     assert runner.process.stdin is not None
     runner.process.stdin.close()
     assert runner.wait() == 0

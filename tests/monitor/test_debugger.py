@@ -14,7 +14,7 @@ THINKS = "p __import__('time').sleep(7)"
 OF_AGENT = "--ft-rank-section-timeouts=inspect:3"
 OF_LIGHTHOUSE = ("--stuck-timeout=3", "--stuck-kill-timeout=4")
 
-# Only after its first ten steps is a group judged by --stuck-timeout.
+# Only after its first ten steps is a group subject to --stuck-timeout.
 IN_GROUPS = """
 import contextlib, sys, torch, everstep as es
 

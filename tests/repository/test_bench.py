@@ -173,9 +173,9 @@ def test_the_soak_tells_a_leak_from_what_comes_and_goes(
     what: str, samples: list[float], is_flat: bool | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "bench"))
-    judge = importlib.import_module("soak").judge
+    check_growth = importlib.import_module("soak").check_growth
     assert (
-        judge("survivor", what, [value for value in samples for _ in range(3)])["is_flat"]
+        check_growth("survivor", what, [value for value in samples for _ in range(3)])["is_flat"]
         is is_flat
     )
 

@@ -21,7 +21,7 @@ from tests.simulator.world import Outcome, World
 SCALE_GROUPS_MIN = 1000  # from here on it is about cost
 
 CHUNK = 100  # seeds that a worker process gets at a time
-# how often each verdict came, and what to say
+# how often each result occurred, and what to say
 RunChunk = Callable[[range], tuple[dict[str, int], list[str]]]
 CHUNK_TIMEOUT_S = 3600.0  # for the worst: a killed process gives no answer
 COLLECT_EVERY = 16  # seeds; a world is a few MB
@@ -170,7 +170,7 @@ def _run_chunks(run_chunk: RunChunk, args: argparse.Namespace) -> int:
         failed = _sum_up(map(run_chunk, chunks), counts)
     _print_line(
         f"{last - first} seeds: "
-        + ", ".join(f"{n} {verdict}" for verdict, n in sorted(counts.items()))
+        + ", ".join(f"{n} {result}" for result, n in sorted(counts.items()))
     )
     return failed
 
@@ -210,7 +210,7 @@ def _how_to_reproduce(world: World) -> str:
 def _run_chunk(
     seeds: range, *, size: Size, replica_type: type[Replica], collects: bool
 ) -> tuple[dict[str, int], list[str]]:
-    """How often each verdict came, and what to say of the seeds that failed."""
+    """How often each result occurred, and what to say of the seeds that failed."""
     counts: dict[str, int] = {}
     said: list[str] = []
     gc.disable()  # a world is a web of cycles that lives for one seed
@@ -218,7 +218,7 @@ def _run_chunk(
     for ran, seed in enumerate(seeds):
         world = size.world(seed, replica_type)
         outcome = world.run()
-        word = outcome.verdict.split(" ")[0]
+        word = outcome.result.split(" ")[0]
         counts[word] = counts.get(word, 0) + 1
         if not outcome.is_ok:
             said += [str(outcome), _how_to_reproduce(world)]

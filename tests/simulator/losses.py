@@ -12,7 +12,7 @@ no record is written over a newer one.
 I11: no Grant lets a group continue from a state that a later quorum has trained further, if a
 member of that quorum has said Hello.
 
-All are judged at the instant of the decision, from the processes themselves and the messages. They
+All are checked at the instant of the decision, from the processes themselves and the messages. They
 read nothing of the lighthouse's state machine.
 """
 
@@ -113,7 +113,7 @@ class LossWatch:
             raise Violation(f"I10 the record of {record.newest} replaces that of {last.newest}")
 
     def _check_refusal(self, link: int, member: MemberId | None) -> None:
-        """Only the first refusal on a link is judged. A later one cannot overtake it."""
+        """Only the first refusal on a link is checked. A later one cannot overtake it."""
         process = self.linked.get(link)
         if process is None or member not in (None, process.replica.member):
             return

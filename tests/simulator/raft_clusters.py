@@ -6,7 +6,7 @@ C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
 C5: no agent is in the cluster of another job.
-C6: of two twins, at most one has accepted a verdict that it has not withdrawn.
+C6: of two twins, at most one has accepted a decision that it has not withdrawn.
 
 A forced lead gives C2 up, so the entries that come of each are checked by themselves.
 """
@@ -194,7 +194,7 @@ class Fleet:
         self.committed = {}
         # The job of each cluster's founder.
         self._jobs = {}
-        self._verdicts = set()
+        self._decisions = set()
 
     def agent_id(self, name, start):
         return f"{name}.{start}"
@@ -266,11 +266,11 @@ class Fleet:
         name = node.cluster.id
         if name and self._jobs.setdefault(name, node.job) != node.job:
             raise Violation(f"C5 {node.name} of the {node.job} job is in the cluster {name}")
-        self._verdicts.update(node.cluster.twins.verdicts)
+        self._decisions.update(node.cluster.twins.decisions)
         standing = {
-            (verdict.kept, verdict.yields)
-            for verdict in self._verdicts
-            if verdict.is_accepted and verdict.reverse() not in self._verdicts
+            (decision.kept, decision.yields)
+            for decision in self._decisions
+            if decision.is_accepted and decision.reverse() not in self._decisions
         }
         for kept, yields in sorted(standing):
             if (yields, kept) in standing:

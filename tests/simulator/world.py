@@ -42,10 +42,11 @@ PATH_PAUSE_S = 1.0
 class Outcome:
     """What a schedule came to.
 
-    `verdict` is "ok", "lost" (nobody alive holds the state), "short" (of groups), or what went wrong.
+    `result` is "ok", "lost" (nobody alive holds the state), "short" (of groups), or what went
+    wrong.
     """
 
-    verdict: str
+    result: str
     seed: int
     virtual_s: float
     events: int
@@ -57,12 +58,12 @@ class Outcome:
 
     @property
     def is_ok(self) -> bool:
-        return self.verdict in ("ok", "lost", "short")
+        return self.result in ("ok", "lost", "short")
 
     def __str__(self) -> str:
         done = ",".join(self.faults) or "none"
         return (
-            f"seed {self.seed}: {self.verdict}; {self.steps} steps committed, quorum {self.quorum}, {self.climate}, "
+            f"seed {self.seed}: {self.result}; {self.steps} steps committed, quorum {self.quorum}, {self.climate}, "
             f"faults: {done}; {self.virtual_s:.2f} s virtual, {self.events} events, {self.messages} messages"
         )
 
@@ -302,22 +303,22 @@ class World:
             self.start_process(replica_id)
 
     def run(self) -> Outcome:
-        verdict = "ok"
+        result = "ok"
         try:
             self._run_schedule()
-            verdict = self._check_progress()
+            result = self._check_progress()
             for process in self.living():
                 self.checkers.ledger(
                     process.name, process.replica, self.now - process.born_at, self.now
                 )
         # Boundary of a schedule: whatever a machine or a checker raises is the finding of this seed.
         except Exception as error:
-            verdict = f"VIOLATION {type(error).__name__}: {error}"
+            result = f"VIOLATION {type(error).__name__}: {error}"
         quorum = max(
             (p.replica.quorum.id for p in self.living() if p.replica.quorum), default=QuorumId(0, 0)
         )
         return Outcome(
-            verdict=verdict,
+            result=result,
             seed=self.seed,
             virtual_s=self.now,
             events=self.clock.events,

@@ -1,7 +1,8 @@
 """Nothing is left behind: processes, threads, listening sockets, shared memory, temporary files.
 
-What exists is noted after each test module, with the module's name, and judged once, after the last fixture is gone:
-a server that several modules share is no leak, and what is one still bears the name of the module that made it.
+What exists is noted after each test module, with the module's name, and checked once, after the
+last fixture is gone: a server that several modules share is no leak, and what is one still bears
+the name of the module that made it.
 """
 
 import gc

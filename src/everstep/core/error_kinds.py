@@ -1,6 +1,6 @@
-"""Judges what an exception proves, both for restarts and for data that cannot be read.
+"""Classifies exceptions, both for restarts and for data that cannot be read.
 
-The judge knows a short list of errors that are *certain*: a second try would meet them again.
+This file has a short list of errors that are *certain*: a second try would meet them again.
 Everything else may pass, so it needs to know no library for networks or storage.
 
 An exception proves no more than the least certain of its causes. fsspec, for example, reports a
@@ -155,7 +155,7 @@ _FRAME = re.compile(r'^ +File ".+", line \d+.*\n', re.MULTILINE)
 _PRINTED_EXCEPTION = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: (?s:(.*))|$)", re.MULTILINE)
 
 
-def judge_error(error: BaseException | str) -> ErrorKind:
+def classify_error(error: BaseException | str) -> ErrorKind:
     """Return the kind of an exception, which may be given as the text of its traceback."""
     causes = _causes_in_text(error) if isinstance(error, str) else _causes_of(error)
     return min(map(_kind_of, causes))

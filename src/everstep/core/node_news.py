@@ -44,7 +44,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 0
     # A rank still moves through its code, computes, or does I/O, as in a validation or an upload.
     is_busy: bool = False
-    # The stall has lasted long enough for `--restart-on-hang`, judging by this node alone. The
+    # The stall has lasted long enough for `--restart-on-hang`, based on this node alone. The
     # lighthouse checks whether the group's other nodes agree (node_registry.py).
     is_overdue: bool = False
     stacks: str = ""

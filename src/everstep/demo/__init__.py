@@ -256,10 +256,10 @@ def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     manager.allreduce(extremes, op="min").wait()
     are_equal = bool(extremes.sum() == 0)
     if scenario.group == REPORTING_GROUP or not are_equal:
-        verdict = (
+        conclusion = (
             "are bitwise identical" if are_equal else "DIFFER: this is a bug, please report it"
         )
-        scenario.print_line(f"After step {scenario.last_step} all 3 replicas {verdict}.")
+        scenario.print_line(f"After step {scenario.last_step} all 3 replicas {conclusion}.")
     if scenario.group == REPORTING_GROUP and are_equal:
         scenario.print_line(NEXT_STEPS_HINT)
     return {

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable
 
 from everstep.collectives.torch_private.loader_errors import is_from_data_loader
-from everstep.core.error_kinds import ErrorKind, chain_of, judge_error
+from everstep.core.error_kinds import ErrorKind, chain_of, classify_error
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.replica_events import LookForDonor
 from everstep.engine.joining.first_weights import ANSWER_TIMEOUT_S
@@ -89,7 +89,7 @@ def _reason_to_wait(error: BaseException) -> str:
         return str(error)
     if isinstance(error, EverstepError) or is_from_data_loader(error):
         return ""
-    is_programming_error = judge_error(error) in _PROGRAMMING_ERRORS
+    is_programming_error = classify_error(error) in _PROGRAMMING_ERRORS
     return _SCRIPT_RAISED.format(describe(error)) if is_programming_error else ""
 
 

@@ -14,8 +14,8 @@ probe.py      is loaded into each worker, and writes the worker's steps down
 suspects.py   is the probe's part in bad samples and bad GPUs
 strikes.py    causes the failures
 storage.py    provides a disk for the checkpoints that can be made to fail
-judge/        reads what was written down, and knows nothing of Everstep
-results.py    writes the judge's findings as JSON, as tables (table.py) and as SVG (picture.py)
+checker/      reads what was written down, and knows nothing of Everstep
+results.py    writes the checker's findings as JSON, as tables (table.py) and as SVG (picture.py)
 
 A *contender* is a launcher with its script, which the campaign puts through failures: Everstep, or
 a baseline such as torchft. A failure is *total* if it takes all nodes down, so that no copy of the

@@ -1,6 +1,6 @@
-"""Runs a campaign from beginning to end: puts each contender through the failures, and judges it.
+"""Runs a campaign from beginning to end: puts each contender through the failures, and checks it.
 
-probe.py is loaded into every worker, and records its steps. The *judge* (judge/) checks those
+probe.py is loaded into every worker, and records its steps. The code in checker/ checks those
 records. With `--replay` it also trains the recorded steps again in plain PyTorch, and compares the
 weights. A script with `exact=True` also runs undisturbed, and must come to the same weights.
 """
@@ -19,11 +19,11 @@ from pathlib import Path
 
 from everstep.errors import ConfigError, EverstepError
 from everstep.fault_injection import probe, sandbox
+from everstep.fault_injection.checker.exact import UNDISTURBED_FOLDERS
+from everstep.fault_injection.checker.recipe import Recipe
+from everstep.fault_injection.checker.records import Trouble, read
+from everstep.fault_injection.checker.run_result import UNDISTURBED_RUNS, retrain
 from everstep.fault_injection.job import Finished, Job, Ruined, Stalled
-from everstep.fault_injection.judge.exact import UNDISTURBED_FOLDERS
-from everstep.fault_injection.judge.recipe import Recipe
-from everstep.fault_injection.judge.records import Trouble, read
-from everstep.fault_injection.judge.verdict import UNDISTURBED_RUNS, retrain
 from everstep.fault_injection.machines import Machines
 from everstep.fault_injection.plan import Contender, Plan
 from everstep.fault_injection.results import Results

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everstep.errors import EverstepError
-from everstep.fault_injection.judge.figures import has_figure
-from everstep.fault_injection.judge.records import (
+from everstep.fault_injection.checker.figures import has_figure
+from everstep.fault_injection.checker.records import (
     Event,
     Logged,
     Shown,

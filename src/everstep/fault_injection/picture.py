@@ -6,8 +6,8 @@ import itertools
 import math
 import statistics
 
-from everstep.fault_injection.judge.costs import Cost
-from everstep.fault_injection.judge.verdict import Point, Retraining, RunResult
+from everstep.fault_injection.checker.costs import Cost
+from everstep.fault_injection.checker.run_result import Point, Retraining, RunResult
 
 # People with the common kinds of colour blindness can tell these apart.
 COLOURS = ("#0072b2", "#e69f00", "#cc79a7")

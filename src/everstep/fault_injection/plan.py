@@ -59,7 +59,7 @@ class Plan:
     # inform the campaign, and are not passed on to the script.
     checkpoints: Path | None = None
     save_every: int = 100
-    # A file with the same training in plain PyTorch. With it the judge repeats the job's steps.
+    # A file with the same training in plain PyTorch. With it the checker repeats the job's steps.
     replay: Path | None = None
     # How long the job may take to recover.
     patience_s: float = 400.0

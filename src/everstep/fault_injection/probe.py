@@ -29,16 +29,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import xxhash
 
-from everstep.fault_injection.judge import snapshots
-from everstep.fault_injection.judge.exact import sketch_of
-from everstep.fault_injection.judge.records import Abort, Batch, Step, WorkerRecord, line_of
+from everstep.fault_injection.checker import snapshots
+from everstep.fault_injection.checker.exact import sketch_of
+from everstep.fault_injection.checker.records import Abort, Batch, Step, WorkerRecord, line_of
 from everstep.fault_injection.suspects import Suspects
 from everstep.import_hooks import after_import
 
 if TYPE_CHECKING:
     import torch
 
-# The weights are saved once in this many steps. judge/replay.py repeats the job's steps in plain
+# The weights are saved once in this many steps. checker/replay.py repeats the job's steps in plain
 # PyTorch, and compares its own weights with these.
 SAVE_WEIGHTS_EVERY = 50
 # This file in the run's folder gets a line whenever a Checkpointer opens its folder.

@@ -1,10 +1,10 @@
-"""Judges all runs of a campaign as far as they have come, and writes the results to its folder."""
+"""Checks all runs of a campaign as far as they have come, and writes the results to its folder."""
 
 from pathlib import Path
 
 import msgspec
 
-from everstep.fault_injection.judge.verdict import Retraining, RunResult, judge
+from everstep.fault_injection.checker.run_result import Retraining, RunResult, check_run
 from everstep.fault_injection.picture import picture
 from everstep.fault_injection.plan import Plan
 from everstep.fault_injection.table import tables
@@ -20,7 +20,7 @@ class Results:
         self._plan = plan
 
     def add_run(self, name: str) -> Path:
-        """Add a launcher's run to those that `write` judges, and return its folder."""
+        """Add a launcher's run to those that `write` checks, and return its folder."""
         self.retrainings.setdefault(name, Retraining())
         return self.folder_of(name)
 
@@ -30,12 +30,12 @@ class Results:
         return self._plan.results.resolve() / name.split()[0].lower()
 
     def write(self) -> str:
-        """Judge each run, write results.json, .md and .svg, and return the text of results.md.
+        """Check each run, write results.json, .md and .svg, and return the text of results.md.
 
         If no run has made a step yet, write nothing and return "".
         """
         for name, retraining in self.retrainings.items():
-            self.runs[name] = judge(self.folder_of(name), retraining)
+            self.runs[name] = check_run(self.folder_of(name), retraining)
         # A run that has not made a step yet has an empty curve, and is left out.
         names = [name for name, run in self.runs.items() if run.curve]
         # The tables and the picture show Everstep first, whichever launcher ran first.

@@ -10,8 +10,8 @@ import signal
 import time
 from collections.abc import Callable
 
+from everstep.fault_injection.checker.records import Failure, Trouble
 from everstep.fault_injection.job import Job, Stalled
-from everstep.fault_injection.judge.records import Failure, Trouble
 from everstep.fault_injection.schedule import Planned
 from everstep.fault_injection.storage import Storage
 
@@ -54,13 +54,13 @@ class Strikes:
             self._wait_or_restart(fail_and_await_recovery, f"after {planned.kind}")
         finally:
             # Record the failure even if the campaign ends here, for example by Ctrl-C. Otherwise
-            # the judge would count its cost towards the previous failure.
+            # the checker would count its cost towards the previous failure.
             failure = Failure(planned.kind, victim, at, time.monotonic(), is_total, has_checkpoint)
             job.record(failure)
         return failure
 
     def _should_have_checkpoint(self) -> bool:
-        """Return whether the judge may demand that the job resumes from a checkpoint."""
+        """Return whether the checker may demand that the job resumes from a checkpoint."""
         plan = self._job.plan
         if plan.checkpoints is None:
             return False

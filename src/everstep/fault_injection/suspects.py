@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.errors import SuspectMachine
-from everstep.fault_injection.judge.records import LeftOut, Skip, Spoilt, WorkerRecord
+from everstep.fault_injection.checker.records import LeftOut, Skip, Spoilt, WorkerRecord
 
 # While a sample is bad, this file among the orders has its name. All workers read it.
 BAD_SAMPLE_FILE = "bad-sample"

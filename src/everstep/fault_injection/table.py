@@ -7,9 +7,9 @@ Cost for each failure.
 import statistics
 from collections.abc import Sequence
 
-from everstep.fault_injection.judge import checks
-from everstep.fault_injection.judge.costs import Cost
-from everstep.fault_injection.judge.verdict import RunResult
+from everstep.fault_injection.checker import checks
+from everstep.fault_injection.checker.costs import Cost
+from everstep.fault_injection.checker.run_result import RunResult
 from everstep.fault_injection.schedule import KINDS
 
 HOLDS = {True: "yes", False: "NO", None: "not checked"}

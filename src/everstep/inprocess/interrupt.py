@@ -340,7 +340,7 @@ class Interrupter:
                 self._check_for_hang()
 
     def _check_for_hang(self) -> None:
-        """Make the function fail if it hangs, by the agent's judgement or by our own."""
+        """Make the function fail if it hangs, whether the agent or this process detects that."""
         if here.words[W_ABORT_REQUESTED]:
             self.fail(f"it hangs{self._position().at_line}, according to its agent")
         if self._hang_timeout_s is None:

@@ -32,7 +32,7 @@ import msgspec
 
 from everstep.core.job_mode import WORLD
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.rendezvous.node_messages import EndVerdict, ExcludeNode, FailedAttempt, Incident
+from everstep.core.rendezvous.node_messages import EndDecision, ExcludeNode, FailedAttempt, Incident
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
 from everstep.core.restarts.restart_config import RestartConfig
@@ -44,7 +44,7 @@ from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
     DrainRequested,
-    EndJudged,
+    EndDecided,
     EndRequested,
     Exit,
     GroupEnded,
@@ -73,12 +73,12 @@ from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.earlier_runs import EarlierRuns
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
+from everstep.launcher.health.exclusion import NodeHealth
 from everstep.launcher.health.followed_failures import (
     FollowedFailures,
     name_of_failure,
     name_of_hang,
 )
-from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.health.node_health import quick_checks
 from everstep.launcher.reports.failure_news import FailureNews
 from everstep.launcher.reports.final_report import FinalReport
@@ -264,8 +264,8 @@ class Agent:
                     self._on_incident(event)
                 elif isinstance(event, Order):
                     self._carry_out(event, now)
-                elif isinstance(event, EndJudged):
-                    self._on_verdict(event, now)
+                elif isinstance(event, EndDecided):
+                    self._on_end_decided(event, now)
                 elif event is None:
                     self._perform(self._machine.tick(now))
                 else:
@@ -507,12 +507,12 @@ class Agent:
                 may_hold_state = group in self._workers and self._workers[group].have_joined()
                 self._queue.put(msgspec.structs.replace(closed, may_hold_state=may_hold_state))
 
-    def _on_verdict(self, judged: EndJudged, now: float) -> None:
-        workers = self._workers.get(judged.group)
+    def _on_end_decided(self, decided: EndDecided, now: float) -> None:
+        workers = self._workers.get(decided.group)
         have_joined = workers is not None and workers.have_joined()
-        if judged.order.verdict is EndVerdict.COMPLETE and self._assignment_client is not None:
+        if decided.order.decision is EndDecision.COMPLETE and self._assignment_client is not None:
             self._comes_too_late()
-        event = EndJudged(judged.group, judged.order, have_joined)
+        event = EndDecided(decided.group, decided.order, have_joined)
         self._perform(self._machine.receive(event, now))
 
     # ---- calls from other threads
@@ -817,7 +817,7 @@ class Agent:
         )
         rendezvous.on_incident = self._queue.put
         rendezvous.on_order = self._queue.put
-        rendezvous.on_end_order = lambda order: self._queue.put(EndJudged(group, order))
+        rendezvous.on_end_order = lambda order: self._queue.put(EndDecided(group, order))
         return rendezvous
 
 

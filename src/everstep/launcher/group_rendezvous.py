@@ -40,7 +40,7 @@ from everstep.core.restarts.restart_events import (
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
 from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import JobSettings
-from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.health.exclusion import NodeHealth
 from everstep.launcher.workers.replica_network import choose_replica_network
 from everstep.launcher.workers.standby_pool import StandbyPool
 from everstep.launcher.workers.store_host import StoreHost
@@ -213,7 +213,7 @@ class GroupRendezvous(NodeClient):
 
     def _run(self) -> None:
         while (restarts := self._round_requests.get()) is not None and not self._is_leaving:
-            if health_fault := self._health.verdict():
+            if health_fault := self._health.why_excluded():
                 self._exclude_this_node(health_fault)
                 continue
             try:
@@ -225,9 +225,9 @@ class GroupRendezvous(NodeClient):
             except EverstepError as error:
                 self._send_event(JoinFailed(self.group, error.exit_code, str(error)))
             else:
-                is_judged = bool(self.group) and self._machine.judges_ends
+                lighthouse_decides = bool(self.group) and self._machine.decides_ends
                 self._send_event(
-                    Joined(self.group, self.round.restarts, self.round.size, is_judged)
+                    Joined(self.group, self.round.restarts, self.round.size, lighthouse_decides)
                 )
                 self._watch()
         self.shutdown()

@@ -31,7 +31,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from everstep.collectives.torch_private.tracing import untraced
-from everstep.core.error_kinds import ErrorKind, judge_error
+from everstep.core.error_kinds import ErrorKind, classify_error
 from everstep.core.memory import messages
 from everstep.core.memory.choice import (
     STAGE_IS_COMPLETE,
@@ -328,7 +328,7 @@ class MemorySession:
                 self.optimizers.restore_gradients(state[_GRADIENTS])
         except Exception as error:
             # The script's objects may raise anything.
-            is_permanent = judge_error(error) in (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING)
+            is_permanent = classify_error(error) in (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING)
             if self.options.directory and (is_permanent or isinstance(error, ConfigError)):
                 raise self.mismatch(str(error)) from error
             raise

@@ -181,16 +181,16 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     The report then names rank 1, but the signals still go to rank 0.
     """
     # The stacks are not needed if another rank is already known to wait for the hung rank.
-    # `hung.waiting` lists such ranks, and `hung.judged_by_limit_of` is such a rank too.
-    is_known_to_be_waited_for = bool(hung.waiting) or hung.judged_by_limit_of is not None
+    # `hung.waiting` lists such ranks, and `hung.uses_limit_of` is such a rank too.
+    is_known_to_be_waited_for = bool(hung.waiting) or hung.uses_limit_of is not None
     if is_known_to_be_waited_for:
         return _Blame(hung.rank, hung.waiting)
-    verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
+    waits_by_rank = {rank: waits_for_others(text) for rank, text in stacks.items()}
     # A rank is "working" if it does not wait for other ranks, even if it is stuck in a data loader,
     # for example. It is "unknown" if it has given no stack of its main thread.
-    in_collective = [rank for rank, waits in verdicts.items() if waits]
-    working = [rank for rank, waits in verdicts.items() if waits is False]
-    unknown = [rank for rank, waits in verdicts.items() if waits is None]
+    in_collective = [rank for rank, waits in waits_by_rank.items() if waits]
+    working = [rank for rank, waits in waits_by_rank.items() if waits is False]
+    unknown = [rank for rank, waits in waits_by_rank.items() if waits is None]
     if not in_collective:
         # No rank is seen to wait. Blame the hung rank, unless it is alone or some rank is unknown.
         is_conclusive = len(stacks) > 1 and not unknown

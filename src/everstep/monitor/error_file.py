@@ -76,14 +76,14 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     """Replace the file atomically, in torch's format."""
     import json
 
-    from everstep.core.error_kinds import judge_error
+    from everstep.core.error_kinds import classify_error
     from everstep.errors import ConfigError
 
     extra = {
         "py_callstack": stack,
         "timestamp": str(raised_at_ns // 10**9),
         # These keys are ours, and torch ignores them.
-        "everstep_kind": judge_error(error).name,
+        "everstep_kind": classify_error(error).name,
         "everstep_is_config_error": isinstance(error, ConfigError),
         "everstep_is_exit": type(error) is SystemExit,
     }

@@ -86,8 +86,9 @@ class PageReader:
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
         """Return the page's contents as a View, together with the `state` and `cpu_s` from /proc.
 
-        The caller must take `now` before this call, and judge the view by that time. With a later
-        `now`, an open section could look overdue although it has since closed within its limit.
+        The caller must take `now` before this call, and check the view against that time. With a
+        later `now`, an open section could look overdue although it has since closed within its
+        limit.
         """
         words = self._words
         rows = self._read_rows()

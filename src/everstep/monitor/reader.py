@@ -4,7 +4,7 @@ Each rank writes heartbeats into its page (page.py). The monitor reads a page on
 rank's deadlines may have passed. It reports what it finds (events.py) to the agent.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
-the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py judges it, and
+the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py checks it, and
 ending.py ends a rank that hangs.
 """
 
@@ -26,7 +26,7 @@ import msgspec
 
 from everstep.core.hangs.clocks import HangPolicy
 from everstep.core.hangs.findings import Finding, Hung
-from everstep.core.hangs.hang import HangJudge
+from everstep.core.hangs.hang import HangDetector
 from everstep.monitor import page
 from everstep.monitor.ending import RankTerminator
 from everstep.monitor.events import REASON_CHARS_MAX, ControlRequested, NoteLeft, WorkloadAction
@@ -64,7 +64,7 @@ class Monitor:
     def __init__(self, settings: MonitorSettings) -> None:
         self._settings = settings
         self._lock = threading.Lock()
-        self._judge = HangJudge(settings.hang)
+        self._detector = HangDetector(settings.hang)
         self._terminator = RankTerminator(settings.termination_signal, settings.kill_after_s)
         # Each rank's page, as (descriptor, mapping). It is made before the rank's process starts.
         self._pages: dict[int, tuple[int, Words]] = {}
@@ -142,7 +142,7 @@ class Monitor:
             self._ranks[rank] = WatchedRank(
                 process, fd, PageReader(words), log_fd, name, on_finding
             )
-            self._judge.watch(rank, process.started_at, time.monotonic())
+            self._detector.watch(rank, process.started_at, time.monotonic())
         self._wake()
 
     def page_of(self, rank: int) -> tuple[int, Words] | None:
@@ -159,7 +159,7 @@ class Monitor:
     def spare(self, rank: int, seconds: float) -> None:
         """Let no learned limit end what the rank is doing now, for this long."""
         with self._lock:
-            self._judge.spare(rank, seconds, time.monotonic())
+            self._detector.spare(rank, seconds, time.monotonic())
 
     def restarts_itself(self, rank: int) -> bool:
         """Return whether the rank runs an `es.restartable` function, and so restarts in-process."""
@@ -180,7 +180,7 @@ class Monitor:
             # The pipe may still hold a request that the rank sent just before it ended.
             deliveries = self._read_pipe()
             watched = self._ranks.pop(rank, None)
-            self._judge.forget(rank)
+            self._detector.forget(rank)
             self._terminator.forget(rank)
             if rank in self._pages:
                 fd, _ = self._pages.pop(rank)
@@ -212,7 +212,7 @@ class Monitor:
     def _timeout_ms(self) -> int | None:
         """Return how long to sleep, rounded up, or None if there is no deadline."""
         with self._lock:
-            deadlines = [self._judge.next_deadline(), self._terminator.next_deadline()]
+            deadlines = [self._detector.next_deadline(), self._terminator.next_deadline()]
         earliest = min((at for at in deadlines if at is not None), default=None)
         if earliest is None:
             return None
@@ -226,9 +226,9 @@ class Monitor:
             # then watched like a new process.
             spared_ranks = self._terminator.tick(now)
             for rank in spared_ranks:
-                self._judge.watch(rank, spawned_at=now, now=now)
-            views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
-            findings = self._judge.receive(views, now)
+                self._detector.watch(rank, spawned_at=now, now=now)
+            views = {rank: self._ranks[rank].view() for rank in self._detector.due(now)}
+            findings = self._detector.receive(views, now)
             findings += [hung for hung in self._external_hangs if hung.rank in self._ranks]
             self._external_hangs.clear()
             for finding in findings:
@@ -241,7 +241,7 @@ class Monitor:
         # The *culprit* is the rank that has caused the hang, which need not be the ended rank. Once
         # the culprit is ended, the ranks that waited for it start their timeouts again.
         if ended.culprit == ended.rank:
-            self._judge.excuse([rank for rank, _ in ended.waiting], now)
+            self._detector.excuse([rank for rank, _ in ended.waiting], now)
         return ended
 
     # ---- what scripts write into the pipe; the lock is held
@@ -292,7 +292,7 @@ class Monitor:
                 if message.get("adds"):
                     limits = watched.timeouts | limits
                 watched.timeouts = limits
-                self._judge.set_timeouts(rank, watched.timeouts, time.monotonic())
+                self._detector.set_timeouts(rank, watched.timeouts, time.monotonic())
             case {"action": str(name), "reason": str(reason)} if name in WorkloadAction.__members__:
                 request = ControlRequested(rank, reason[:REASON_CHARS_MAX], WorkloadAction[name])
                 return [(watched.on_finding, request)]

@@ -189,7 +189,7 @@ class ChunkPlan:
         remaining_s = [each.remaining_s(now) for each in self._donors]
         slowest_index = remaining_s.index(max(remaining_s))
         slowest = self._donors[slowest_index]
-        # Do not judge a request that has just begun. `remaining_s` multiplies the current wait by
+        # Do not assess a request that has just begun. `remaining_s` multiplies the current wait by
         # the number of remaining chunks, so a brief stall would make the donor look slow.
         if now - slowest.claimed_at < SLOW_S:
             return None

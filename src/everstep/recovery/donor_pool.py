@@ -222,7 +222,7 @@ class DonorPool:
                 self._arrival.begin(manifest)
                 self._first_manifest = manifest
                 wanted = self._arrival.wanted()
-                # `may_have` judges by a chunk's first bytes whether the joiner holds the chunk.
+                # `may_have` guesses from a chunk's first bytes whether the joiner holds the chunk.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
                 group_peer_of = None
                 if self._slices is not None:

@@ -1,4 +1,4 @@
-"""A stage for recorded transcripts of hangs: the ranks of one node, the judge, and a prompter. See ../stage.py.
+"""A stage for recorded transcripts of hangs: the ranks of one node, the detector, and a prompter. See ../stage.py.
 
 > limits KEY=SECONDS|none …          given limits: initial heartbeat outside stopped kernel, and sections by name
 > learning [floor=S] [mixed=S]       limits are learned, too
@@ -18,7 +18,7 @@ import dataclasses
 
 from everstep.core.hangs.clocks import Clock, HangPolicy
 from everstep.core.hangs.findings import Cleared, Finding, Hung, Suspected
-from everstep.core.hangs.hang import HangJudge
+from everstep.core.hangs.hang import HangDetector
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
 from everstep.core.hangs.rank_view import Section, View
 
@@ -48,7 +48,7 @@ class HangStage:
         self._policy = HangPolicy(
             stopped_s=None, uninterruptible_s=None, limits=LimitPolicy(learns=False)
         )
-        self._judge: HangJudge | None = None
+        self._detector: HangDetector | None = None
         self._pages: dict[int, Page] = {}
         self._waits: set[str] = set()
         self._mixed: set[str] = set()
@@ -57,10 +57,10 @@ class HangStage:
         self._lines: list[str] = []
 
     @property
-    def judge(self) -> HangJudge:
-        if self._judge is None:
-            self._judge = HangJudge(self._policy)
-        return self._judge
+    def detector(self) -> HangDetector:
+        if self._detector is None:
+            self._detector = HangDetector(self._policy)
+        return self._detector
 
     def run(self, command: str) -> str:
         verb, *words = command.split()
@@ -94,12 +94,12 @@ class HangStage:
     def _spawn(self, *ranks: str) -> None:
         for rank in map(int, ranks):
             self._pages[rank] = Page()
-            self.judge.watch(rank, self.now, self.now)
+            self.detector.watch(rank, self.now, self.now)
 
     def _gone(self, *ranks: str) -> None:
         for rank in map(int, ranks):
             del self._pages[rank]
-            self.judge.forget(rank)
+            self.detector.forget(rank)
 
     def _beat(self, *ranks: str) -> None:
         for rank in map(int, ranks):
@@ -136,17 +136,17 @@ class HangStage:
         self._pages[int(rank)].is_monitoring_off = True
 
     def _timeouts(self, rank: str, *words: str) -> None:
-        self.judge.set_timeouts(int(rank), _limits(words), self.now)
+        self.detector.set_timeouts(int(rank), _limits(words), self.now)
 
     def _excuse(self, *ranks: str) -> None:
-        self.judge.excuse(map(int, ranks), self.now)
+        self.detector.excuse(map(int, ranks), self.now)
 
     def _spare(self, seconds: str, *ranks: str) -> None:
         for rank in ranks:
-            self.judge.spare(int(rank), float(seconds), self.now)
+            self.detector.spare(int(rank), float(seconds), self.now)
 
     def _asleep(self, seconds: str) -> None:
-        self.judge.next_deadline()  # it has gone to sleep until then
+        self.detector.next_deadline()  # it has gone to sleep until then
         self.now += float(seconds)
         self._look()
 
@@ -157,7 +157,7 @@ class HangStage:
 
     def advance(self, seconds: float) -> None:
         until = self.now + seconds
-        while (deadline := self.judge.next_deadline()) is not None and deadline <= until:
+        while (deadline := self.detector.next_deadline()) is not None and deadline <= until:
             assert deadline > self.now or self.looks == 0, "after a look the next one is later"
             self.now = max(self.now, deadline)
             self._look()
@@ -196,8 +196,8 @@ class HangStage:
 
     def _look(self) -> None:
         self.looks += 1
-        due = self.judge.due(self.now)
-        for finding in self.judge.receive({rank: self.view(rank) for rank in due}, self.now):
+        due = self.detector.due(self.now)
+        for finding in self.detector.receive({rank: self.view(rank) for rank in due}, self.now):
             self.found.append((self.now, finding))
             self._lines.append(f"{self.now:g} {_told(finding)}")
 

@@ -1,4 +1,4 @@
-"""Who is found to hang, and when: recorded stories, and a slow judge that looks at every instant."""
+"""Who is found to hang, and when: recorded stories, and a slow detector that looks at every instant."""
 
 import dataclasses
 from pathlib import Path
@@ -24,11 +24,11 @@ from tests.core.story import told_again
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "hang_transcripts").glob("*.txt"))
 LIMITS = {"a": 1.0, "b": 2.5, "c": 7.0}
-TICK_S = 0.25  # exact in binary, so both judges see the same instants
+TICK_S = 0.25  # exact in binary, so both detectors see the same instants
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: str(path.stem))
-def test_the_judge_still_tells_the_story(path: Path, rewrite: bool) -> None:
+def test_the_detector_still_tells_the_story(path: Path, rewrite: bool) -> None:
     recorded = path.read_text()
     told = told_again(recorded, HangStage().run)
     if rewrite:
@@ -80,7 +80,7 @@ def test_a_hang_is_found_at_its_very_deadline_and_nothing_else_is(acts: list[Act
     stage = HangStage()
     stage.run("limits a=1 b=2.5 c=7 heartbeat=5")
     stage.run("spawn 0 1 2")
-    slow = SlowJudge()
+    slow = SlowDetector()
     for act in [*acts, Act(60, 0, "")]:
         stage.advance(act.ticks * TICK_S)
         slow.advance(act.ticks)
@@ -94,7 +94,7 @@ def test_a_hang_is_found_at_its_very_deadline_and_nothing_else_is(acts: list[Act
     assert found == slow.hung
 
 
-class SlowJudge:
+class SlowDetector:
     """Looks at everything at each tick."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ from everstep.core.hangs.stalls import (
     Activity,
     LastStep,
     RankSample,
-    StallJudge,
+    StallDetector,
     StallPolicy,
 )
 from everstep.core.node_news import StepTimes
@@ -22,7 +22,7 @@ def at(line, *inner):
 
 
 class Ranks:
-    """The judge of some ranks, which it looks at once a second."""
+    """A stall detector and some ranks, which it polls once a second."""
 
     def __init__(self, count=2, **policy):
         self._policy = StallPolicy(**policy)
@@ -33,13 +33,13 @@ class Ranks:
 
     def launch(self, earlier):
         """Begin an attempt."""
-        self.judge = StallJudge(self._policy, earlier)
+        self.detector = StallDetector(self._policy, earlier)
         self.stepped = LastStep(0, self.now)
-        self.judge.note(dict.fromkeys(self.names, self.stepped), self.now)
+        self.detector.note(dict.fromkeys(self.names, self.stepped), self.now)
         return self
 
     def restart(self):
-        return self.launch(self.judge.times)
+        return self.launch(self.detector.times)
 
     def seconds_until_overdue(self, sights):
         for second in range(1, 20_000):
@@ -52,7 +52,7 @@ class Ranks:
         for _ in range(seconds):
             self.now += 1
             self.stepped = LastStep(self.stepped.steps + steps_per_s, self.now)
-            assert not self.judge.note(dict.fromkeys(self.names, self.stepped), self.now)
+            assert not self.detector.note(dict.fromkeys(self.names, self.stepped), self.now)
         return self
 
     def pause(self, seconds, sights):
@@ -60,9 +60,9 @@ class Ranks:
         stall = None
         for second in range(seconds):
             self.now += 1
-            if self.judge.note(dict.fromkeys(self.names, self.stepped), self.now):
+            if self.detector.note(dict.fromkeys(self.names, self.stepped), self.now):
                 samples = dict(zip(self.names, sights(second), strict=True))
-                stall = self.judge.judge(samples, self.activity)
+                stall = self.detector.check(samples, self.activity)
         return stall
 
 
@@ -81,7 +81,7 @@ def test_the_rank_that_the_others_wait_for_is_named_with_its_line_after_the_limi
     assert stall.where == "rank 1 hangs at train.py:17; rank 0 waits at train.py:19"
     assert stall.stacks.startswith("stack of rank 1 ")
     assert "stack of rank 0 " in stall.stacks
-    assert (ranks.judge.suspect, stall.is_busy, stall.is_overdue) == ("rank 1", False, False)
+    assert (ranks.detector.suspect, stall.is_busy, stall.is_overdue) == ("rank 1", False, False)
     assert ranks.pause(60, hangs).is_overdue
 
 
@@ -110,11 +110,11 @@ def test_ranks_that_are_busy_in_one_call_are_named_together():
 
 
 def test_of_two_ranks_that_stand_the_one_with_fewer_steps_is_blamed():
-    judge = StallJudge(StallPolicy(timeout_s=1.0), StepTimes())
+    detector = StallDetector(StallPolicy(timeout_s=1.0), StepTimes())
     for now in (1.0, 2.0, 3.0):
-        judge.note({"rank 0": LastStep(30, 0.5), "rank 1": LastStep(29, 0.4)}, now)
-    stall = judge.judge({"rank 0": at(45, GATHERS), "rank 1": at(25)})
-    assert (judge.suspect, stall.steps) == ("rank 1", 29)
+        detector.note({"rank 0": LastStep(30, 0.5), "rank 1": LastStep(29, 0.4)}, now)
+    stall = detector.check({"rank 0": at(45, GATHERS), "rank 1": at(25)})
+    assert (detector.suspect, stall.steps) == ("rank 1", 29)
 
 
 def test_a_first_validation_is_reported_as_busy_and_overdue_only_after_half_an_hour():
@@ -190,14 +190,14 @@ def test_a_start_that_takes_far_longer_than_the_earlier_ones_is_reported_and_ove
     stall = ranks.pause(1, hangs)
     assert stall.where == "rank 1 hangs at train.py:17; rank 0 waits at train.py:19"
     assert stall.is_overdue
-    assert not ranks.judge.is_overdue_even_if_busy(stall)
+    assert not ranks.detector.is_overdue_even_if_busy(stall)
 
 
 def test_the_limit_doubles_with_each_start_that_is_ended_until_one_succeeds():
     ranks = trained().restart()
     for limit_s in (500, 1000, 2000):
         assert ranks.seconds_until_overdue(hangs) == limit_s
-        ranks.launch(ranks.judge.times_if_ended)
+        ranks.launch(ranks.detector.times_if_ended)
     ranks.pause(199, hangs)
     assert ranks.step(5).restart().seconds_until_overdue(hangs) == 1000
 
@@ -233,17 +233,17 @@ def test_a_compilation_in_the_first_steps_is_expected_again_however_long_ago_it_
     ranks = Ranks().step(5, steps_per_s=1)
     ranks.pause(100, hangs)
     ranks.step(100_000)
-    assert ranks.judge.limit_s == 10
+    assert ranks.detector.limit_s == 10
     assert ranks.restart().step(5, steps_per_s=1).pause(400, hangs) is None
 
 
 def test_a_rank_that_never_steps_holds_up_no_start():
-    judge = trained(start_s=2).restart().judge
+    detector = trained(start_s=2).restart().detector
     for now in range(100, 1000):
-        assert not judge.note({"rank 0": LastStep(now, now), "rank 1": LastStep(0, 6.0)}, now)
+        assert not detector.note({"rank 0": LastStep(now, now), "rank 1": LastStep(0, 6.0)}, now)
 
 
 def test_a_rank_whose_first_step_comes_a_moment_later_has_not_stalled_since_its_launch():
     ranks = Ranks(timeout_s=15.0)
     ranks.pause(100, hangs)
-    assert not ranks.judge.note({"rank 0": LastStep(1, 101.0), "rank 1": ranks.stepped}, 101.0)
+    assert not ranks.detector.note({"rank 0": LastStep(1, 101.0), "rank 1": ranks.stepped}, 101.0)

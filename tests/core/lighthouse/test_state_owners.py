@@ -96,7 +96,7 @@ def test_only_its_owner_changes_a_field_of_the_jobs_state(fields):
         "state.quorums.known_members.pop(member)",
         "waited_for = state.return_deadlines; waited_for |= more",
         "self._joiners = state.joiners; self._joiners.add(member)",
-        "def judge(leaving): leaving.discard(member)",
+        "def check(leaving): leaving.discard(member)",
     ],
 )
 def test_a_change_from_outside_is_found(code, fields):

@@ -1,4 +1,4 @@
-"""Notices, drains and judgements that come at an unlucky moment."""
+"""Notices, drains and checks for stuck members that come at an unlucky moment."""
 
 import msgspec
 

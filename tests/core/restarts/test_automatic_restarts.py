@@ -5,12 +5,12 @@ import itertools
 import pytest
 
 from everstep.core.error_kinds import ErrorKind
-from everstep.core.rendezvous.node_messages import EndOrder, EndVerdict
+from everstep.core.rendezvous.node_messages import EndDecision, EndOrder
 from everstep.core.restarts.budget import BudgetPolicy, Exhausted, FailedStart, RestartBudget
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     DrainRequested,
-    EndJudged,
+    EndDecided,
     Exit,
     Joined,
     JoinNext,
@@ -122,7 +122,7 @@ def test_a_pause_ends_with_the_training():
     assert isinstance(machine.receive(gone(signal=9, steps=0), 1.0)[-1], JoinNext)
     machine.receive(Joined("0", restarts=1), 1.0)
     assert machine.receive(gone(attempt=2, signal=9, steps=0), 2.0)[-1].then == "restart 2 in 1 s"
-    assert machine.receive(EndJudged("0", EndOrder(EndVerdict.COMPLETE)), 2.1)[-1] == Exit(0)
+    assert machine.receive(EndDecided("0", EndOrder(EndDecision.COMPLETE)), 2.1)[-1] == Exit(0)
 
 
 def test_without_restarts_the_line_about_a_death_names_the_option():

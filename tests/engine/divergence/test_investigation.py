@@ -66,7 +66,7 @@ def test_of_three_members_the_one_that_differs_is_named_with_the_steps_and_the_p
     flip(list(models[1].parameters())[2], 3, 6)
     assert not compare(comparisons, range(110, 112))
     finding = investigated(comparisons, 111)
-    assert (finding.verdict, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
+    assert (finding.conclusion, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
     assert (
         "replica group b has different weights than the majority: 1.weight of 'model' differs"
         in finding.text
@@ -78,7 +78,7 @@ def test_of_two_members_that_differ_nobody_is_right() -> None:
     models, comparisons = members(nn.Linear(3, 3), 2)
     flip(list(models[0].parameters())[1], 3, 6)
     finding = investigated(comparisons, 1)
-    assert (finding.verdict, finding.differing) == (Conclusion.NO_MAJORITY, ())
+    assert (finding.conclusion, finding.differing) == (Conclusion.NO_MAJORITY, ())
     assert (
         "the replica groups a and b train different models: bias of 'model' differs, at step 1"
         in finding.text
@@ -114,7 +114,7 @@ def test_members_with_other_parameters_say_which(
     ours: nn.Module, theirs: nn.Module, what: str
 ) -> None:
     finding = investigated([comparing(ours), comparing(theirs)], 1)
-    assert finding.verdict is Conclusion.NO_MAJORITY
+    assert finding.conclusion is Conclusion.NO_MAJORITY
     assert what in finding.text
 
 
@@ -123,14 +123,14 @@ def test_members_that_compare_other_parts_say_so() -> None:
     finding = investigated(
         [comparing(model, within=100), comparing(model, within=50), comparing(model, within=100)], 1
     )
-    assert (finding.verdict, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
+    assert (finding.conclusion, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
     assert "a has within=100 where b has within=50" in finding.text
 
 
 def test_members_without_parameters_are_equal() -> None:
     _, comparisons = members(nn.ReLU(), 2)
     assert compare(comparisons, range(3))
-    assert investigated(comparisons, 3).verdict is Conclusion.EQUAL
+    assert investigated(comparisons, 3).conclusion is Conclusion.EQUAL
 
 
 # ---- rounding
@@ -158,7 +158,7 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
     for comparison in comparisons:
         comparison.digest(0)
     finding = investigated(comparisons, STEPS)
-    assert finding.verdict is Conclusion.ROUNDING
+    assert finding.conclusion is Conclusion.ROUNDING
     assert "differ by rounding: 0 of 'model'" in finding.text
     joiner = comparing(models[0])
     joiner.load_state_dict(comparisons[1].state_dict())
@@ -177,11 +177,11 @@ def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_contin
 ):
     models, comparisons = members(nn.Linear(3, 3), 2)
     flip(next(models[0].parameters()), 0)
-    assert investigated(comparisons, 10).verdict is Conclusion.ROUNDING
+    assert investigated(comparisons, 10).conclusion is Conclusion.ROUNDING
     together(2, lambda group: comparisons[group.rank].level(group))
     assert compare(comparisons, range(11, 110))
     assert not compare(comparisons, range(110, 111))
-    assert investigated(comparisons, 110).verdict is Conclusion.EQUAL
+    assert investigated(comparisons, 110).conclusion is Conclusion.EQUAL
     assert compare(comparisons, range(111, 120))
     flip(next(models[0].parameters()), 3, 6)
     assert not compare(comparisons, range(120, 121))
@@ -189,16 +189,16 @@ def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_contin
 
 
 @pytest.mark.parametrize(
-    ("step", "verdict"), [(2, Conclusion.NO_MAJORITY), (50, Conclusion.ROUNDING)]
+    ("step", "conclusion"), [(2, Conclusion.NO_MAJORITY), (50, Conclusion.ROUNDING)]
 )
 def test_rounding_adds_up_over_the_steps_until_a_part_is_compared_for_the_first_time(
-    step: int, verdict: Conclusion
+    step: int, conclusion: Conclusion
 ) -> None:
     models, comparisons = members(nn.Linear(1000, 2000), 2)  # in 100 parts
     assert compare(comparisons, range(1))
     next(models[0].parameters()).data *= 1 + 10 * torch.finfo(torch.float32).eps
     finding = investigated(comparisons, step)
-    assert finding.verdict is verdict
+    assert finding.conclusion is conclusion
     assert "when it was first compared" in finding.text
 
 
@@ -217,11 +217,11 @@ def test_a_parameter_that_is_not_averaged_is_not_taken_for_rounding_however_smal
             parameter.grad = torch.randn_like(parameter)  # each group's own
             optimizer.step()
     flip(parameters[0], 0)  # bfloat16 may not have moved at all
-    assert investigated(comparisons, 100).verdict is Conclusion.NO_MAJORITY
+    assert investigated(comparisons, 100).conclusion is Conclusion.NO_MAJORITY
 
 
 @pytest.mark.parametrize(
-    ("gradients", "verdict"),
+    ("gradients", "conclusion"),
     [
         ((1.0, 1.0), Conclusion.ROUNDING),
         ((1.0, 1.000001), Conclusion.ROUNDING),  # clipped
@@ -236,20 +236,20 @@ def test_a_parameter_that_is_not_averaged_is_not_taken_for_rounding_however_smal
     ],
 )
 def test_a_tiny_difference_is_rounding_where_the_gradients_agree(
-    gradients: tuple[float | None, ...], verdict: Conclusion
+    gradients: tuple[float | None, ...], conclusion: Conclusion
 ) -> None:
     models, comparisons = members(nn.ParameterList([torch.ones(5)]), 2)
     for model, gradient in zip(models, gradients, strict=True):
         next(model.parameters()).grad = None if gradient is None else torch.full((5,), gradient)
     flip(next(models[0].parameters()), 0)
-    assert investigated(comparisons, 1).verdict is verdict
+    assert investigated(comparisons, 1).conclusion is conclusion
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_what_is_not_finite_is_no_rounding(value: float) -> None:
     models, comparisons = members(model_of(torch.ones(10)).requires_grad_(), 2)
     next(models[0].parameters()).data[3] = value
-    assert investigated(comparisons, 1).verdict is Conclusion.NO_MAJORITY
+    assert investigated(comparisons, 1).conclusion is Conclusion.NO_MAJORITY
 
 
 def test_an_infinity_that_all_have_excuses_no_difference_beside_it() -> None:
@@ -257,7 +257,7 @@ def test_an_infinity_that_all_have_excuses_no_difference_beside_it() -> None:
     for model in models:
         next(model.parameters()).data[3] = -float("inf")
     next(models[0].parameters()).data[4] = 2.0
-    assert investigated(comparisons, 1).verdict is Conclusion.NO_MAJORITY
+    assert investigated(comparisons, 1).conclusion is Conclusion.NO_MAJORITY
 
 
 # ---- handing out
@@ -310,7 +310,7 @@ def test_of_a_parameter_that_is_spread_over_a_groups_ranks_the_local_part_is_com
     comparisons = [comparing(model_of(spread(local, ranks))) for local in locals_]
     assert not compare(comparisons, range(1))
     finding = investigated(comparisons, 1)
-    assert finding.verdict is Conclusion.NO_MAJORITY
+    assert finding.conclusion is Conclusion.NO_MAJORITY
     assert "0 of 'model' differs" in finding.text
     together(2, lambda group: comparisons[group.rank].level(group))
     assert torch.equal(*locals_)

@@ -93,7 +93,7 @@ def steps_with_old_gradients(manager, group, calls_submodules):
     """Return whether each step has committed in whose pass group 2 has taken over new weights."""
     net = torch.nn.Sequential(torch.nn.Linear(4, 1))
     model, optimizer = wrap(manager, net)
-    verdicts = []
+    commits = []
 
     def step():
         loss = (net[0] if calls_submodules else model)(torch.ones(2, 4)).square().mean()
@@ -106,7 +106,7 @@ def steps_with_old_gradients(manager, group, calls_submodules):
         result = optimizer.step()
         optimizer.zero_grad()
         if is_replaced and result.step > 1:
-            verdicts.append(result.committed)
+            commits.append(result.committed)
         return result
 
     is_damaged = False
@@ -124,7 +124,7 @@ def steps_with_old_gradients(manager, group, calls_submodules):
         if result.is_left_out and not has_made_extra_step:
             has_made_extra_step = True
             step()
-    return verdicts
+    return commits
 
 
 @pytest.mark.parametrize("calls_submodules", [True, False])

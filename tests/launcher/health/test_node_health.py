@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
-from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.health.exclusion import NodeHealth
 from everstep.launcher.health.node_health import Finding, Subject
 from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
@@ -18,12 +18,12 @@ def test_the_command_runs_at_the_start_and_after_each_failure_of_this_node(tmp_p
     health = NodeHealth(
         f"echo run >> {runs}; test $(wc -l < {runs}) -lt 3 || {{ echo no disk; exit 7; }}", 0
     )
-    assert [health.verdict(), health.verdict()] == ["", ""]
+    assert [health.why_excluded(), health.why_excluded()] == ["", ""]
     assert runs.read_text() == "run\n"
     health.worker_failed("exit code 1")
-    assert health.verdict() == ""
+    assert health.why_excluded() == ""
     health.worker_failed("exit code 1")
-    assert health.verdict() == health.verdict() == "health check: exit code 7: no disk"
+    assert health.why_excluded() == health.why_excluded() == "health check: exit code 7: no disk"
     assert runs.read_text() == "run\n" * 3
 
 
@@ -31,7 +31,9 @@ def test_a_long_output_is_logged_and_its_last_words_are_within_what_the_lighthou
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     assert (
-        NodeHealth("seq 1000; exit 137", 0).verdict()[:REASON_CHARS_MAX].endswith(" 998 999 1000")
+        NodeHealth("seq 1000; exit 137", 0)
+        .why_excluded()[:REASON_CHARS_MAX]
+        .endswith(" 998 999 1000")
     )
     (said,) = caplog.messages
     assert said.splitlines() == [
@@ -43,9 +45,9 @@ def test_a_long_output_is_logged_and_its_last_words_are_within_what_the_lighthou
 def test_too_many_failures_within_an_hour_are_a_reason_too() -> None:
     health = NodeHealth("", 2)
     health.worker_failed("exit code 1")
-    assert health.verdict() == ""
+    assert health.why_excluded() == ""
     health.worker_failed("killed by SIGBUS")
-    assert health.verdict() == "2 failures within an hour, the last: killed by SIGBUS"
+    assert health.why_excluded() == "2 failures within an hour, the last: killed by SIGBUS"
 
 
 def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
@@ -67,10 +69,10 @@ def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
     ]
     ill: queue.SimpleQueue[str] = queue.SimpleQueue()
     health = NodeHealth("", 0, None, lambda: looks.pop(0), ill.put, pause_s=0.0)
-    assert health.verdict() == ""
+    assert health.why_excluded() == ""
     for left in (2, 0):
         health.worker_failed("exit code 1")
-        assert health.verdict() == ""
+        assert health.why_excluded() == ""
         wait_until(lambda left=left: len(looks) == left)  # type: ignore[misc]
     assert (
         ill.get(timeout=20.0) == "health check: GPU 3: 2 memory errors; shared memory: 0 MiB free"
@@ -82,7 +84,7 @@ def test_a_fault_that_grows_between_two_checks_is_a_lasting_one() -> None:
         [Finding("shared memory", f"{free} MiB free", "more", is_fatal=True)] for free in (9, 0)
     ]
     health = NodeHealth("", 0, None, lambda: looks.pop(0), pause_s=0.0)
-    assert health.verdict() == "health check: shared memory: 0 MiB free"
+    assert health.why_excluded() == "health check: shared memory: 0 MiB free"
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -91,10 +93,10 @@ def test_an_ill_node_does_not_join_where_another_can_take_its_place(is_alone: bo
     ill: queue.SimpleQueue[str] = queue.SimpleQueue()
     health = NodeHealth("", 0, None, lambda: [full], ill.put, is_alone=is_alone, pause_s=0.0)
     if is_alone:
-        assert health.verdict() == ""
+        assert health.why_excluded() == ""
         assert ill.get(timeout=20.0) == "health check: shared memory: 0 MiB free", "it is said"
     else:
-        assert health.verdict() == "health check: shared memory: 0 MiB free"
+        assert health.why_excluded() == "health check: shared memory: 0 MiB free"
 
 
 @pytest.mark.soak

@@ -141,7 +141,7 @@ def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
     assert text.count("Everstep: the job was stopped") == 1
 
 
-def test_notify_goodput_reaches_the_lighthouse_that_judges_the_hour(spawn, tmp_path):
+def test_notify_goodput_reaches_the_lighthouse_that_evaluates_the_hour(spawn, tmp_path):
     server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
     address = server.expect_line("listening", PATIENCE_S).split()[-1].removeprefix("http://")
     options = ("--notify", "cat", "--notify-goodput", "0.95", "--no-python", "true")

@@ -48,7 +48,7 @@ def kind_in_file(writer, source, folder):
     ],
     ids=["typo", "base class", "hidden cause", "exit"],
 )
-def test_a_worker_judges_its_own_exception(source, kind, tmp_path):
+def test_a_worker_classifies_its_own_exception(source, kind, tmp_path):
     assert kind_in_file(WRITTEN_BY_US, source, tmp_path) is kind
 
 
@@ -60,5 +60,5 @@ def test_a_worker_judges_its_own_exception(source, kind, tmp_path):
         ("raise TypeError('no data') from ConnectionResetError()", ErrorKind.MAY_PASS),
     ],
 )
-def test_the_agent_judges_the_file_of_torchs_record(source, kind, tmp_path):
+def test_the_agent_classifies_the_file_of_torchs_record(source, kind, tmp_path):
     assert kind_in_file(WRITTEN_BY_TORCH, source, tmp_path) is kind

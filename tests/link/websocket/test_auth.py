@@ -62,12 +62,12 @@ def test_a_client_that_is_two_releases_away_waits_and_is_told_both_versions(
 ) -> None:
     asked = auth.make_challenge(None)
     credentials = auth.Credentials(job_id="job", version=other)
-    verdict = auth.check_answer(None, asked, auth.make_answer(asked, credentials))
-    assert isinstance(verdict, Refused)
-    assert verdict.code is RefusalCode.BAD_VERSION
-    assert f"version {PROTOCOL_VERSION}, the client version {other}" in verdict.detail
+    reply = auth.check_answer(None, asked, auth.make_answer(asked, credentials))
+    assert isinstance(reply, Refused)
+    assert reply.code is RefusalCode.BAD_VERSION
+    assert f"version {PROTOCOL_VERSION}, the client version {other}" in reply.detail
     with serving() as running, Party(running.url, version=other) as party:
-        wait_until(lambda: verdict.detail in caplog.text)
+        wait_until(lambda: reply.detail in caplog.text)
         # It would raise the refusal if it had given up.
         assert not party.client.wait_open(0.1)
 
@@ -84,11 +84,9 @@ def test_a_job_that_the_listener_refuses_is_told_its_reason() -> None:
 @pytest.mark.parametrize("job_id", ["", "x" * 129, "two\nlines"])
 def test_a_job_id_that_is_no_name_is_refused(job_id: str) -> None:
     asked = auth.make_challenge(None)
-    verdict = auth.check_answer(
-        None, asked, auth.make_answer(asked, auth.Credentials(job_id=job_id))
-    )
-    assert isinstance(verdict, Refused)
-    assert verdict.code is RefusalCode.WRONG_JOB
+    reply = auth.check_answer(None, asked, auth.make_answer(asked, auth.Credentials(job_id=job_id)))
+    assert isinstance(reply, Refused)
+    assert reply.code is RefusalCode.WRONG_JOB
 
 
 def test_a_client_that_the_server_is_too_busy_for_tries_on() -> None:
@@ -103,9 +101,9 @@ def test_a_client_that_the_server_is_too_busy_for_tries_on() -> None:
 def test_an_answer_to_one_challenge_is_no_answer_to_another() -> None:
     credentials = auth.Credentials(job_id="job", token=TOKEN)
     answer = auth.make_answer(auth.make_challenge(TOKEN), credentials)
-    verdict = auth.check_answer(TOKEN, auth.make_challenge(TOKEN), answer)
-    assert isinstance(verdict, Refused)
-    assert verdict.code is RefusalCode.BAD_TOKEN
+    reply = auth.check_answer(TOKEN, auth.make_challenge(TOKEN), answer)
+    assert isinstance(reply, Refused)
+    assert reply.code is RefusalCode.BAD_TOKEN
 
 
 def test_the_clients_own_proof_sent_back_is_no_proof_of_the_server() -> None:
@@ -113,7 +111,7 @@ def test_the_clients_own_proof_sent_back_is_no_proof_of_the_server() -> None:
     asked = auth.make_challenge(TOKEN)
     mine = auth.make_answer(asked, credentials)
     with pytest.raises(LighthouseRefused, match="could not prove"):
-        auth.check_verdict(auth.Accepted(mine.mac), asked, mine, credentials)
+        auth.check_reply(auth.Accepted(mine.mac), asked, mine, credentials)
 
 
 def test_a_proof_holds_for_one_job_only() -> None:

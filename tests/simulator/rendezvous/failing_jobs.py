@@ -110,7 +110,7 @@ class _Node(Agent):
         for action in actions:
             match action:
                 case events.JoinNext(group, restarts):
-                    joined = events.Joined(group, restarts, is_end_judged=True)
+                    joined = events.Joined(group, restarts, lighthouse_decides_end=True)
                     job.after(0.01, lambda joined=joined: self._tell(joined))
                 case events.StartWorkers():
                     self._start_number = action.start_number

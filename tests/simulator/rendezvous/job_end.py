@@ -17,8 +17,8 @@ from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import JournalRecord, LinkClosed, Persist, SendToNodes
 from everstep.core.rendezvous.node_messages import (
+    EndDecision,
     EndOrder,
-    EndVerdict,
     Incident,
     StateSource,
     WorkersFailed,
@@ -60,9 +60,9 @@ class Node:
         self.why_job_failed = ""
         self._nonce = f"agent {next(job.numbers)}"
         self.link = 0
-        # The link breaks just before the verdict with this number arrives. The first has 0.
-        self.misses_verdict = None
-        self._verdicts = itertools.count()
+        # The link breaks just before the decision with this number arrives. The first has 0.
+        self.misses_decision = None
+        self._decisions = itertools.count()
         self._has_trained = not is_replacement
         self._report = None
         self._start_number = 0
@@ -105,14 +105,14 @@ class Node:
             is_failure = isinstance(message, Incident) and message.ends_with
             if link != self.link or not (is_failure or isinstance(message, EndOrder)):
                 return
-            if next(self._verdicts) == self.misses_verdict:
+            if next(self._decisions) == self.misses_decision:
                 self.disconnect()
-                if self.job.restarts_after_missed_verdict:
+                if self.job.restarts_after_missed_decision:
                     self.job.restart_lighthouse()
             elif isinstance(message, EndOrder):
-                self.knows_job_is_complete |= message.verdict is EndVerdict.COMPLETE
+                self.knows_job_is_complete |= message.decision is EndDecision.COMPLETE
                 has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
-                self.tell(events.EndJudged(self.group, message, has_joined))
+                self.tell(events.EndDecided(self.group, message, has_joined))
             else:
                 self.job.log.append(message.text)
                 self.why_job_failed = self.why_job_failed or message.text
@@ -135,7 +135,7 @@ class Node:
         for action in actions:
             match action:
                 case events.JoinNext(group, restarts):
-                    joined = events.Joined(group, restarts, is_end_judged=True)
+                    joined = events.Joined(group, restarts, lighthouse_decides_end=True)
                     self.job.after(0.1, lambda joined=joined: self.tell(joined))
                 case events.Report(text):
                     self.job.log.append(text)
@@ -247,7 +247,7 @@ class JobEnd:
     def __init__(self, seed, endings, lighthouse_type=LighthouseMachine):
         self.rng = random.Random(seed)
         self.workers = max(1 + seed % 3, 2 * any("." in key for key in endings))
-        # If the scripts end together, as after a barrier, reports and verdicts cross on the way.
+        # If the scripts end together, as after a barrier, reports and decisions cross on the way.
         self.last_lines_s = (20.0, 20.1) if seed % 2 else (5.0, 40.0)
         self.now = 0.0
         self.numbers = itertools.count(1)
@@ -260,8 +260,8 @@ class JobEnd:
         self._agenda = []
         self._lighthouse_type = lighthouse_type
         self._record = None
-        # The lighthouse restarts while a node that has missed a verdict is reconnecting.
-        self.restarts_after_missed_verdict = False
+        # The lighthouse restarts while a node that has missed a decision is reconnecting.
+        self.restarts_after_missed_decision = False
         self.nodes = {}
         self.restart_lighthouse()
         self.nodes = {group: Node(self, group) for group in "012"}

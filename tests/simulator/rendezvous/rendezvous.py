@@ -29,7 +29,7 @@ DELAY_S = (0.0001, 0.002)
 class RendezvousOutcome:
     """What a schedule came to."""
 
-    verdict: str
+    result: str
     seed: int
     virtual_s: float
     rounds: int
@@ -38,11 +38,11 @@ class RendezvousOutcome:
 
     @property
     def is_ok(self) -> bool:
-        return self.verdict == "ok"
+        return self.result == "ok"
 
     def __str__(self) -> str:
         return (
-            f"rendezvous seed {self.seed}: {self.verdict}; {self.rounds} rounds, {self.virtual_s:.1f} s virtual, "
+            f"rendezvous seed {self.seed}: {self.result}; {self.rounds} rounds, {self.virtual_s:.1f} s virtual, "
             f"{self.messages} messages, faults: {','.join(self.faults) or 'none'}"
         )
 
@@ -204,14 +204,14 @@ class RendezvousWorld:
         return True
 
     def run(self) -> RendezvousOutcome:
-        verdict = "ok"
+        result = "ok"
         try:
             self._run_schedule()
         # Boundary of a schedule: whatever a machine or a checker raises is the finding of this seed.
         except Exception as error:
-            verdict = f"VIOLATION {type(error).__name__}: {error}"
+            result = f"VIOLATION {type(error).__name__}: {error}"
         return RendezvousOutcome(
-            verdict=verdict,
+            result=result,
             seed=self.seed,
             virtual_s=self.clock.now,
             rounds=len(self.checker.rounds),

@@ -426,7 +426,7 @@ class TakesTheUnheardForDead(SabotagedLighthouse):
 
 
 class _LeavesNobodyOut(BrokenPaths):
-    def judge(self, *_: object, **__: object) -> dict[MemberId, str]:
+    def check(self, *_: object, **__: object) -> dict[MemberId, str]:
         return {}
 
 

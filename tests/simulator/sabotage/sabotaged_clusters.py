@@ -108,10 +108,10 @@ class IgnoresTwins(RaftCluster):
         return []
 
 
-class BothTwinsJudge(RaftCluster):
+class BothTwinsDecide(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
-        self.twins.judge = lambda ours, theirs, *_: YieldDecision(
+        self.twins.decide = lambda ours, theirs, *_: YieldDecision(
             kept=theirs, yields=ours, is_accepted=True
         )
 
@@ -122,10 +122,10 @@ class NeverWithdraws(RaftCluster):
         self.twins.withdrawal = lambda ours, now: None
 
 
-class TellsUncommittedVerdicts(RaftCluster):
+class TellsUncommittedDecisions(RaftCluster):
     def _sync_with_raft(self, now):
         super()._sync_with_raft(now)
-        self.twins.learn(self.id, self.raft.entry.verdicts, now)
+        self.twins.learn(self.id, self.raft.entry.decisions, now)
 
 
 class NeverHalts(Successor):

@@ -121,7 +121,7 @@ class WritesOnlyTheProposal(SabotagedLighthouse):
     proposer_type = _WritesOnlyTheProposal
 
 
-class _JudgesBeforeItLearns(Admission):
+class _ChecksBeforeItLearns(Admission):
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
         state = self._state
         if peer.member in state.suspicions.suspects and not state.quorums.is_current(peer.member):
@@ -129,10 +129,10 @@ class _JudgesBeforeItLearns(Admission):
         return super()._hello_with_state(peer, now)
 
 
-class JudgesBeforeItLearns(SabotagedLighthouse):
+class ChecksBeforeItLearns(SabotagedLighthouse):
     """G4: a member that was late is taken for the joiner that the record has it for."""
 
-    admission_type = _JudgesBeforeItLearns
+    admission_type = _ChecksBeforeItLearns
 
 
 class KeepsTheWayOutToItself(LighthouseMachine):

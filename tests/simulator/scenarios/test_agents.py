@@ -27,7 +27,7 @@ def test_a_held_gil_opens_no_round_while_an_agent_confirms_that_the_process_is_a
             seed, groups=3, steps=6, faults=Faults(), triggers=(hold,), climate=HASTY, agents=True
         )
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert outcome.faults, "nobody was held"
         assert not world.lighthouse.rounds_opened()
 
@@ -46,7 +46,7 @@ def test_a_stopped_process_is_found_no_later_than_by_silence_alone(ranks: int) -
             agents=True,
             ranks=ranks,
         )
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         causes = [
             log.fields["cause"] for log in world.lighthouse.logs if log.event == "member failed"
         ]
@@ -64,7 +64,7 @@ def test_a_reported_death_costs_one_round_whichever_is_known_first_the_report_or
         kill = Trigger(point="VoteEnded", fault=fault, nth=9, seconds=1.0)
         conditions = {"faults": Faults(), "triggers": (kill,), "climate": LAN}
         world = World(seed, groups=3, steps=6, agents=True, **conditions)  # type: ignore[arg-type]
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         assert len(world.lighthouse.rounds_opened()) == 1
         found |= {log.fields["cause"] for log in world.lighthouse.rounds_opened()}
     assert Cause.PROCESS_EXITED.value in found
@@ -104,7 +104,7 @@ def test_a_process_that_has_stopped_before_a_new_lighthouse_hears_of_it_is_ended
             "lighthouse_type": lighthouse,
         }
         world = World(seed, groups=3, steps=6, agents=True, ranks=ranks, **conditions)  # type: ignore[arg-type]
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         return any(done.startswith("kill by fence g1") for done in world.faults.done)
 
     for seed in range(8):

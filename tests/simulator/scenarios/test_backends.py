@@ -71,4 +71,4 @@ class IgnoresBackends(SabotagedLighthouse):
 
 
 def test_a_lighthouse_without_the_rule_is_caught() -> None:
-    assert any("G13a" in outcome(seed, IgnoresBackends).verdict for seed in SEEDS)
+    assert any("G13a" in outcome(seed, IgnoresBackends).result for seed in SEEDS)

@@ -68,7 +68,7 @@ def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, 
     world = world_of(0, A_RETURN, ranks=ranks, trouble=trouble)
     lines = logged(world)
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert sum("dropped out" in line for line in lines) == 3
     assert [it.replica_id for it in world.living() if it.replica.stays_out] == ["g1"]
 
@@ -86,7 +86,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
     )
     world.proactive_recovery = False
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert len(world.lighthouse.rounds_opened()) == 1
 
 
@@ -154,7 +154,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
     for seed in range(20):
         outcome = world_of(seed, triggers, **same, **types).run()
         if not outcome.is_ok:
-            assert expected in outcome.verdict
+            assert expected in outcome.result
             assert world_of(seed, triggers, **same).run().is_ok
             return
     pytest.fail("none of 20 seeds catches it")
@@ -270,10 +270,10 @@ class GoesByTheStages(Follower):
         self.is_learner = view.lineage is not None and self.rank in view.learners
 
 
-@pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStages, "P3")])
-def test_no_rank_of_a_learner_claims_the_state_when_too_few_whole_groups_stay(follower, verdict):
+@pytest.mark.parametrize(("follower", "result"), [(Follower, "ok"), (GoesByTheStages, "P3")])
+def test_no_rank_of_a_learner_claims_the_state_when_too_few_whole_groups_stay(follower, result):
     triggers = (*A_RETURN, at("Switch", "drain", "g0", nth=2, by="g1"))
     world = world_of(0, triggers, ranks=2, follower_type=follower)
     assert world.lighthouse.config.min_replicas == 2
     outcome = world.run()
-    assert verdict in outcome.verdict, outcome
+    assert result in outcome.result, outcome

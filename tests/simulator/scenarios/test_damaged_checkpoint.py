@@ -48,7 +48,7 @@ class FallsWithinARound(FindsDamage):
         return True
 
 
-def verdicts(process_type, seeds):
+def results(process_type, seeds):
     for seed in seeds:
         fault = ("kill", "link", "lighthouse")[seed % 3]
         world = World(
@@ -61,13 +61,13 @@ def verdicts(process_type, seeds):
         )
         outcome = world.run()
         if not outcome.is_ok:
-            yield f"seed {seed}: {outcome.verdict}"
+            yield f"seed {seed}: {outcome.result}"
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(300), marks=pytest.mark.soak)])
 def test_the_job_continues_whatever_fails_while_the_founder_reads(seeds):
-    assert list(verdicts(FindsDamage, seeds)) == []
+    assert list(results(FindsDamage, seeds)) == []
 
 
 def test_a_founder_that_changes_its_step_within_a_failure_round_is_caught():
-    assert "cannot commit late" in next(verdicts(FallsWithinARound, range(100)))
+    assert "cannot commit late" in next(results(FallsWithinARound, range(100)))

@@ -213,9 +213,9 @@ class IgnoresItsRelief(Replica):
 
 
 def of_two(*triggers, **types):
-    """Return the verdicts of a few schedules in which only this happens to two groups."""
+    """Return the results of a few schedules in which only this happens to two groups."""
     options = {"groups": 2, "triggers": triggers, "climate": CLIMATES[0], **types}
-    return (outcome.verdict for _, outcome in worlds(Faults(), range(3), **options))
+    return (outcome.result for _, outcome in worlds(Faults(), range(3), **options))
 
 
 FIRST_RETURNS = Trigger(point="VoteEnded", fault="kill", by="g0", nth=5, seconds=0.0)
@@ -235,4 +235,4 @@ ONE_IS_ADDED = Trigger(point="VoteEnded", fault="join", by="g1", nth=5)
 )
 def test_a_machine_without_the_rule_is_caught(triggers, types, rule):
     assert next(of_two(*triggers)) == "ok"
-    assert any(rule in verdict for verdict in of_two(*triggers, **types))
+    assert any(rule in result for result in of_two(*triggers, **types))

@@ -85,13 +85,13 @@ def all_members_die_in_a_round(story):
     story.restart("g0")
 
 
-# The verdict "lost" means that the new processes still wait at the end.
+# The result "lost" means that the new processes still wait at the end.
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (LetsTheLastEvidenceCount, "lost")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (LetsTheLastEvidenceCount, "lost")]
 )
-def test_a_job_begins_anew_when_all_die_after_they_fell_silent_together(lighthouse, verdict):
+def test_a_job_begins_anew_when_all_die_after_they_fell_silent_together(lighthouse, result):
     outcome = Story(SEED, all_members_die_in_a_round, groups=2, lighthouse_type=lighthouse).run()
-    assert outcome.verdict == verdict, outcome
+    assert outcome.result == result, outcome
 
 
 def test_a_group_that_was_left_out_continues_when_all_others_die_after_they_fell_silent():
@@ -103,7 +103,7 @@ def test_a_group_that_was_left_out_continues_when_all_others_die_after_they_fell
 
     story = Story(SEED, plot, groups=3)
     outcome = story.run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert {process.replica.lineage.history for process in story.living()} == {f"h{SEED}-1.1"}
     assert story.operator.did == []
 
@@ -112,14 +112,14 @@ def test_the_job_continues_when_the_last_member_loses_power_after_a_failover():
     """In this schedule the former leader's group is left out, and then alone holds the state."""
     world = FailoverWorld(1335, groups=3, skew=2.0)
     outcome = world.run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert {process.replica.lineage.history for process in world.living()} == {"hg0.1/1-1.1"}
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (TrustsAnAnswerOfTheDead, "I8")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (TrustsAnAnswerOfTheDead, "I8")]
 )
-def test_a_late_member_is_not_evicted_for_one_that_has_answered_and_died(lighthouse, verdict):
+def test_a_late_member_is_not_evicted_for_one_that_has_answered_and_died(lighthouse, result):
     def plot(story):
         # The heartbeats of g1 still arrive, but it gets no Notice.
         story.processes["g1"].stall_link(4.0, up=False)
@@ -132,7 +132,7 @@ def test_a_late_member_is_not_evicted_for_one_that_has_answered_and_died(lightho
         story.wait(4.0)
 
     outcome = Story(SEED, plot, groups=3, lighthouse_type=lighthouse).run()
-    assert verdict in outcome.verdict, outcome
+    assert result in outcome.result, outcome
 
 
 def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
@@ -143,7 +143,7 @@ def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
         assert not story.processes["g0"].replica.is_frozen
 
     outcome = Story(SEED, plot, groups=2).run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
 
 
 def all_die_while_a_newcomer_is_left_out(story):
@@ -157,12 +157,12 @@ def all_die_while_a_newcomer_is_left_out(story):
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(Lighthouse, "ok"), (KeepsANewcomerWarmingUp, "lost")]
+    ("lighthouse", "result"), [(Lighthouse, "ok"), (KeepsANewcomerWarmingUp, "lost")]
 )
-def test_a_job_begins_anew_when_all_die_while_a_newcomer_is_left_out(lighthouse, verdict):
+def test_a_job_begins_anew_when_all_die_while_a_newcomer_is_left_out(lighthouse, result):
     plot = all_die_while_a_newcomer_is_left_out
     outcome = Story(SEED, plot, groups=2, process_type=Compiles, lighthouse_type=lighthouse).run()
-    assert outcome.verdict == verdict, outcome
+    assert outcome.result == result, outcome
 
 
 def test_the_operator_is_told_of_a_group_whose_new_process_has_fallen_silent_too():
@@ -178,7 +178,7 @@ def test_the_operator_is_told_of_a_group_whose_new_process_has_fallen_silent_too
 
     story = Story(SEED, plot, groups=2)
     outcome = story.run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert story.operator.did == ["drain"]
 
 
@@ -194,7 +194,7 @@ def test_a_joiners_answer_does_not_use_up_the_time_that_silent_members_get_to_co
 
     story = Story(SEED, plot, groups=2)
     outcome = story.run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert [process.replica.evictions for process in story.living()] == [0, 0, 0]
 
 
@@ -210,9 +210,9 @@ class LeavesLinksOpen(SabotagedLighthouse):
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (LeavesLinksOpen, "STUCK")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (LeavesLinksOpen, "STUCK")]
 )
-def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(lighthouse, verdict):
+def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(lighthouse, result):
     def plot(story):
         story.processes["g0"].stall_link(10.0)
         story.wait(4.0)
@@ -222,7 +222,7 @@ def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(ligh
         story.wait(6.0)
 
     outcome = Story(SEED, plot, groups=1, lighthouse_type=lighthouse).run()
-    assert outcome.verdict.startswith(verdict), outcome
+    assert outcome.result.startswith(result), outcome
 
 
 class _ForgetsTheStrangerWithTheMember(FailureRounds):
@@ -237,11 +237,11 @@ class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (ForgetsTheStrangerWithTheMember, "I9")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (ForgetsTheStrangerWithTheMember, "I9")]
 )
-def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse, verdict):
+def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse, result):
     outcome = OutageWorld(2157, groups=3, lighthouse_type=lighthouse).run()
-    assert verdict in outcome.verdict, outcome
+    assert result in outcome.result, outcome
 
 
 class WaitsOnAfterTheEnd(Replica):
@@ -252,10 +252,10 @@ class WaitsOnAfterTheEnd(Replica):
         return []
 
 
-@pytest.mark.parametrize(("replica", "verdict"), [(Replica, "ok"), (WaitsOnAfterTheEnd, "STUCK")])
-def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, verdict):
+@pytest.mark.parametrize(("replica", "result"), [(Replica, "ok"), (WaitsOnAfterTheEnd, "STUCK")])
+def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, result):
     outcome = OutageWorld(1754, groups=4, has_relays=False, replica_type=replica).run()
-    assert outcome.verdict.startswith(verdict), outcome
+    assert outcome.result.startswith(result), outcome
 
 
 class _ContinuesWithTheFirstBack(FailureRounds):
@@ -284,5 +284,5 @@ def test_nobody_is_evicted_when_all_links_close_and_open_again_seconds_apart(
         members.append({process.replica.member for process in story.living()})
 
     outcome = Story(SEED, plot, groups=3, lighthouse_type=lighthouse, agents=agents).run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert (members[0] == members[1]) == keeps_all

@@ -59,7 +59,7 @@ def check_that_it_costs_few_rounds(world, broken):
     outcome = world.run()
     pauses = math.ceil(math.log2(1 + BROKEN_FOR_S / PATH_PAUSE_S))
     enough = broken * (1 + MEMBER_FAILURES + JOINER_FAILURES + pauses)
-    if outcome.verdict != "ok" or world.rounds > enough or world.steps_meanwhile < 10:
+    if outcome.result != "ok" or world.rounds > enough or world.steps_meanwhile < 10:
         raise Violation(f"{world.rounds} rounds, {world.steps_meanwhile} steps; {outcome}")
 
 
@@ -80,12 +80,12 @@ def test_the_others_train_on_and_it_returns_when_it_is_mended(
 def test_a_fault_that_is_common_to_all_leaves_the_state_on_half_of_the_groups():
     world = BrokenNodes(0, broken=4, are_killed=False)
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert world.fewest_holders >= 2
 
 
 class _BlamesNobody(FailedBuilds):
-    def judge(self, *_):
+    def check(self, *_):
         return []
 
 

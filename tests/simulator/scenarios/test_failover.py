@@ -158,7 +158,7 @@ def has_had_two_states(world):
 
 def check(world):
     outcome = world.run()
-    assert outcome.verdict == "ok", outcome
+    assert outcome.result == "ok", outcome
     assert world.operator.did == []
     assert not world.checkers.may_fork or world._story is most_die_and_all_return
 
@@ -249,7 +249,7 @@ def test_drawn_failures_of_nodes_and_networks_lose_nothing(seeds):
 )
 def test_a_sabotaged_failover_is_caught(story, sabotage, finding):
     outcome = FailoverWorld(1, groups=3, story=story, **sabotage).run()
-    assert outcome.verdict.startswith(f"VIOLATION Violation: {finding}"), outcome
+    assert outcome.result.startswith(f"VIOLATION Violation: {finding}"), outcome
 
 
 # ---- clusters alone

@@ -65,7 +65,7 @@ def test_a_member_that_does_not_wait_for_the_confirmation_is_caught(process, fir
 
     outcomes = (run(seed, process) for seed in range(first_seed, 1000))
     caught = next(outcome for outcome in outcomes if not outcome.is_ok)
-    assert "F4" in caught.verdict
+    assert "F4" in caught.result
     assert run(caught.seed, Process).is_ok
 
 

@@ -52,5 +52,5 @@ def test_a_member_that_lacks_final_gradients_finds_them_in_its_own_buffer(ranks,
 def test_a_member_that_takes_unconfirmed_gradients_is_caught(process, violation):
     outcomes = (run(seed, process_type=process) for seed in range(1000))
     caught = next(outcome for outcome in outcomes if not outcome.is_ok)
-    assert violation in caught.verdict
+    assert violation in caught.result
     assert run(caught.seed).is_ok

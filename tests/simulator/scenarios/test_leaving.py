@@ -57,7 +57,7 @@ class AwaitsAnyJoiner(ContinuesWithoutIt):
 class AwaitsAnyMember(NeedsIt):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._stuck.judge = lambda peer, beat, now: []
+        self._stuck.check = lambda peer, beat, now: []
 
 
 def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: bool) -> bool:

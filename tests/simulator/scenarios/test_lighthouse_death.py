@@ -38,7 +38,7 @@ def test_a_lighthouse_that_is_stopped_for_ten_seconds_evicts_nobody() -> None:
     for seed in range(10):
         stop = Trigger(point="VoteEnded", fault="lighthouse_stop", nth=9, seconds=10.0)
         world = World(seed, groups=4, steps=6, faults=Faults(), triggers=(stop,), climate=LAN)
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         events = [log.event for log in world.lighthouse.logs]
         assert not {"round opened", "member failed", "member evicted"} & set(events)
 
@@ -68,7 +68,7 @@ def test_a_lighthouse_that_is_stopped_in_a_round_evicts_only_the_dead(
             climate=LAN,
             lighthouse_type=lighthouse,
         )
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         assert any(process.replica.evictions for process in world.living()) == evicts_the_living
 
 
@@ -79,12 +79,12 @@ class ForgetsItsOwnQuorum(Replica):
         return self._known_quorums.get(quorum_id)
 
 
-@pytest.mark.parametrize(("replica", "verdict"), [(Replica, "ok"), (ForgetsItsOwnQuorum, "STUCK")])
+@pytest.mark.parametrize(("replica", "result"), [(Replica, "ok"), (ForgetsItsOwnQuorum, "STUCK")])
 def test_joiners_get_in_after_a_crash_loop_and_a_restart_of_the_lighthouse_within_one_step(
-    replica, verdict
+    replica, result
 ):
     outcome = World(3959, groups=7, has_relays=False, steps=12, replica_type=replica).run()
-    assert outcome.verdict.startswith(verdict), outcome
+    assert outcome.result.startswith(result), outcome
 
 
 class WritesAnOlderRecordLast(LighthouseMachine):
@@ -98,11 +98,11 @@ class WritesAnOlderRecordLast(LighthouseMachine):
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (WritesAnOlderRecordLast, "I10 the")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (WritesAnOlderRecordLast, "I10 the")]
 )
-def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, verdict):
+def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, result):
     outcome = World(1629, groups=8, has_relays=False, steps=12, lighthouse_type=lighthouse).run()
-    assert verdict in outcome.verdict, outcome
+    assert result in outcome.result, outcome
 
 
 class IgnoresALostProposal(LighthouseMachine):
@@ -113,18 +113,18 @@ class IgnoresALostProposal(LighthouseMachine):
 
 
 @pytest.mark.parametrize(
-    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (IgnoresALostProposal, "STUCK")]
+    ("lighthouse", "result"), [(LighthouseMachine, "ok"), (IgnoresALostProposal, "STUCK")]
 )
-def test_the_job_continues_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, verdict):
+def test_the_job_continues_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, result):
     outcome = World(5727, groups=4, has_relays=False, steps=12, lighthouse_type=lighthouse).run()
-    assert outcome.verdict.startswith(verdict), outcome
+    assert outcome.result.startswith(result), outcome
 
 
 def test_a_lighthouse_that_lost_its_journal_continues_from_the_quorum_of_those_that_train() -> None:
     for seed in range(8):
         world = World(seed, groups=3, steps=6, faults=Faults(), climate=LAN)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         node = world.lighthouse
         node.crash()
         node.disk, node.config = (
@@ -150,7 +150,7 @@ def test_a_drain_that_the_operator_asked_for_outlives_the_lighthouse() -> None:
     for seed in range(8):
         world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(asked, died), climate=LAN)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert "lighthouse" in outcome.faults
         assert world.processes["g1"].replica.departure.has_left, "it was proposed back in"
 
@@ -161,7 +161,7 @@ def test_a_group_whose_link_is_down_is_not_left_out_of_a_job_that_all_others_lea
     for seed in range(8):
         world = World(seed, groups=2, steps=6, faults=Faults(), triggers=(away, left), climate=LAN)
         outcome = world.run()
-        assert outcome.verdict in ("ok", "short"), str(outcome)
+        assert outcome.result in ("ok", "short"), str(outcome)
         assert "job ended" not in [log.event for log in world.lighthouse.logs]
         assert world.processes["g1"].replica.lineage is not None
 
@@ -184,5 +184,5 @@ def test_a_lighthouse_that_leads_no_longer_decides_nothing() -> None:
         return [world.run() for world in worlds]
 
     assert [str(outcome) for outcome in outcomes(LighthouseNode) if not outcome.is_ok] == []
-    verdicts = [outcome.verdict for outcome in outcomes(WithoutAFence)]
-    assert "has begun" in "".join(verdicts), "two that write one journal are caught"
+    results = [outcome.result for outcome in outcomes(WithoutAFence)]
+    assert "has begun" in "".join(results), "two that write one journal are caught"

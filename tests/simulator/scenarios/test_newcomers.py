@@ -37,8 +37,8 @@ class WaitsForNewcomers(Lighthouse):
 class IgnoresTheCostOfNccl(Lighthouse):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        judge = self._stuck._progress.judge_newcomer
-        self._stuck._progress.judge_newcomer = lambda *arguments: judge(*arguments[:-1])
+        check = self._stuck._progress.check_newcomer
+        self._stuck._progress.check_newcomer = lambda *arguments: check(*arguments[:-1])
 
 
 def steps_while_one_compiles(seed, lighthouse, process_type=Compiles) -> int:
@@ -54,7 +54,7 @@ def steps_while_one_compiles(seed, lighthouse, process_type=Compiles) -> int:
     )
     world.proactive_recovery = True
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     (steps,) = [
         it.steps_meanwhile for it in world.living() if isinstance(it, Compiles) and it._has_compiled
     ]

@@ -74,7 +74,7 @@ SABOTAGES = {
     sabotaged.ForgetsTheGapsOfEarlierStarts: (A_FORK_AND_A_RESTART, "I8"),
     sabotaged.EvictsForTheDead: (the_survivors_die, "I8"),
     sabotaged.BelievesTheEnd: (the_record_of_an_earlier_end_is_put_back, "I8"),
-    sabotaged.JudgesBeforeItLearns: (THE_HOLDER_IS_LATE, "I8"),
+    sabotaged.ChecksBeforeItLearns: (THE_HOLDER_IS_LATE, "I8"),
     sabotaged.BeginsBesideTheMissed: (who_named_a_late_group_dies, "I9"),
     sabotaged.OverwritesRivals: (A_FORK, "I8"),
     sabotaged.WritesOnlyTheProposal: (THE_HOLDER_IS_LATE, "I10"),
@@ -91,8 +91,8 @@ def test_a_lighthouse_that_lets_the_record_beat_the_living_is_caught(
     for seed in range(5):
         outcome = Story(seed, plot, groups=2, lighthouse_type=lighthouse).run()
         if not outcome.is_ok:
-            assert f"{finding} " in outcome.verdict
-            assert Story(seed, plot, groups=2).run().verdict == "ok", "it is well with the rule"
+            assert f"{finding} " in outcome.result
+            assert Story(seed, plot, groups=2).run().result == "ok", "it is well with the rule"
             return
     pytest.fail("no seed catches it")
 
@@ -108,7 +108,7 @@ def a_new_history_begins_beside_who_was_left_out(story: Story) -> None:
 def test_no_agent_ends_a_group_that_was_left_out_once_those_are_dead_that_continued(plot) -> None:
     for seed in range(4):
         outcome = Story(seed, plot, groups=2, agents=True).run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
 
 
 def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> None:
@@ -123,7 +123,7 @@ def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> No
 
     for seed in range(4):
         outcome = Story(seed, plot, groups=2, agents=True).run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
 
 
 @pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak)])
@@ -134,7 +134,7 @@ def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(
     for seed, fates in enumerate(itertools.product(FATES, repeat=groups)):
         story = Story(seed, after_a_return(journal, fates), groups)
         outcome = story.run()
-        assert outcome.verdict == "ok", f"{fates}: {outcome}"
+        assert outcome.result == "ok", f"{fates}: {outcome}"
         if journal in ("whole", "behind", "old") and set(fates) != {"dies"} and groups == 2:
             histories = {process.replica.lineage.history for process in story.living()}
             assert histories == {f"h{seed}-1.1"}, fates

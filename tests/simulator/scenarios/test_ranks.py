@@ -51,7 +51,7 @@ def test_without_faults_ranks_open_no_round(ranks: int) -> None:
     for seed in range(3):
         world = World(seed, groups=3, steps=6, faults=Faults(), climate=LAN, ranks=ranks)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert "round opened" not in [log.event for log in world.lighthouse.logs]
 
 
@@ -69,7 +69,7 @@ def test_a_dead_rank_costs_its_group_and_no_other(point: str, victim: str) -> No
             seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2
         )
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         struck += len(outcome.faults)
         checked_by = world.now + GROUP_ENDS_S + 0.1
         while world.clock.step(checked_by):
@@ -93,7 +93,7 @@ def test_a_stopped_follower_gets_its_group_evicted_and_it_comes_back(nth: int) -
             seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2
         )
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert world.processes["g1"].replica.evictions == 1
         assert world.teams.starts_of("g1") == 1
         assert Cause.STUCK.value not in [
@@ -107,5 +107,5 @@ def test_followers_are_heard_often_enough_for_short_heartbeat_timeouts() -> None
         conditions = {"climate": HASTY, "is_sharded": False}
         world = World(seed, groups=3, steps=20, faults=Faults(), ranks=2, **conditions)  # type: ignore[arg-type]
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert "round opened" not in [log.event for log in world.lighthouse.logs]

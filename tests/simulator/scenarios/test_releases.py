@@ -81,4 +81,4 @@ def test_no_quorum_has_two_releases_in_many_schedules() -> None:
 
 @pytest.mark.parametrize("sabotaged", [ProposesAnyRelease, FoundsWithEverybody])
 def test_a_lighthouse_without_the_rule_is_caught(sabotaged: type[LighthouseMachine]) -> None:
-    assert any("G13" in outcome(seed, sabotaged).verdict for seed in SEEDS)
+    assert any("G13" in outcome(seed, sabotaged).result for seed in SEEDS)

@@ -420,7 +420,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
     for world in case.worlds(replica_type=case.replica, lighthouse_type=case.lighthouse, **types):
         outcome = world.run()
         if not outcome.is_ok:
-            assert case.expect in outcome.verdict
+            assert case.expect in outcome.result
             sound = dataclasses.replace(case, seed=outcome.seed, seeds=1)
             assert next(sound.worlds()).run().is_ok, "the schedule is well with the rule in place"
             return

@@ -35,7 +35,7 @@ def world_of(seed=0, *triggers, **options):
 def test_transfers_of_half_an_hour_open_no_round(ranks):
     world = world_of(groups=4, ranks=ranks, climate=LONG_TRANSFERS)
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert not world.lighthouse.rounds_opened()
 
 
@@ -45,7 +45,7 @@ def test_transfers_of_half_an_hour_open_no_round(ranks):
 def test_all_get_the_state_although_a_relay_fails(fault, ranks, allows_catch_up):
     world = world_of(0, at("Relayed", fault, nth=3), ranks=ranks, allows_catch_up=allows_catch_up)
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert world.faults.is_spent
 
 
@@ -62,7 +62,7 @@ def steps_fetched(*triggers, **options):
     world = world_of(1, *triggers, transfer_type=Watched, **options)
     assert world.lighthouse.config.min_replicas == 1
     outcome = world.run()
-    assert outcome.verdict == "ok", str(outcome)
+    assert outcome.result == "ok", str(outcome)
     assert world.faults.is_spent
     return steps
 
@@ -89,9 +89,9 @@ def test_a_tree_that_keeps_failing_does_not_keep_the_members_from_committing(fai
 
 
 @pytest.mark.parametrize(
-    ("replica", "verdict"), [(Replica, "ok"), (sabotaged_offers.WaitsForATreeThatHasEnded, "R7")]
+    ("replica", "result"), [(Replica, "ok"), (sabotaged_offers.WaitsForATreeThatHasEnded, "R7")]
 )
-def test_a_joiner_that_misses_the_end_of_a_tree_waits_for_the_end_of_the_step(replica, verdict):
+def test_a_joiner_that_misses_the_end_of_a_tree_waits_for_the_end_of_the_step(replica, result):
     class FailsInTheBarrier(Process):
         has_failed = False
 
@@ -103,7 +103,7 @@ def test_a_joiner_that_misses_the_end_of_a_tree_waits_for_the_end_of_the_step(re
             return self._issue(move.quorum, "meet", None, lambda _: self.fail_fetch(move, "late"))
 
     world = world_of(1, replica_type=replica, process_type=FailsInTheBarrier)
-    assert verdict in world.run().verdict
+    assert result in world.run().result
 
 
 @pytest.mark.soak
@@ -142,7 +142,7 @@ def test_random_faults_among_transfers_of_half_an_hour_end_well(seed):
     ],
 )
 def test_a_dropped_rule_is_caught(expected, types):
-    assert expected in world_of(**types).run().verdict
+    assert expected in world_of(**types).run().result
 
 
 def test_a_donor_gets_few_readers_and_the_others_wait_until_one_is_done():

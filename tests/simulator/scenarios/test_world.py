@@ -83,7 +83,7 @@ def test_a_schedule_that_broke_a_draft_ends_well(name: str) -> None:
         outcome = World(
             seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=LAN
         ).run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert outcome.faults, "the schedule never reached its points"
 
 
@@ -113,7 +113,7 @@ def test_without_faults_there_is_no_round_and_nobody_is_evicted(climate: Climate
     for seed in range(5):
         world = World(seed, groups=4, steps=6, faults=Faults(), climate=climate)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         events = [log.event for log in world.lighthouse.logs]
         assert "round opened" not in events
         assert "member evicted" not in events
@@ -123,7 +123,7 @@ def test_a_lighthouse_that_was_stopped_accuses_nobody() -> None:
     for seed in range(10):
         stop = Trigger(point="VoteEnded", fault="lighthouse_stop", nth=9, seconds=5.0)
         world = World(seed, groups=4, steps=6, faults=Faults(), triggers=(stop,), climate=LAN)
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         assert "round opened" not in [log.event for log in world.lighthouse.logs]
 
 
@@ -131,7 +131,7 @@ def test_a_switch_that_fails_for_a_moment_costs_nobody_his_place() -> None:
     for seed in range(10):
         switch = Trigger(point="VoteEnded", fault="switch", nth=9, seconds=2.5)
         world = World(seed, groups=4, steps=6, faults=Faults(), triggers=(switch,), climate=LAN)
-        assert world.run().verdict == "ok"
+        assert world.run().result == "ok"
         assert "member evicted" not in [log.event for log in world.lighthouse.logs]
         assert {process.replica.evictions for process in world.living()} == {0}
 
@@ -154,7 +154,7 @@ def test_a_broken_path_costs_a_few_rounds_and_the_others_continue() -> None:
         )
         world = World(seed, groups=2 + seed % 5, steps=8, faults=broken)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert any("broken_path" in fault for fault in outcome.faults)
 
 
@@ -162,7 +162,7 @@ def test_who_differs_from_the_others_takes_over_their_state_and_costs_no_step() 
     for seed in range(20):
         world = World(seed, groups=4, steps=8, faults=Faults(differ=2), climate=LAN)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         rounds = [log.fields["cause"] for log in world.lighthouse.rounds_opened()]
         assert len(rounds) <= outcome.faults.count("differ")
         assert {process.replica.member.replica_id for process in world.living()} == {
@@ -179,7 +179,7 @@ def test_a_newcomer_that_differs_incurably_ends_alone_and_costs_no_step(ranks: i
     for seed in range(10):
         world = World(seed, groups=4, ranks=ranks, steps=8, faults=faults, climate=LAN)
         outcome = world.run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
         assert len(world.living()) == 4 - outcome.faults.count("differ")
 
 
@@ -203,7 +203,7 @@ def test_faults_while_members_differ_end_well(is_incurable: bool) -> None:
 def test_joiners_that_take_long_hold_nobody_up_for_ever() -> None:
     for seed in range(5):
         outcome = World(seed, groups=2, steps=6, faults=Faults(join=2), climate=HEAVY).run()
-        assert outcome.verdict == "ok", str(outcome)
+        assert outcome.result == "ok", str(outcome)
 
 
 def test_every_climate_is_drawn() -> None:

@@ -57,7 +57,7 @@ def test_a_weight_that_never_was_finite_hides_no_divergence(tmp_path):
     assert training.began_at == 4
 
 
-def test_a_checkpoint_of_an_earlier_release_is_judged_when_it_is_read(tmp_path):
+def test_a_checkpoint_of_an_earlier_release_is_checked_when_it_is_read(tmp_path):
     training = Drifting(tmp_path, every_steps=2)
     diverge(training, at=3, steps=6)
     for file in tmp_path.glob("step-*/everstep-*.json"):

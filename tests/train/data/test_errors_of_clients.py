@@ -11,7 +11,7 @@ import traceback
 
 import pytest
 
-from everstep.core.error_kinds import ErrorKind, judge_error
+from everstep.core.error_kinds import ErrorKind, classify_error
 from tests.kit.exceptions import raised_by, raised_in_worker
 from tests.kit.forks import Forked
 from tests.support.ports import reserved_port
@@ -125,19 +125,19 @@ CLIENTS = [
 ]
 
 
-def judge_read(raised, read, url, folder, pipe):
+def classify_read_error(raised, read, url, folder, pipe):
     """Run in a process of its own, since the clients leave threads behind."""
     os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "*", "no_proxy": "*"}
     multiprocessing.set_start_method("fork", force=True)
     error = raised(lambda: read(url, folder))
-    pipe.send((judge_error(error), "".join(traceback.format_exception(error))))
+    pipe.send((classify_error(error), "".join(traceback.format_exception(error))))
 
 
 @pytest.mark.parametrize("raised", [raised_in_worker, raised_by])
 @pytest.mark.parametrize("trouble", [404, 429, 503, "dropped", "refused"])
 @pytest.mark.parametrize("read", CLIENTS)
 def test_only_a_missing_file_is_certain(read, trouble, raised, url, tmp_path):
-    with Forked(judge_read, raised, read, url, tmp_path) as process:
+    with Forked(classify_read_error, raised, read, url, tmp_path) as process:
         kind, text = process.hear()
     assert kind is (ErrorKind.BAD_DATA if trouble == 404 else ErrorKind.MAY_PASS), text
 
@@ -162,4 +162,4 @@ def damaged_parquet(path, damage):
 )
 def test_a_damaged_parquet_file_is_told_from_an_outage(damage, kind, raised, tmp_path):
     error = raised(lambda: damaged_parquet(tmp_path / "0.parquet", damage))
-    assert judge_error(error) is kind, repr(error)
+    assert classify_error(error) is kind, repr(error)

@@ -58,9 +58,9 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
 
     kept: str
     yields: str
-    # Only `yields` may write the next verdict on this pair: it accepts this one, or reverses it.
+    # Only `yields` may write the next decision on this pair: it accepts this one, or reverses it.
     turn: int = 0
-    # No node acts on the verdict before `yields` has accepted it.
+    # No node acts on the decision before `yields` has accepted it.
     is_accepted: bool = False
 
     @property
@@ -72,7 +72,7 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
         return self.turn, self.is_accepted
 
     def reverse(self) -> "YieldDecision":
-        """Return the verdict that replaces this one, and gives the other cluster its turn."""
+        """Return the decision that replaces this one, and gives the other cluster its turn."""
         return YieldDecision(kept=self.yields, yields=self.kept, turn=self.turn + 1)
 
 
@@ -90,7 +90,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     absent: tuple[str, ...] = ()
     # The addresses of the living nodes, oldest first. A leader of release 0.3 lists none.
     present: tuple[str, ...] = ()
-    verdicts: tuple[YieldDecision, ...] = ()
+    decisions: tuple[YieldDecision, ...] = msgspec.field(default=(), name="verdicts")
 
     @property
     def position(self) -> Position:
@@ -184,8 +184,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     age_s: float = 0.0
     # Only a leader tells its job's course, and not while that job yields.
     course: Course | None = None
-    # The committed verdicts on the sender's cluster.
-    verdicts: tuple[YieldDecision, ...] = ()
+    # The committed decisions on the sender's cluster.
+    decisions: tuple[YieldDecision, ...] = msgspec.field(default=(), name="verdicts")
     # The ids of the twins with which the sender's cluster has halted.
     halted_for: tuple[str, ...] = ()
 

@@ -320,8 +320,8 @@ class Raft:
         entry = msgspec.structs.replace(self.entry, present=nodes.living, absent=nodes.lost)
         return self._add_entry(entry, now)
 
-    def write_verdicts(self, verdicts: tuple[YieldDecision, ...], now: float) -> Outgoing:
-        return self._add_entry(msgspec.structs.replace(self.entry, verdicts=verdicts), now)
+    def write_decisions(self, decisions: tuple[YieldDecision, ...], now: float) -> Outgoing:
+        return self._add_entry(msgspec.structs.replace(self.entry, decisions=decisions), now)
 
     @property
     def may_change_voters(self) -> bool:

@@ -54,7 +54,7 @@ from everstep.core.failover.messages import (
 )
 from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
-from everstep.core.failover.twins import Twins, with_verdict
+from everstep.core.failover.twins import Twins, with_decision
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
 from everstep.core.types import BoundedDict, BoundedSet
@@ -117,7 +117,7 @@ class RaftCluster:
         # voters, since one that does not answer may be cut off, and still be in a cluster.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
-        # How often this agent has left a cluster by a verdict. Its workers must then start anew.
+        # How often this agent has left a cluster by a decision. Its workers must then start anew.
         self.times_yielded = 0
         self._enter("", config.me, now)
 
@@ -237,7 +237,7 @@ class RaftCluster:
         if not raft.leads:
             self.twins.course = None
         elif raft.committed == raft.entry.index:
-            self.twins.learn(self.id, raft.entry.verdicts, now)
+            self.twins.learn(self.id, raft.entry.decisions, now)
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
             others = [address for address in self.nodes.living if address != self.me.address]
@@ -298,7 +298,7 @@ class RaftCluster:
             self._track_other_jobs(view)
         if self._looks_for_a_better_job(view, now):
             return []
-        self.twins.learn(self.id, view.verdicts, now)
+        self.twins.learn(self.id, view.decisions, now)
         self.twins.learn_halts(self.id, message.cluster, view)
         if message.cluster != self.id and self._gives_way_to(message.cluster, view):
             self._move_to(message.cluster, view, now)
@@ -327,7 +327,7 @@ class RaftCluster:
         return is_starting and view.phase is JobPhase.ENDED and len(self._contacts) > 1
 
     def _move_to(self, cluster: str, view: View, now: float) -> None:
-        verdicts = self.twins.verdicts
+        decisions = self.twins.decisions
         if self.twins.kept_instead_of(self.id) == cluster:
             self.times_yielded += 1
         # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
@@ -335,7 +335,7 @@ class RaftCluster:
         me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
         self._enter(cluster, me, now)
         self._founded_at = now - view.age_s
-        self.twins.learn(cluster, verdicts, now)
+        self.twins.learn(cluster, decisions, now)
         self._poll_at = now
 
     def _on_twin(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
@@ -345,17 +345,19 @@ class RaftCluster:
             self._hinted_addresses.add(view.leader.address)
         if not self.raft.leads:
             return []
-        written = self.raft.entry.verdicts
-        verdict = self.twins.judge(self.id, message.cluster, view, now - self._founded_at, written)
-        return self._write_verdict(verdict, now)
+        written = self.raft.entry.decisions
+        decision = self.twins.decide(
+            self.id, message.cluster, view, now - self._founded_at, written
+        )
+        return self._write_decision(decision, now)
 
-    def _write_verdict(self, verdict: YieldDecision | None, now: float) -> list[Post]:
-        written = self.raft.entry.verdicts
-        if verdict is None or verdict in written:
+    def _write_decision(self, decision: YieldDecision | None, now: float) -> list[Post]:
+        written = self.raft.entry.decisions
+        if decision is None or decision in written:
             return []
         # The twin should hear of it before the two halt.
         self._invite_at = now
-        return self._posts(self.raft.write_verdicts(with_verdict(written, verdict), now))
+        return self._posts(self.raft.write_decisions(with_decision(written, decision), now))
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this cluster."""
@@ -427,7 +429,7 @@ class RaftCluster:
             is_at_endpoint=self._config.is_at_endpoint,
             age_s=now - self._founded_at,
             course=None if self.twins.has_yielded(self.id) else self.twins.course,
-            verdicts=self.twins.verdicts,
+            decisions=self.twins.decisions,
             halted_for=tuple(self.twins.halted_for),
         )
 
@@ -520,7 +522,7 @@ class RaftCluster:
         polled = attendance.begin_check_if_due(self._other_voters, now)
         self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))
         out = self._revise_nodes(now) + self._change_voters(now, just_heard=None)
-        out += self._write_verdict(self.twins.withdrawal(self.id, now), now)
+        out += self._write_decision(self.twins.withdrawal(self.id, now), now)
         if not self._is_volunteer and not attendance.is_checking(now):
             out += self._hand_over(now)
         stays = self._is_volunteer or self._stands_in

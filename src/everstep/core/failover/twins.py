@@ -3,12 +3,12 @@
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
 then the other's *twin*. When they meet, their leaders tell each other how far they have trained.
 
-A cluster yields only by a verdict that it has *accepted* itself, in view of both present courses.
+A cluster yields only by a decision that it has *accepted* itself, in view of both present courses.
 The two take turns, so they never both accept one. The cluster with the lower id has the first turn.
-If it finds that the other should yield, it commits a verdict that says so, which passes the turn.
-Every agent passes committed verdicts on, so that they also reach a node that was cut off.
+If it finds that the other should yield, it commits a decision that says so, which passes the turn.
+Every agent passes committed decisions on, so that they also reach a node that was cut off.
 
-Without a verdict, both lighthouses halt their groups (core/lighthouse/split_brain/twin_halt.py).
+Without a decision, both lighthouses halt their groups (core/lighthouse/split_brain/twin_halt.py).
 """
 
 import functools
@@ -18,15 +18,15 @@ import msgspec
 from everstep.core.failover.messages import Course, Twin, View, YieldDecision
 from everstep.core.types import BoundedDict, BoundedSet
 
-# Both jobs halt if there is no verdict after this time. One that needs no operator comes sooner.
+# Both jobs halt if there is no decision after this time. One that needs no operator comes sooner.
 HALT_AFTER_S = 3.0
 # A twin that is not heard for this long is forgotten: the operator may have ended it by hand.
 FORGET_AFTER_S = 15.0
 # A cluster's agents need a few polls to leave it. If it still trains after this time, it withdraws
-# the verdict that it has accepted. One of release 0.3 cannot, and the kept job warns of it.
+# the decision that it has accepted. One of release 0.3 cannot, and the kept job warns of it.
 YIELD_WITHIN_S = 5.0
 TWINS_MAX = 16
-VERDICTS_MAX = 16
+DECISIONS_MAX = 16
 
 
 def merely_repeats(later: Course, earlier: Course) -> bool:
@@ -45,13 +45,13 @@ def merely_repeats(later: Course, earlier: Course) -> bool:
     return later_steps <= earlier_steps and not has_more_batches
 
 
-def with_verdict(
-    verdicts: tuple[YieldDecision, ...], new: YieldDecision
+def with_decision(
+    decisions: tuple[YieldDecision, ...], new: YieldDecision
 ) -> tuple[YieldDecision, ...]:
-    """Return the newest verdict on each pair of clusters, of `verdicts` and `new`."""
-    if any(each.pair == new.pair and each.order >= new.order for each in verdicts):
-        return verdicts
-    return (*(each for each in verdicts if each.pair != new.pair), new)[-VERDICTS_MAX:]
+    """Return the newest decision on each pair of clusters, of `decisions` and `new`."""
+    if any(each.pair == new.pair and each.order >= new.order for each in decisions):
+        return decisions
+    return (*(each for each in decisions if each.pair != new.pair), new)[-DECISIONS_MAX:]
 
 
 class _Sighting(msgspec.Struct):
@@ -71,8 +71,8 @@ class Twins:
 
     def __init__(self) -> None:
         self._sightings: dict[str, _Sighting] = BoundedDict(TWINS_MAX)
-        # The committed verdicts on this agent's cluster.
-        self.verdicts: tuple[YieldDecision, ...] = ()
+        # The committed decisions on this agent's cluster.
+        self.decisions: tuple[YieldDecision, ...] = ()
         # The course of our own job, while this agent leads, and a connected group holds its state.
         self.course: Course | None = None
         # The twins for which either side has halted. Only the operator decides on those.
@@ -80,15 +80,15 @@ class Twins:
         # When this agent has learned that its own cluster yields.
         self._yields_since = 0.0
 
-    def learn(self, ours: str, verdicts: tuple[YieldDecision, ...], now: float) -> None:
-        for verdict in verdicts:
-            revised = with_verdict(self.verdicts, verdict)
-            if ours not in verdict.pair or revised == self.verdicts:
+    def learn(self, ours: str, decisions: tuple[YieldDecision, ...], now: float) -> None:
+        for decision in decisions:
+            revised = with_decision(self.decisions, decision)
+            if ours not in decision.pair or revised == self.decisions:
                 continue
-            self.verdicts = revised
-            if verdict.is_accepted and verdict.yields == ours:
+            self.decisions = revised
+            if decision.is_accepted and decision.yields == ours:
                 self._yields_since = now
-            elif verdict.is_accepted and (sighting := self._sightings.get(verdict.yields)):
+            elif decision.is_accepted and (sighting := self._sightings.get(decision.yields)):
                 sighting.twin = None
                 sighting.since = now
 
@@ -102,8 +102,8 @@ class Twins:
 
     def kept_instead_of(self, cluster: str) -> str | None:
         """Return the cluster to which this one yields, if it does."""
-        accepted = (verdict for verdict in self.verdicts if verdict.is_accepted)
-        return next((verdict.kept for verdict in accepted if verdict.yields == cluster), None)
+        accepted = (decision for decision in self.decisions if decision.is_accepted)
+        return next((decision.kept for decision in accepted if decision.yields == cluster), None)
 
     def has_yielded(self, cluster: str) -> bool:
         return self.kept_instead_of(cluster) is not None
@@ -115,7 +115,7 @@ class Twins:
         first = view.leader.address if view.leader else address
         sighting.addresses = (first, *(voter.address for voter in view.voters))
         if view.course is not None and not self.has_yielded(theirs):
-            # The time for a verdict begins only when both jobs have a course.
+            # The time for a decision begins only when both jobs have a course.
             is_early = self.course is None and theirs not in self.halted_for
             if is_early or sighting.twin is None or now >= sighting.told_at + FORGET_AFTER_S:
                 sighting.told_since = now
@@ -143,14 +143,14 @@ class Twins:
                 return each.twin
         return None
 
-    def judge(
+    def decide(
         self, ours: str, theirs: str, view: View, age_s: float, written: tuple[YieldDecision, ...]
     ) -> YieldDecision | None:
-        """Return the verdict that our leader is to write, or None.
+        """Return the decision that our leader is to write, or None.
 
-        `age_s` is our cluster's age, and `written` are the verdicts in its newest entry.
+        `age_s` is our cluster's age, and `written` are the decisions in its newest entry.
         """
-        known = functools.reduce(with_verdict, written, self.verdicts)
+        known = functools.reduce(with_decision, written, self.decisions)
         if any(each.is_accepted and each.yields in (ours, theirs) for each in known):
             return None
         first = YieldDecision(kept=max(ours, theirs), yields=min(ours, theirs))
@@ -176,8 +176,8 @@ class Twins:
         return ours if merely_repeats(self.course, view.course) else None
 
     def withdrawal(self, ours: str, now: float) -> YieldDecision | None:
-        """Return the verdict that our leader is to write if our job has failed to yield in time."""
+        """Return the decision that our leader must write if our job has failed to yield in time."""
         if self.course is None or now < self._yields_since + YIELD_WITHIN_S:
             return None
-        accepted = (verdict for verdict in self.verdicts if verdict.is_accepted)
-        return next((verdict.reverse() for verdict in accepted if verdict.yields == ours), None)
+        accepted = (decision for decision in self.decisions if decision.is_accepted)
+        return next((decision.reverse() for decision in accepted if decision.yields == ours), None)

@@ -1,6 +1,6 @@
 """Detects ranks that hang, and chooses the timeouts for that.
 
-Begin with hang.py. limits.py says how long a rank may take, and stalls.py judges a script of which
+Begin with hang.py. limits.py says how long a rank may take, and stalls.py watches a script of which
 only the steps are known.
 
 - A *clock* is an activity that has a limit, such as an open section or the time since the last

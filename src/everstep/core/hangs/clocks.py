@@ -6,7 +6,7 @@ These are the rules. hang.py has the others, R5 to R7 and R9.
 
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.
-R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
+R2  Heartbeats, sections and the time outside of sections are timed independently, each from the
     rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
     after it. Otherwise the script's first long validation without heartbeats would count as a hang,
     even within a section.

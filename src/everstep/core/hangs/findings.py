@@ -28,6 +28,6 @@ class Hung(Finding, frozen=True):
     clock: Clock
     # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
-    # A rank without a limit of its own is judged by the limit of a rank that waits for it.
-    # In that case `judged_by_limit_of` is the waiting rank, and `clock` belongs to that rank too.
-    judged_by_limit_of: int | None = None
+    # A rank without a limit of its own is subject to the limit of a rank that waits for it.
+    # In that case `uses_limit_of` is the waiting rank, and `clock` belongs to that rank too.
+    uses_limit_of: int | None = None

@@ -1,16 +1,16 @@
 """Finds which rank of a node hangs.
 
-The monitor (monitor/reader.py, in the agent) polls the ranks. It asks `HangJudge.due` which ones
-to poll, and passes a `View` of each (rank_view.py) to `receive`. That judges the views, schedules
+The monitor (monitor/reader.py, in the agent) polls the ranks. It asks `HangDetector.due` which ones
+to poll, and passes a `View` of each (rank_view.py) to `receive`. That checks the views, schedules
 the next polls, and returns what it has found (findings.py).
 
 The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds four:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
-    rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
+    rank 0, and rank 0 does not count as hung. Rank 1 is subject to its own limits or, if it has
     none, by the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
-R7  A rank is found to hang only once. After `forget` and `watch` it is judged again.
+R7  A rank is found to hang only once. After `forget` and `watch` it is checked again.
 R9  While other groups wait for a rank's group, the lighthouse decides when that is killed. It has
     the rank *spared*: the clocks that run at that moment get more time, if their limits are
     learned.
@@ -46,7 +46,7 @@ _KEY_OF = {Mechanism.HEARTBEAT: HEARTBEAT, Mechanism.OUTSIDE: OUTSIDE}
 
 
 class _Rank(msgspec.Struct):
-    """What the judge knows of one rank's process."""
+    """What the detector knows of one rank's process."""
 
     number: int
     spawned_at: float
@@ -75,7 +75,7 @@ class _Pause(NamedTuple):
     length_s: float
 
 
-class HangJudge:
+class HangDetector:
     """Finds which of a node's ranks hangs. The caller may number the ranks as it likes."""
 
     def __init__(self, policy: HangPolicy) -> None:
@@ -131,7 +131,7 @@ class HangJudge:
         return [rank.number for rank in due]
 
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
-        """Judge the views of these ranks.
+        """Check the views of these ranks.
 
         The caller must take `now` before it reads any view. A section may end in time just after
         its view was read, and a later `now` could make that section look overdue.
@@ -283,10 +283,10 @@ class HangJudge:
         ]
         if overdue:
             return overdue
-        # A blocker within its own limits is left alone. One without limits is judged by `clock`.
-        unlimited = [blocker for blocker in blockers if not self._is_judged_by_own_limits(blocker)]
+        # A blocker within its own limits is left alone. One without limits is subject to `clock`.
+        unlimited = [blocker for blocker in blockers if not self._uses_own_limits(blocker)]
         return [
-            self._declare_hung(blocker, clock, now, judged_by_limit_of=rank.number)
+            self._declare_hung(blocker, clock, now, uses_limit_of=rank.number)
             for blocker in unlimited
         ]
 
@@ -303,8 +303,8 @@ class HangJudge:
         ]
         return [rank for rank in active if _is_blocked_by(waiter, rank, clock.limit_s)]
 
-    def _is_judged_by_own_limits(self, rank: _Rank) -> bool:
-        """Return whether the rank is to be judged by its own limits (R5).
+    def _uses_own_limits(self, rank: _Rank) -> bool:
+        """Return whether the rank is subject to its own limits (R5).
 
         That is so if one of its clocks is running. It is also so in a section whose limit was set
         to None on purpose, and while the rank is held up (R8): the rank may take any time there,
@@ -316,7 +316,7 @@ class HangJudge:
         return any(self.limits.is_unlimited_on_purpose(name) for name in names)
 
     def _declare_hung(
-        self, rank: _Rank, clock: Clock, now: float, judged_by_limit_of: int | None = None
+        self, rank: _Rank, clock: Clock, now: float, uses_limit_of: int | None = None
     ) -> Hung:
         """Mark the rank as hung, and restart the clocks of the ranks that waited for it."""
         rank.is_hung = True
@@ -327,9 +327,9 @@ class HangJudge:
                 names = [section.name for section in other.view.sections if section.waits]
                 waiting += [(other.number, name) for name in names]
         detail = clock.describe(now)
-        if judged_by_limit_of is not None:
+        if uses_limit_of is not None:
             detail = f"another rank is waiting for it: {detail}"
-        return Hung(rank.number, detail, clock, tuple(waiting), judged_by_limit_of)
+        return Hung(rank.number, detail, clock, tuple(waiting), uses_limit_of)
 
 
 def _is_blocked_by(waiter: _Rank, blocker: _Rank, expired_limit_s: float) -> bool:

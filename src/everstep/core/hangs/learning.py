@@ -1,11 +1,11 @@
-"""Learns a time limit for hangs. Every judge of hangs uses such a limit.
+"""Learns a time limit for hangs. Every hang detector uses such a limit.
 
 A process times some recurring interval, skips the first few, and remembers the longest recent one.
 The limit is a safety factor times the longest interval of any process, but at least a floor.
 
-There are four judges, because each can see something else of a script:
+There are four detectors, because each can see something else of a script:
 
-    the judge               the interval                         factor
+    the detector            the interval                         factor
     hangs/limits.py         a section, or between heartbeats     5, or --ft-safety-factor
     hangs/stalls.py         between two steps of an optimizer    5, or --ft-safety-factor
     inprocess/progress.py   between two heartbeats of a call     5

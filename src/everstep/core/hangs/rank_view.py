@@ -2,7 +2,7 @@
 
 Each rank records its heartbeats and its open sections in a page of shared memory (monitor/page.py).
 The agent polls that page and /proc, and makes a View of them (monitor/page_reader.py). hang.py
-judges the views.
+checks the views.
 """
 
 from collections.abc import Mapping

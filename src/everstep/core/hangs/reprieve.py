@@ -33,7 +33,7 @@ def why_killed(stood_s: float) -> str:
 class Reprieve:
     """Tells from a group's own heartbeats whether it has woken up, or must end.
 
-    The lighthouse judges no group outside of the quorum. So a little progress does not end the
+    The lighthouse detects hangs only within the quorum. So a little progress does not end the
     reprieve: the script may hang again at its next line, or only one of its ranks may have moved.
     """
 

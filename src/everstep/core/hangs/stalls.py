@@ -127,10 +127,10 @@ class _StepTimer:
         )
 
 
-class StallJudge:
+class StallDetector:
     """Detects a stall among one group's ranks on one node, in one attempt. Ranks have names.
 
-    At each poll call `note`. If it returns True, pass each rank's RankSample to `judge`.
+    At each poll call `note`. If it returns True, pass each rank's RankSample to `check`.
     """
 
     def __init__(self, policy: StallPolicy, earlier: StepTimes) -> None:
@@ -139,7 +139,7 @@ class StallJudge:
         self._polled_at: float | None = None
         self._stepped: dict[str, LastStep] = {}
         self._without_step_s: dict[str, float] = {}
-        # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
+        # What `check` got at the previous poll, and for how long no rank has stepped or been busy.
         self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
         self._activity: Activity | None = None
@@ -204,7 +204,7 @@ class StallJudge:
         return self.times.pauses >= INTERVALS_MIN
 
     def note(self, ranks: Mapping[str, LastStep], now: float) -> bool:
-        """Record the last step of each running rank. Return whether to call `judge`."""
+        """Record the last step of each running rank. Return whether to call `check`."""
         elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
         self._polled_at = now
         for name, last_step in ranks.items():
@@ -224,12 +224,12 @@ class StallJudge:
         if not self.has_limit:
             # The script may never make a step that is counted. So look only once in each `limit_s`.
             return longest_s // self.limit_s > max(0.0, longest_s - elapsed_s) // self.limit_s
-        # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.
+        # Telling whether ranks are busy takes several polls, so `check` starts at half the limit.
         if longest_s < self.limit_s / 2:
             self._samples = {}
             self._all_idle_s = 0.0
             return False
-        # A step ends the idle time here. A busy rank ends it in `judge`.
+        # A step ends the idle time here. A busy rank ends it in `check`.
         self._all_idle_s = 0.0 if has_stepped_since_poll else self._all_idle_s + elapsed_s
         return True
 
@@ -244,7 +244,7 @@ class StallJudge:
         """Forget the time without a step so far, and learn nothing from it."""
         self._stepped = {}
 
-    def judge(
+    def check(
         self, samples: Mapping[str, RankSample], activity: Activity | None = None
     ) -> Stall | None:
         """Record the ranks' stacks and activity. Return a Stall if a rank is past the limit."""
@@ -293,7 +293,7 @@ class StallJudge:
         return not self.is_in_timed_start and self._is_overdue_by_length(stall.for_s)
 
     def _is_overdue(self, for_s: float) -> bool:
-        """Return whether a stall is overdue, judging by the ranks of this node alone."""
+        """Return whether a stall is overdue, based on the ranks of this node alone."""
         if self.is_in_timed_start:
             return self._is_start_overdue(for_s)
         if not self.has_limit:

@@ -42,7 +42,7 @@ from everstep.core.types import (
 DEFAULT_JOB_ID = "default"
 # The epoch only grows. A restarted lighthouse takes a higher epoch, which it derives from its
 # clock. The lighthouse also raises its epoch when a Hello names a higher id than the lighthouse has
-# issued. It then takes the Hello's epoch plus 1 (`Strangers.judge`).
+# issued. It then takes the Hello's epoch plus 1 (`Strangers.check`).
 #
 # This is the highest epoch that a Hello may name. A vote carries a quorum id as one signed 64-bit
 # number, which leaves 31 bits for the epoch. The Hello's epoch plus 1 must still fit into them.
@@ -88,7 +88,7 @@ class Admission:
         refusal = self._refusal(hello, now) or self._refusal_of_other_job(hello, now)
         if refusal is not None:
             return _refuse(link, refusal)
-        refusal, out = self._strangers.judge(hello, now)
+        refusal, out = self._strangers.check(hello, now)
         if refusal is not None:
             # If a Grant has left this process out, its agent may have an order to kill it. That
             # is no longer needed, since the refusal tells the process what to do.
@@ -141,7 +141,7 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # Nobody is too late before the job's end. `Strangers.judge` handles a process with state.
+        # Nobody is too late before the job's end. `Strangers.check` handles a process with state.
         if not state.quorums.ended or report.has_state:
             return None
         # The job has ended. If joiners wait already, a new run is starting, and this process
@@ -330,7 +330,7 @@ class Admission:
             # The member has answered a round with a higher id than the open round's, and would
             # ignore the open round. This can happen if the previous lighthouse's clock was ahead,
             # which made its epoch higher. Open a new round. The new id is high enough, since
-            # `Strangers.judge` has already raised the epoch for this Hello.
+            # `Strangers.check` has already raised the epoch for this Hello.
             why = f"{member} knows round {peer.hello.round}"
             out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         elif state.suspicions.round is not None:

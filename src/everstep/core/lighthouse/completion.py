@@ -33,10 +33,10 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Activity, Effect, Heartbeat, SendToNodes
 from everstep.core.rendezvous.node_messages import (
+    EndDecision,
     Ending,
     EndOrder,
     EndReport,
-    EndVerdict,
     StateSource,
 )
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
@@ -65,7 +65,7 @@ _RANK_ZERO_QUIT = (
     "rank 0 left its loop at step {} and exited, while other ranks kept training and none took "
     "over its work, such as saving. All ranks must stop together: broadcast rank 0's decision"
 )
-_VERDICT_LOST = (
+_DECISION_LOST = (
     "the lighthouse restarted after training finished, and lost the job's result. See the log of "
     "the main rank's node"
 )
@@ -94,17 +94,17 @@ class Completion:
         # The links whose reports may yet change, and those of them whose workers are not idle.
         self._busy: set[int] = set()
         self._at_work: set[int] = set()
-        # The links that await a verdict, or whose scripts are past their loop or in a rerun.
+        # The links that await a decision, or whose scripts are past their loop or in a rerun.
         self._at_end: set[int] = set()
         # The links whose reports show that the training is over. Some may have closed.
         self._after_training: dict[int, EndReport] = {}
         # The links whose scripts have exited before they had joined, each with the time.
         self._never_joined: dict[int, float] = {}
-        # The latest verdict that all agents have got about this history, if any.
-        self._verdict: EndVerdict | None = None
+        # The latest decision that all agents have got about this history, if any.
+        self._decision: EndDecision | None = None
         # The history of the latest heartbeat.
         self._history = ""
-        # A lost agent may be back by this time, and its report may change any verdict.
+        # A lost agent may be back by this time, and its report may change any decision.
         self._patient_until = 0.0
         # While all agents are idle at the job's end: since when, and for how long they may be.
         self._idle_since: float | None = None
@@ -126,7 +126,7 @@ class Completion:
     @property
     def _is_open(self) -> bool:
         """Whether the training is over, and the job's outcome is yet to be decided."""
-        return self._verdict in (EndVerdict.TRAINING_IS_OVER, EndVerdict.WAIT)
+        return self._decision in (EndDecision.TRAINING_IS_OVER, EndDecision.WAIT)
 
     @property
     def _idle_until(self) -> float | None:
@@ -138,14 +138,14 @@ class Completion:
 
     def note_report(self, link: int, report: EndReport, now: float) -> list[Effect]:
         is_new_link = link not in self._reports
-        is_judged = self._is_judged(link)
+        is_decided = self._is_decided(link)
         self._reports[link] = report
         self._idle_max_s = report.no_progress_s or self._idle_max_s
         is_after_training = _shows_end_of_training(report)
         _mark(self._busy, link, is_in=report.is_busy)
         _mark(self._at_work, link, is_in=report.is_busy and not report.is_idle)
-        awaits_verdict = is_after_training or report.is_training_over
-        is_at_end = awaits_verdict or report.is_rerun or report.loop_ended_at is not None
+        awaits_decision = is_after_training or report.is_training_over
+        is_at_end = awaits_decision or report.is_rerun or report.loop_ended_at is not None
         _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
             self._registry.given_up.pop(report.group, None)
@@ -153,21 +153,21 @@ class Completion:
             self._never_joined.setdefault(link, now)
         else:
             self._never_joined.pop(link, None)
-        if awaits_verdict and self._verdict is EndVerdict.COMPLETE:
-            return _order(EndOrder(EndVerdict.COMPLETE), [link])
-        if is_after_training and not is_judged:
+        if awaits_decision and self._decision is EndDecision.COMPLETE:
+            return _order(EndOrder(EndDecision.COMPLETE), [link])
+        if is_after_training and not is_decided:
             self._after_training[link] = report
         else:
             self._after_training.pop(link, None)
         out = self._note_main_rank(report) if report.is_main else []
         if is_new_link and self._is_open:
-            out += _order(EndOrder(EndVerdict.TRAINING_IS_OVER), [link])
+            out += _order(EndOrder(EndDecision.TRAINING_IS_OVER), [link])
         return out
 
-    def _is_judged(self, link: int) -> bool:
-        """Return whether the end that this link last reported has had its verdict.
+    def _is_decided(self, link: int) -> bool:
+        """Return whether the end that this link last reported has been decided.
 
-        Until the verdict arrives, the node's reports still show that end.
+        Until the decision arrives, the node's reports still show that end.
         """
         last = self._reports.get(link, EndReport())
         return _shows_end_of_training(last) and link not in self._after_training
@@ -196,7 +196,7 @@ class Completion:
             links.discard(link)
         self._never_joined.pop(link, None)
         if not self._reports:
-            self._forget(self._verdict if self._verdict is EndVerdict.COMPLETE else None)
+            self._forget(self._decision if self._decision is EndDecision.COMPLETE else None)
 
     def note_goodbye(self, peer: Peer) -> None:
         """Note that a member has left on purpose, with the state."""
@@ -209,9 +209,9 @@ class Completion:
         out: list[Effect] = []
         if self._is_open:
             # The script has a second Manager.
-            out = _order(EndOrder(EndVerdict.GO_AHEAD), self._reports)
+            out = _order(EndOrder(EndDecision.GO_AHEAD), self._reports)
             self._after_training.clear()
-        self._verdict = None
+        self._decision = None
         left_loop_at = self._state.main_left_loop_at
         # A script that resumes by itself may count the steps of a new history from further back.
         is_new_history = self._history not in ("", self._state.quorums.history)
@@ -232,20 +232,22 @@ class Completion:
                 if failure := _failure_by_choice(self._after_training[link], beat.step):
                     return out + self._fail(failure)
                 del self._after_training[link]
-            out += _order(EndOrder(EndVerdict.GO_AHEAD), filter(self._reports.__contains__, passed))
+            out += _order(
+                EndOrder(EndDecision.GO_AHEAD), filter(self._reports.__contains__, passed)
+            )
         return out
 
     # ---- what is decided
 
-    def judge_failures(self, now: float) -> list[Effect]:
+    def check_failures(self, now: float) -> list[Effect]:
         """End the job if its clock says so. After the training, only a rerun asks the clock."""
-        failure = self._clock.refused_start if self._is_open else self._clock.judge(now)
+        failure = self._clock.refused_start if self._is_open else self._clock.check(now)
         return [] if failure is None else self._fail(failure)
 
     def tick(self, now: float) -> list[Effect]:
         if self._patient_until and now >= self._patient_until:
             self._patient_until = 0.0
-        if self._at_work or not self._at_end or self._verdict is EndVerdict.COMPLETE:
+        if self._at_work or not self._at_end or self._decision is EndDecision.COMPLETE:
             self._idle_since = None
         elif self._idle_since is None:
             self._idle_since = now
@@ -254,14 +256,14 @@ class Completion:
                 return self._complete()
             why = _IDLE.format(now - self._idle_since)
             if not self._is_open and all(it.is_training_over for it in self._reports.values()):
-                why = _VERDICT_LOST
+                why = _DECISION_LOST
             return self._fail(self._clock.after_first_failure(JobFailure(why, CODE_FAILED)))
         out: list[Effect] = []
         if self._after_training and not self._is_open and self._can_nobody_train_on():
-            out += self._tell_all(EndOrder(EndVerdict.TRAINING_IS_OVER))
+            out += self._tell_all(EndOrder(EndDecision.TRAINING_IS_OVER))
         if not self._is_open:
-            return self._judge_never_joined(now)
-        return out if self._busy or self._patient_until else out + self._judge_last_lines(now)
+            return self._decide_never_joined(now)
+        return out if self._busy or self._patient_until else out + self._decide_last_lines(now)
 
     def _can_nobody_train_on(self) -> bool:
         if self._state.has_holder():
@@ -271,7 +273,7 @@ class Completion:
         endings = (report.ending for report in self._after_training.values())
         return Ending.FINISHED in endings or self._founding.is_state_gone
 
-    def _judge_last_lines(self, now: float) -> list[Effect]:
+    def _decide_last_lines(self, now: float) -> list[Effect]:
         # A node that has given up or was drained has left, and its last report still counts.
         reports = [*(self._reports | self._after_training).values()]
         # The step of a group that has failed earlier may be one of another history.
@@ -311,17 +313,19 @@ class Completion:
         if not groups_with_state and not any(it.final_state is StateSource.SAVED for it in reports):
             return self._fail(JobFailure(_CANNOT_RERUN, CODE_FAILED))
         if needs_group_zero and not any(report.group == GROUP_ZERO for report in reports):
-            is_told = self._verdict is EndVerdict.WAIT
-            return [] if is_told else self._tell_all(EndOrder(EndVerdict.WAIT, _UNFINISHED))
-        if failure := self._clock.judge_rerun(mains, now):
+            is_told = self._decision is EndDecision.WAIT
+            return [] if is_told else self._tell_all(EndOrder(EndDecision.WAIT, _UNFINISHED))
+        if failure := self._clock.check_rerun(mains, now):
             return self._fail(failure)
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
         self._registry.job_ended((), now)
-        verdict = EndVerdict.RERUN_FROM_KEPT if groups_with_state else EndVerdict.RERUN_FROM_SAVED
-        return out + self._tell_all(EndOrder(verdict, _UNFINISHED, closed_managers, step))
+        decision = (
+            EndDecision.RERUN_FROM_KEPT if groups_with_state else EndDecision.RERUN_FROM_SAVED
+        )
+        return out + self._tell_all(EndOrder(decision, _UNFINISHED, closed_managers, step))
 
-    def _judge_never_joined(self, now: float) -> list[Effect]:
+    def _decide_never_joined(self, now: float) -> list[Effect]:
         """Tell the groups that have exited before they had joined whether that is a failure."""
         if not self._never_joined:
             return []
@@ -330,24 +334,24 @@ class Completion:
         for link, since in list(self._never_joined.items()):
             is_replacement = self._reports[link].is_restart or self._registry.has_run_trained
             if is_replacement and (is_job_running or now >= since + OTHERS_EXIT_WITHIN_S):
-                verdict = EndVerdict.UNFINISHED
+                decision = EndDecision.UNFINISHED
             elif not is_replacement or not self._busy:
-                verdict = EndVerdict.GO_AHEAD
+                decision = EndDecision.GO_AHEAD
             else:
                 continue
             del self._never_joined[link]
-            out += _order(EndOrder(verdict), [link])
+            out += _order(EndOrder(decision), [link])
         return out
 
     def _tell_all(self, order: EndOrder) -> list[Effect]:
-        self._verdict = order.verdict
+        self._decision = order.decision
         if not self._is_open:
-            self._forget(order.verdict)
+            self._forget(order.decision)
         return _order(order, self._reports)
 
     def _complete(self) -> list[Effect]:
         self._clock.begin_anew()
-        return self._tell_all(EndOrder(EndVerdict.COMPLETE)) + self._state.forget_steps()
+        return self._tell_all(EndOrder(EndDecision.COMPLETE)) + self._state.forget_steps()
 
     def _fail(self, failure: JobFailure) -> list[Effect]:
         self._forget(None)
@@ -355,8 +359,8 @@ class Completion:
         out = self._incidents.end_job(failure.why, failure.exit_code, failure.culprit)
         return out + self._state.note_main_rank(None)
 
-    def _forget(self, verdict: EndVerdict | None) -> None:
-        self._verdict = verdict
+    def _forget(self, decision: EndDecision | None) -> None:
+        self._decision = decision
         self._after_training.clear()
         self._at_end.clear()
         self._never_joined.clear()

@@ -198,12 +198,12 @@ class JobClock:
 
     # ---- what is decided
 
-    def judge(self, now: float) -> JobFailure | None:
+    def check(self, now: float) -> JobFailure | None:
         """Return why the job must end, or None while it may continue."""
-        failure = self.refused_start or self._judge(now)
+        failure = self.refused_start or self._check(now)
         return failure and self.after_first_failure(failure)
 
-    def _judge(self, now: float) -> JobFailure | None:
+    def _check(self, now: float) -> JobFailure | None:
         if self._of_main.repeats_mistake:
             reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
             return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)
@@ -212,9 +212,9 @@ class JobClock:
             return None
         if self._stands_still_since is None:
             self._stands_still_since = now
-        return self._judge_given_up() or self._judge_failing(now)
+        return self._check_given_up() or self._check_failing(now)
 
-    def judge_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
+    def check_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
         """Count another run of the last lines, which the main rank of these groups has not finished."""
         if self._stands_still_since is None:
             self._stands_still_since = now
@@ -227,10 +227,10 @@ class JobClock:
             self._first_failure = _latest_of(of_mains).failed if of_mains else None
         if self._reruns == 1 or not self._failures:
             return None
-        failure = self._judge_reruns(_latest_of(of_mains or self._failures.values()), now)
+        failure = self._check_reruns(_latest_of(of_mains or self._failures.values()), now)
         return failure and self.after_first_failure(failure)
 
-    def _judge_reruns(self, series: _Series, now: float) -> JobFailure | None:
+    def _check_reruns(self, series: _Series, now: float) -> JobFailure | None:
         if series.latest.error not in ("", _error_of(self._first_failure)):
             return _ends_for(series, _OTHER_ERROR, CODE_FAILED)
         if self._reruns < ATTEMPTS:
@@ -253,7 +253,7 @@ class JobClock:
         )
         return JobFailure(why, CODE_FAILED, culprit)
 
-    def _judge_given_up(self) -> JobFailure | None:
+    def _check_given_up(self) -> JobFailure | None:
         """End a job whose start needs a group that is no longer restarted (rule G16)."""
         given_up = self._registry.given_up
         needed = self._needed_to_begin(given_up) if given_up else []
@@ -263,7 +263,7 @@ class JobClock:
         why = f"the job cannot start without group {failed.group}: {failed.cause}; {failed.then}"
         return JobFailure(why, failed.exit_code)
 
-    def _judge_failing(self, now: float) -> JobFailure | None:
+    def _check_failing(self, now: float) -> JobFailure | None:
         failures = self._failures
         if not self._state.has_stepped:
             failing = {group: it for group, it in failures.items() if it.cannot_begin}

@@ -272,7 +272,7 @@ class LighthouseMachine:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
         # If a failure ends the job, the line on that failure must not promise a restart.
-        out += self._completion.judge_failures(now)
+        out += self._completion.check_failures(now)
         out += self._incidents.announce_failures(self._pace, now)
         out += self._completion.tick(now)
         out += self._numbers.tick(now)
@@ -434,7 +434,7 @@ class LighthouseMachine:
         out += self._incidents.lines.heard(beat.pause, now)
         is_in_quorum = peer.member in state.quorums.known_members
         out += self._recoveries.heard(peer.member, beat.recovery, is_in_quorum=is_in_quorum)
-        out += self._stuck.judge(peer, beat, now)
+        out += self._stuck.check(peer, beat, now)
         return out + self._preemption.heard(peer.member, beat)
 
     def _current_pace(self) -> Pace:

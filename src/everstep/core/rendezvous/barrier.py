@@ -80,7 +80,7 @@ class Barrier:
         return removed
 
     def turnout(self, spec: NodeSpec, now: float) -> Turnout:
-        """Judge by the table at the top of this file, and set the deadline that applies."""
+        """Follow the table at the top of this file, and set the deadline that applies."""
         count = len(self.arrived)
         if not count:
             self._drop_deadlines()

@@ -73,7 +73,7 @@ class NodeMachine:
         # The lighthouse has welcomed this node on the link that is open.
         self.is_registered = False
         # These are from the last NodeWelcome too.
-        self.judges_ends = False
+        self.decides_ends = False
         self.has_clock = True
 
         self.stage = NodeStage.IDLE
@@ -132,7 +132,7 @@ class NodeMachine:
             case NodeWelcome(lighthouse):
                 self.lighthouse = lighthouse
                 self.is_registered = True
-                self.judges_ends = message.judges_ends
+                self.decides_ends = message.decides_ends
                 self.has_clock = message.has_clock
                 unsent = list(self._unsent)
                 self._unsent.clear()

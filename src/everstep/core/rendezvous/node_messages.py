@@ -324,7 +324,7 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     closed_managers: int = 0
     # The workers start only to run the script's last lines again.
     is_rerun: bool = False
-    # The node has been told that the training is over, and starts nothing until the next verdict.
+    # The node has been told that the training is over, and starts nothing until the next decision.
     is_training_over: bool = False
     # No worker here does anything that could bring the job to its end.
     is_idle: bool = False
@@ -337,7 +337,7 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     has_rank_zero_quit: bool = False
 
 
-class EndVerdict(enum.IntEnum):
+class EndDecision(enum.IntEnum):
     """What the lighthouse makes of the EndReports."""
 
     # The training is over. Workers that have not joined it are stopped, and none start.
@@ -358,7 +358,7 @@ class EndVerdict(enum.IntEnum):
 class EndOrder(msgspec.Struct, frozen=True, tag="end_order"):
     """The answer to EndReports. It goes only to nodes that have sent one."""
 
-    verdict: EndVerdict
+    decision: EndDecision = msgspec.field(name="verdict")
     why: str = ""
     # For a rerun, these two are as in EndReport. Those Managers must make no further step.
     closed_managers: int = 0
@@ -519,7 +519,7 @@ class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     lighthouse: str
     heartbeat_interval_s: Interval
     # The lighthouse answers EndReports. Release 0.4 does not.
-    judges_ends: bool = False
+    decides_ends: bool = msgspec.field(default=False, name="judges_ends")
     # The lighthouse ends a job that gets nowhere. Up to release 0.5, each agent did that itself.
     has_clock: bool = False
 

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.rendezvous.node_messages import (
+    EndDecision,
     Ending,
     EndOrder,
     EndReport,
-    EndVerdict,
     StateSource,
 )
 from everstep.core.restarts.restart_events import ScriptsRun, WorkerGone
@@ -29,13 +29,14 @@ class LastLines:
     """One group's part in the job's end. It outlasts the starts of the group's workers."""
 
     # The lighthouse answers reports. That of a job without replica groups is not asked.
-    is_judged: bool = False
+    lighthouse_decides: bool = False
     # This describes the latest start that had joined the job, or else the latest of all.
     report: EndReport = dataclasses.field(default_factory=EndReport)
-    # The lighthouse has said that the training is over, so no workers start until its verdict.
+    # The lighthouse has said that the training is over, so no workers start until its decision.
     is_training_over: bool = False
     is_job_complete: bool = False
-    # The group has failed after its loop. Its other workers run on, and none start until a verdict.
+    # The group has failed after its loop. Its other workers run on, and none start until the
+    # lighthouse has decided.
     is_held: bool = False
     # The running workers have joined the job or take part in a rerun, and are not idle.
     are_workers_at_work: bool = False
@@ -122,9 +123,9 @@ class LastLines:
             self._change(ending=Ending.NEVER_JOINED)
 
     @property
-    def awaits_verdict(self) -> bool:
+    def awaits_decision(self) -> bool:
         """Whether workers that have exited with 0 leave it open if the group's work is done."""
-        if not self.is_judged:
+        if not self.lighthouse_decides:
             return False
         has_ended_cleanly = self.report.ending not in (Ending.NONE, Ending.RAISED)
         return has_ended_cleanly or self.is_training_over
@@ -144,7 +145,7 @@ class LastLines:
         self.is_held = False
         self.proven_end = (order.closed_managers, order.step)
         self.reruns += 1
-        if order.verdict is EndVerdict.RERUN_FROM_SAVED:
+        if order.decision is EndDecision.RERUN_FROM_SAVED:
             self.rerun = Rerun.WITH_SAVED
         elif self.report.final_state is StateSource.KEPT:
             self.rerun = Rerun.WITH_KEPT

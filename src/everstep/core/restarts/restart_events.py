@@ -37,7 +37,7 @@ class Joined(msgspec.Struct, frozen=True):
     # The round has this many nodes.
     size: int = 1
     # The lighthouse will say what the end of the group's script means for the job (last_lines.py).
-    is_end_judged: bool = False
+    lighthouse_decides_end: bool = False
 
 
 class ScriptError(msgspec.Struct, frozen=True, kw_only=True):
@@ -229,7 +229,7 @@ class JobNews(msgspec.Struct, frozen=True, kw_only=True):
     others_train: bool
 
 
-class EndJudged(msgspec.Struct, frozen=True):
+class EndDecided(msgspec.Struct, frozen=True):
     """The lighthouse has answered the reports on the ends of the groups' scripts."""
 
     group: str
@@ -250,7 +250,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
 
 
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
-_Order = RestartRequested | EndRequested | EndJudged
+_Order = RestartRequested | EndRequested | EndDecided
 GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving | ScriptsRun
 RestartEvent = GroupEvent | DrainRequested | JobNews
 

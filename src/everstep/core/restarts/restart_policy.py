@@ -33,7 +33,7 @@ A node that gives up a group closes the group's rendezvous with an exit code. Th
 nodes then end with the same code.
 """
 
-from everstep.core.rendezvous.node_messages import EndOrder, EndVerdict, FailedAttempt, NodeHealth
+from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, FailedAttempt, NodeHealth
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, RestartBudget
 from everstep.core.restarts.failed_start import attempt_for_clock, counts_steps, describe_start
@@ -57,7 +57,7 @@ from everstep.core.restarts.restart_events import (
     CloseGroup,
     ContactLost,
     DrainRequested,
-    EndJudged,
+    EndDecided,
     EndRequested,
     Exit,
     GroupEnded,
@@ -95,7 +95,7 @@ _ABANDONED_TEXT = (
     "restarting the host"
 )
 _NO_LIGHTHOUSE_TEXT = "its workers failed, and the lighthouse is unreachable"
-_NO_VERDICT_TEXT = "its script has finished, but the lighthouse is unreachable, so the main rank's result is unknown"
+_NO_DECISION_TEXT = "its script has finished, but the lighthouse is unreachable, so the main rank's result is unknown"
 _NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
 _AFTER_LOOP_TEXT = "this happened after its training loop"
 _BAD_RESUME_TEXT = (
@@ -179,7 +179,7 @@ class RestartMachine:
         """Add the reports that have changed. They precede a group's end, which closes its link."""
         reports: list[RestartAction] = []
         for group in self._groups.values():
-            if not group.last_lines.is_judged:
+            if not group.last_lines.lighthouse_decides:
                 continue
             if (report := group.end_report(self._config.budget, now)) != group.reported:
                 group.reported = report
@@ -233,8 +233,8 @@ class RestartMachine:
                 return self._on_restart_requested(group, event, now)
             case EndRequested():
                 return self._on_end_requested(group, event, now)
-            case EndJudged() if group.stage is not GroupStage.ENDED and group.outcome is None:
-                return self._on_verdict(group, event, now)
+            case EndDecided() if group.stage is not GroupStage.ENDED and group.outcome is None:
+                return self._on_end_decided(group, event, now)
         return []
 
     def _on_job_news(self, news: JobNews, now: float) -> None:
@@ -252,13 +252,13 @@ class RestartMachine:
             return []
         self._budget.adopt_count(group.name, joined.restarts)
         last_lines = group.last_lines
-        last_lines.is_judged = joined.is_end_judged
+        last_lines.lighthouse_decides = joined.lighthouse_decides_end
         if last_lines.is_training_over:
             group.stage = GroupStage.WAITING
             return []
         group.begin_start(self._config.workers, joined.size, now)
         restarts = self._budget.restarts(group.name)
-        end = (last_lines.is_judged, last_lines.rerun, last_lines.proven_end)
+        end = (last_lines.lighthouse_decides, last_lines.rerun, last_lines.proven_end)
         return [StartWorkers(group.name, group.start_number, restarts, *end)]
 
     def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
@@ -276,7 +276,7 @@ class RestartMachine:
             failed = next(gone for gone in group.gone if not gone.is_clean)
             return self._ask_budget(group, group.tolerated_failure or over.why, failed, now)
         if group.stage is GroupStage.WAITING:
-            # The verdict says whether this group needs another round.
+            # The decision says whether this group needs another round.
             return []
         if group.is_in_round:
             return self._restart_for_free(
@@ -312,7 +312,7 @@ class RestartMachine:
         return []
 
     def _on_clean_exit(self, group: GroupState, now: float) -> list[RestartAction]:
-        """Finish the group on this node, or await the verdict, if this was its last worker."""
+        """Finish the group on this node, or await the decision, if this was its last worker."""
         if group.alive:
             return []
         if group.failures or group.is_closed or group.is_job_stopped:
@@ -322,14 +322,14 @@ class RestartMachine:
             return self._restart_for_free(group, "a worker exited after a signal", now)
         if group.last_lines.rerun is not Rerun.NO and group.last_lines.has_never_joined:
             return self._on_never_joined(group, now)
-        if group.last_lines.awaits_verdict:
+        if group.last_lines.awaits_decision:
             group.stage = GroupStage.WAITING
             return []
         return self._finish(group)
 
     def _finish(self, group: GroupState, success: Outcome = SUCCESS) -> list[RestartAction]:
         """Finish a group whose workers on this node have exited, and do not start again."""
-        if not group.last_lines.is_judged and group.last_lines.report.has_main_finished:
+        if not group.last_lines.lighthouse_decides and group.last_lines.report.has_main_finished:
             success = JOB_COMPLETE
         if group.is_closed:
             # The group succeeds even if MIN_HEALTHY has tolerated a failure on this node, since the
@@ -359,8 +359,8 @@ class RestartMachine:
         group.failures += 1
         why = gone.cause
         last_lines = group.last_lines
-        is_after_loop = last_lines.is_judged and last_lines.is_after_loop(gone)
-        # The lighthouse judges a rerun's failure together with the first one.
+        is_after_loop = last_lines.lighthouse_decides and last_lines.is_after_loop(gone)
+        # The lighthouse considers a rerun's failure together with the first one.
         is_decisive = last_lines.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
         if gone.note.is_refused_at_start and is_decisive:
             attempt = FailedAttempt(is_refused_at_start=True)
@@ -392,7 +392,7 @@ class RestartMachine:
                 ReportFailure(group.name, why, then, error=gone.error),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        if is_after_training(gone) and group.name and not last_lines.is_judged:
+        if is_after_training(gone) and group.name and not last_lines.lighthouse_decides:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
             return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
         return self._ask_budget(group, why, gone, now)
@@ -445,33 +445,35 @@ class RestartMachine:
 
     # ---- the job's end
 
-    def _on_verdict(self, group: GroupState, judged: EndJudged, now: float) -> list[RestartAction]:
+    def _on_end_decided(
+        self, group: GroupState, decided: EndDecided, now: float
+    ) -> list[RestartAction]:
         last_lines = group.last_lines
         is_waiting = group.stage is GroupStage.WAITING
         has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
-        match judged.order.verdict:
-            case EndVerdict.TRAINING_IS_OVER:
+        match decided.order.decision:
+            case EndDecision.TRAINING_IS_OVER:
                 last_lines.is_training_over = True
                 self._shorten_pauses(now)
-                is_late = group.stage is GroupStage.RUNNING and not judged.have_workers_joined
+                is_late = group.stage is GroupStage.RUNNING and not decided.have_workers_joined
                 if is_late or group.stage is GroupStage.PAUSING:
                     return self._restart(group, now)
-            case EndVerdict.GO_AHEAD:
+            case EndDecision.GO_AHEAD:
                 was_held = last_lines.is_held
                 last_lines.go_ahead()
                 if is_waiting and has_exited_cleanly:
                     return self._finish(group)
                 if is_waiting or (was_held and group.stage is GroupStage.RUNNING):
                     return self._restart(group, now)
-            case EndVerdict.UNFINISHED if is_waiting:
+            case EndDecision.UNFINISHED if is_waiting:
                 return self._on_never_joined(group, now)
-            case EndVerdict.COMPLETE:
+            case EndDecision.COMPLETE:
                 return self._on_complete(group, now)
-            case EndVerdict.WAIT:
-                text = f"{judged.order.why}. The job is waiting for a node to run rank 0"
+            case EndDecision.WAIT:
+                text = f"{decided.order.why}. The job is waiting for a node to run rank 0"
                 return [Report(text, is_warning=True), SaveFinalState(group.name)]
-            case EndVerdict.RERUN_FROM_KEPT | EndVerdict.RERUN_FROM_SAVED:
-                return self._rerun(group, judged.order, now)
+            case EndDecision.RERUN_FROM_KEPT | EndDecision.RERUN_FROM_SAVED:
+                return self._rerun(group, decided.order, now)
         return []
 
     def _on_complete(self, group: GroupState, now: float) -> list[RestartAction]:
@@ -515,7 +517,7 @@ class RestartMachine:
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
         group.pause_until = 0.0
-        group.last_lines = LastLines(is_judged=group.last_lines.is_judged)
+        group.last_lines = LastLines(lighthouse_decides=group.last_lines.lighthouse_decides)
         actions: list[RestartAction] = [Report(request.why, group.name)]
         if group.stage is GroupStage.ENDED:
             self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
@@ -697,7 +699,7 @@ class RestartMachine:
             return JOB_COMPLETE
         if not group.last_lines.report.is_after_training:
             return SUCCESS
-        return Outcome(CODE_LIGHTHOUSE_UNREACHABLE, _NO_VERDICT_TEXT)
+        return Outcome(CODE_LIGHTHOUSE_UNREACHABLE, _NO_DECISION_TEXT)
 
 
 def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> Outcome:

@@ -27,8 +27,8 @@ HOUR_S = 3600.0
 STANDSTILL_S = 60.0
 # A job that starts, validates, compiles or uploads is reported only after this long without a step.
 BUSY_STANDSTILL_S = 1800.0
-# Goodput and speed are sampled every SAMPLE_S. They are judged over the last hour, as soon as the
-# samples span SPAN_MIN_S.
+# Goodput and speed are sampled every SAMPLE_S. They are evaluated over the last hour, as soon as
+# the samples span SPAN_MIN_S.
 SPAN_MIN_S = 600.0
 # Both grow only at the end of a step. So the samples must also span this many usual steps, or else
 # most of the hour.
@@ -218,7 +218,7 @@ class Alarms:
         samples = self._samples
         if not samples or at >= samples[-1].at + SAMPLE_S:
             training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
-            # The first sample waits until the job has a speed, so that the start-up is not judged.
+            # The first sample waits until the job has a speed, so that the start-up does not count.
             if samples or summary["steps_per_s"]:
                 share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
                 samples.append(_Sample(at, training_s, self._total_steps, share))

@@ -41,8 +41,8 @@ class Saves:
         self._failure: _Failure | None = None
         self._longest_save_s = 0.0
         self._why_nobody_saves = ""
-        # Checkpoints that came due before the first heartbeat are not judged. Their writer may have
-        # told an earlier lighthouse of them.
+        # Checkpoints that came due before the first heartbeat are not checked. Their writer may
+        # have told an earlier lighthouse of them.
         self._first_heard_at: float | None = None
         self._missing: _Missing | None = None
 

@@ -100,10 +100,10 @@ class Stragglers:
         window.computed_ms = beat.computed_ms
         window.slowest_rank = beat.slowest_rank
         # The first member to complete a window had nobody to be compared with.
-        judged = {member: window} if had_comparison else self._windows
-        return [event for each in judged.items() for event in self._judge(*each)]
+        checked = {member: window} if had_comparison else self._windows
+        return [event for each in checked.items() for event in self._check(*each)]
 
-    def _judge(self, member: MemberId, window: _Window) -> list[Effect]:
+    def _check(self, member: MemberId, window: _Window) -> list[Effect]:
         was_slow = bool(window.why_slow)
         window.why_slow = self._why_slow(window)
         if was_slow or not window.why_slow:

@@ -1,7 +1,7 @@
 """Says what a difference between the members' weights means, and what the user is told of it.
 
 An investigation (`Comparison.investigate` in comparison.py) ends in a `Finding`. The functions here
-only compute from what the members have exchanged, so every member arrives at the same verdict.
+only compute from what the members have exchanged, so every member arrives at the same conclusion.
 """
 
 import dataclasses
@@ -59,7 +59,7 @@ class Conclusion(enum.Enum):
 class Finding:
     """The result of an investigation, which is the same on every member."""
 
-    verdict: Conclusion
+    conclusion: Conclusion
     # The members whose weights are wrong, by their position among those compared.
     differing: tuple[int, ...] = ()
     # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and

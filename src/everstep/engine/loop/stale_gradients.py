@@ -4,7 +4,7 @@ A group normally fetches the job's state at the top of its loop. But the step ma
 the script makes an unexpected extra step, or calls only submodules, which Everstep does not see.
 The state then arrives between the forward pass and the reduction, and the Engine votes no.
 
-Only the step's latest forward pass is judged. If none was seen, the start of the gradients'
+Only the step's latest forward pass is checked. If none was seen, the start of the gradients'
 reduction stands in for it, so a state that arrives earlier goes unnoticed.
 """
 

@@ -114,7 +114,7 @@ class Copies:
         names = [f"rank {rank}" for rank in range(self.group_peers.size)]
         with self.group_peers.collectives() as group:
             finding = self.comparison.investigate(group.on_cpu, step, names)
-        if finding.verdict is Conclusion.EQUAL:
+        if finding.conclusion is Conclusion.EQUAL:
             self.comparison.note_equal(step)
             return
         # `differing` has the ranks that differ from the majority, if there is a majority.
@@ -123,7 +123,7 @@ class Copies:
         # `levels_without_majority` is True if the Manager has `on_difference="level"`. Among copies
         # that setting allows overwriting, whether or not there is a majority.
         may_overwrite = (
-            finding.verdict is Conclusion.ROUNDING or self.comparison.levels_without_majority
+            finding.conclusion is Conclusion.ROUNDING or self.comparison.levels_without_majority
         )
         if not may_overwrite:
             self.comparison.doubt_checkpoints(step)

@@ -238,7 +238,7 @@ class RankValues:
         news = [
             number
             for number in sorted(set[int]().union(*members))
-            if self._judge(number, [member.get(number) for member in members], group.rank)
+            if self._classify(number, [member.get(number) for member in members], group.rank)
         ]
         for number in news[:NAMED_MAX] if self._may_warn else ():
             text = _ONLY_SOME_CHANGE if number in self._own else _ALL_CHANGE
@@ -250,7 +250,7 @@ class RankValues:
         bits = (_IS_JOBS, _HAS_CHANGED_HERE, _DIFFERS, _IS_OWN)
         return sum(bit for bit, numbers in zip(bits, sets, strict=True) if number in numbers)
 
-    def _judge(self, number: int, reports: list[list[int] | None], rank: int) -> bool:
+    def _classify(self, number: int, reports: list[list[int] | None], rank: int) -> bool:
         """Classify an entry. Return whether it newly differs, and this member should name it.
 
         `reports` has each member's digest and bits, or None if the member lacks the entry.

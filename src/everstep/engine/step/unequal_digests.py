@@ -3,7 +3,7 @@
 Each vote compares a digest of the optimizers' settings, and one of a part of the weights. If they
 differ, the state machine asks for the move Compare, and the Stepper calls `resolve` on every
 member. The members first take over the settings of the oldest group. If the weights differ too,
-comparison.py finds out which members differ, and this file acts on its verdict. A vote that
+comparison.py finds out which members differ, and this file acts on its conclusion. A vote that
 only asks for a full comparison takes the same way.
 
 A learner runs this code too, and gets the result of every collective. But its own settings and
@@ -46,8 +46,8 @@ class UnequalDigests:
         # The group whose settings have most recently replaced this group's own. It is remembered so
         # that the warning `_OVERRULED` is not repeated for the same group.
         self._overruled_by: MemberId | None = None
-        # The verdict that there is no majority, or "". It holds even if a failure round overtakes
-        # it.
+        # The conclusion that there is no majority, or "". It holds even if a failure round
+        # overtakes it.
         self.why_all_stop = ""
 
     def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:
@@ -62,7 +62,7 @@ class UnequalDigests:
         if self._level_settings_and_compare(quorum, step, weights_digest):
             self._runtime.feed(Compared(quorum.id, Difference.NONE, ""))
             return
-        # A failure round may overtake the verdict, as when another odd group reports first.
+        # A failure round may overtake the conclusion, as when another odd group reports first.
         self._comparison.ask_at_next_vote()
         names = [member.replica_id for member in members]
         finding = self._comparison.investigate(process_group, step, names, self._recovery.joined_at)
@@ -70,16 +70,16 @@ class UnequalDigests:
             self._runtime.log.warning("%s", finding.text)
         self._comparison.note_differing_newcomers((names[it] for it in finding.newcomers), step)
         # A veteran that may not train alone would wait for ever.
-        is_one_left = finding.verdict is Conclusion.SOME_DIFFER and (
+        is_one_left = finding.conclusion is Conclusion.SOME_DIFFER and (
             len(finding.incurable) == len(members) - 1
         )
-        ends_all = finding.verdict is Conclusion.NO_MAJORITY or (
+        ends_all = finding.conclusion is Conclusion.NO_MAJORITY or (
             is_one_left and self._recovery.min_replicas > 1
         )
         # With `on_difference="level"`, no difference ends a group.
         levels = self._comparison.levels_without_majority and (ends_all or bool(finding.incurable))
         difference = Difference.NONE
-        if finding.verdict is Conclusion.ROUNDING or levels:
+        if finding.conclusion is Conclusion.ROUNDING or levels:
             self._comparison.level(process_group, finding.source)
         elif ends_all:
             difference = Difference.NO_MAJORITY
@@ -95,7 +95,7 @@ class UnequalDigests:
             self._comparison.doubt_checkpoints(step)
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
-        has_outvoted = finding.verdict is Conclusion.SOME_DIFFER and not levels
+        has_outvoted = finding.conclusion is Conclusion.SOME_DIFFER and not levels
         is_in_majority = has_outvoted and difference is Difference.NONE
         compared = Compared(quorum.id, difference, "" if is_in_majority else finding.text)
         if difference is Difference.NO_MAJORITY:
@@ -106,7 +106,7 @@ class UnequalDigests:
     def _stop_together(self, process_group: ProcessGroupWithVotes, compared: Compared) -> None:
         """Tell the machine that all groups must end, and wait until all members know that.
 
-        If a group left before a slower member had the verdict, that member would see an ordinary
+        If a group left before a slower member had the conclusion, that member would see an ordinary
         departure, and train on.
         """
         self.why_all_stop = compared.detail

@@ -39,8 +39,8 @@ class DivergenceWatch:
         self._has_diverged = False
 
     def step_committed(self, step: int, probes: AttemptProbes) -> None:
-        """Judge the step before this one. Call this before the optimizer steps."""
-        self.judge_latest_step()
+        """Check the step before this one. Call this before the optimizer steps."""
+        self.check_latest_step()
         is_finite = True
         on_devices = []
         for total in totals_by_device([probe for _, probe in probes.averages]):
@@ -50,7 +50,7 @@ class DivergenceWatch:
                 on_devices.append(PendingInteger(total.isfinite().long()))
         self._previous = _Committed(step, probes, is_finite, on_devices)
 
-    def judge_latest_step(self) -> None:
+    def check_latest_step(self) -> None:
         """Report a divergence once, and take the report back if the script has restored its weights."""
         latest, self._previous = self._previous, None
         if latest is None:

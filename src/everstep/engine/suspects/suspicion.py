@@ -1,4 +1,4 @@
-"""Hears of each step, and hands what it tells of bad batches and machines to those who judge."""
+"""Hears of each step, and hands what it tells of bad batches and machines to the detectors."""
 
 from collections.abc import Callable
 from typing import Any
@@ -41,7 +41,7 @@ class Suspicion(Listener):
 
     def script_ends(self, error: BaseException | None) -> None:
         if error is None and self._divergence is not None:
-            self._divergence.judge_latest_step()
+            self._divergence.check_latest_step()
 
     def state_dict(self) -> dict[str, object]:
         return {"inquest": self._diagnosis.state()}

@@ -1,6 +1,6 @@
 """Checks this machine, and tells the cluster's scheduler if it is bad.
 
-Begin with health_verdict.py. node_health.py has the checks, and cordon.py tells the scheduler.
+Begin with exclusion.py. node_health.py has the checks, and cordon.py tells the scheduler.
 
 To *cordon* a node is to have the scheduler give it no further work.
 """

@@ -1,7 +1,7 @@
 """Quick checks of a machine: its clock, its disk, its shared memory and its GPUs.
 
 `everstep doctor` shows the findings to people. The agent of `everstep run` acts on them, in
-health_verdict.py.
+exclusion.py.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ DISK_BROKEN_ERRNOS = (errno.EIO, errno.EROFS)
 CLOCK_SKEW_TOLERATED_S = 3.0
 # A skew above the following limit is fatal, since it also affects certificate checks and file
 # timestamps. `everstep doctor` then fails, but an agent does not exclude its node for a wrong clock
-# (health_verdict.py).
+# (exclusion.py).
 CLOCK_SKEW_FATAL_S = 60.0
 CLOCK_REQUEST_TIMEOUT_S = 10.0
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from everstep.core.error_kinds import ErrorKind, judge_error
+from everstep.core.error_kinds import ErrorKind, classify_error
 from everstep.core.hangs.stacks import own_line
 from everstep.core.restarts.restart_events import ScriptError
 from everstep.core.restarts.script_note import ScriptNote
@@ -176,7 +176,7 @@ def read_error(path: str) -> Raised | None:
             cause=_cause_line(printed, where),
             type_and_line=f"{printed.partition(':')[0]}, {where}",
             # Only the worker has seen the exception itself. Another writer leaves just its text.
-            kind=judge_error(str(stack)) if kind is None else kind,
+            kind=classify_error(str(stack)) if kind is None else kind,
             is_config_error=extra.get("everstep_is_config_error") is True,
             is_exit=extra.get("everstep_is_exit") is True,
             stack=str(stack),

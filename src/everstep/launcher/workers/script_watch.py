@@ -1,4 +1,4 @@
-"""Follows where the running scripts of one group are, for the lighthouse's verdict on the job's end.
+"""Tracks one group's running scripts, so that the lighthouse can decide when the job has ended.
 
 After the loop no step shows that a script is alive, and a test of the model or an upload may take
 hours. So there a script counts as *idle* only if it uses neither CPU time nor I/O.

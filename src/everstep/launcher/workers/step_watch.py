@@ -23,7 +23,7 @@ import msgspec
 
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
-from everstep.core.hangs.stalls import LastStep, StallJudge, StallPolicy, main_stacks
+from everstep.core.hangs.stalls import LastStep, StallDetector, StallPolicy, main_stacks
 from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
 from everstep.core.status.standstill import BUSY_S, before_first_step
@@ -109,9 +109,9 @@ class StepWatch:
             safety_factor=options.ft_safety_factor,
             timeout_s=options.hang_timeout,
         )
-        self._judge = StallJudge(policy, client.step_times)
-        # This guards the judge, which also learns from a worker's end, on that worker's thread.
-        self._judge_lock = threading.Lock()
+        self._detector = StallDetector(policy, client.step_times)
+        # This guards the detector, which also learns from a worker's end, on that worker's thread.
+        self._detector_lock = threading.Lock()
         self._launched_at = 0.0
         # A learned limit is at least `floor_s`, but `--hang-timeout` can make `limit_s` shorter.
         shortest_limit_s = min(policy.floor_s, policy.timeout_s or policy.floor_s)
@@ -164,9 +164,9 @@ class StepWatch:
         self._pids = pids
         self._has_started = True
         self._launched_at = time.monotonic()
-        with self._judge_lock:
+        with self._detector_lock:
             launched = dict.fromkeys(self._ranks, LastStep(0, self._launched_at))
-            self._judge.note(launched, self._launched_at)
+            self._detector.note(launched, self._launched_at)
         if self._have_all_ended:
             self._is_over.set()
         if self._timer is not None:
@@ -185,8 +185,8 @@ class StepWatch:
         has_manager = any(map(self._has_connected_manager, self._ranks.values()))
         if self._is_stopping or self._is_in_debugger or has_manager:
             return None
-        with self._judge_lock:
-            return self._judge.limit_s
+        with self._detector_lock:
+            return self._detector.limit_s
 
     def log_with_stacks(self, warning: str) -> None:
         """Have the warning logged with the workers' stacks. This does not block."""
@@ -211,10 +211,10 @@ class StepWatch:
             self._is_over.set()
 
     def _learn_from_end(self, name: str, last: LastStep) -> None:
-        with self._judge_lock:
-            if last.steps > self._judge.steps and not self._is_stopping:
+        with self._detector_lock:
+            if last.steps > self._detector.steps and not self._is_stopping:
                 # A script that exits takes back the time of its last step, which was just now.
-                self._judge.learn(name, LastStep(last.steps, last.at or time.monotonic()))
+                self._detector.learn(name, LastStep(last.steps, last.at or time.monotonic()))
 
     @property
     def _have_all_ended(self) -> bool:
@@ -237,17 +237,17 @@ class StepWatch:
         culprit = self.collectives.culprit_here(self.collectives.diagnosis)
         names = (name for name, it in self._ranks.items() if it.number == culprit)
         running = (name for name in names if name not in self._ended)
-        rank = self._ranks.get(next(running, self._judge.suspect))
+        rank = self._ranks.get(next(running, self._detector.suspect))
         if stall is None or not stall.is_overdue or rank is None or self._is_stopping:
             return
         self.mark_stopping()
         if rank.number != culprit and self._round.size > 1:
             self.collectives.ended_without_proof.add(rank.number)
-        self._client.note_step_times(self._judge.times_if_ended)
-        self._report_steps(self._judge.steps)
+        self._client.note_step_times(self._detector.times_if_ended)
+        self._report_steps(self._detector.steps)
         since = time.monotonic() - stall.for_s
         # The monitor ends the rank as if its heartbeat had been missing since the stall began.
-        clock = Clock(Mechanism.HEARTBEAT, since, self._judge.limit_s)
+        clock = Clock(Mechanism.HEARTBEAT, since, self._detector.limit_s)
         self._monitor.end_rank(Hung(rank.monitor_id, f"no step for {stall.for_s:.0f} s", clock))
 
     # ---- the watch's thread
@@ -281,12 +281,12 @@ class StepWatch:
             return
         self._is_in_debugger = any(rank.probe.is_in_debugger for rank in running.values())
         rereading = [rank for rank in running.values() if rank.probe.has_reread_further()]
-        with self._judge_lock:
+        with self._detector_lock:
             if self._is_in_debugger or rereading:
-                self._judge.excuse()
-            needs_samples = self._judge.note(stepped, time.monotonic())
+                self._detector.excuse()
+            needs_samples = self._detector.note(stepped, time.monotonic())
         # Without a limit the ranks are looked at only now and then, and the last look stands.
-        stall = None if self._judge.has_limit else self._stall
+        stall = None if self._detector.has_limit else self._stall
         if needs_samples:
             # This fetches the ranks' stacks, which may take a second.
             samples = samples_of({name: running[name].probe for name in stepped})
@@ -295,8 +295,8 @@ class StepWatch:
             samples |= {name: samples[name]._replace(is_waiting=True) for name in waiting}
             waiting_pids = [running[name].probe.pid for name in waiting]
             activity = self._meter.measure(self._pids, time.monotonic(), waiting_pids)
-            with self._judge_lock:
-                stall = self._judge.judge(samples, activity)
+            with self._detector_lock:
+                stall = self._detector.check(samples, activity)
         else:
             self._meter.reset()
         # An overdue stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
@@ -304,7 +304,7 @@ class StepWatch:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
-        self._report_steps(self._judge.steps)
+        self._report_steps(self._detector.steps)
         if stall is None or not stall.is_overdue:
             return
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
@@ -313,7 +313,7 @@ class StepWatch:
         diagnosis = self.collectives.diagnosis
         if diagnosis and diagnosis.culprits and self.collectives.culprit_here(diagnosis) is None:
             stall = msgspec.structs.replace(stall, for_s=stall.for_s - CULPRIT_FIRST_S)
-        if self._round.size == 1 or self._judge.is_overdue_even_if_busy(stall):
+        if self._round.size == 1 or self._detector.is_overdue_even_if_busy(stall):
             self.end_hung()
 
     def _last_step_of(self, rank: _Rank) -> LastStep:
@@ -323,7 +323,7 @@ class StepWatch:
     def _report_steps(self, steps: int) -> None:
         """Send the step count, any stall, and what has been learned to the lighthouse."""
         self.counted_steps = max(self.counted_steps, steps)
-        self._client.note_step_times(self._judge.times)
+        self._client.note_step_times(self._detector.times)
         attempts = self._attempts.take_news() if self._time_attempt() else ()
         news = NodeNews(
             round=str(self._round.round),
@@ -359,7 +359,7 @@ class StepWatch:
         if stall is not None and stall.has_no_limit:
             self._log_where_ranks_are(stall)
             return
-        suspect = self._judge.suspect
+        suspect = self._detector.suspect
         was_stalled = self._stall is not None and not self._stall.has_no_limit
         if stall is None:
             if self._stall is not None and was_stalled:
@@ -369,9 +369,11 @@ class StepWatch:
             self._has_logged_stacks = False
             return
         is_new_stall = not was_stalled
-        when = f"after step {self._judge.steps if self._timer is None else self._timer.news.step}"
-        if self._judge.is_in_timed_start:
-            when = f"during startup, which previously took {self._judge.times.start_s:.0f} s"
+        when = (
+            f"after step {self._detector.steps if self._timer is None else self._timer.news.step}"
+        )
+        if self._detector.is_in_timed_start:
+            when = f"during startup, which previously took {self._detector.times.start_s:.0f} s"
         detail = f"no step for {stall.for_s:.0f} s {when}: {stall.where}"
         # The stacks are logged once for each stall: at once if the ranks are idle, and only after
         # BUSY_S if they are busy, since busy ranks probably do useful work.
@@ -398,7 +400,7 @@ class StepWatch:
     def _log_where_ranks_are(self, stall: Stall) -> None:
         """Log a stall that has no limit, at doubling intervals, since it may last for good."""
         if stall is not self._stall and stall.for_s >= self._log_again_at_s:
-            self._log_again_at_s = 2 * stall.for_s - self._judge.limit_s / 2
+            self._log_again_at_s = 2 * stall.for_s - self._detector.limit_s / 2
             log.info("%s", before_first_step(stall.for_s, stall.where))
 
     def _has_connected_manager(self, rank: _Rank) -> bool:

@@ -187,15 +187,15 @@ def make_answer(challenge: Challenge, credentials: Credentials) -> Answer:
     )
 
 
-def check_verdict(
-    verdict: Accepted | Refused, challenge: Challenge, answer: Answer, credentials: Credentials
+def check_reply(
+    reply: Accepted | Refused, challenge: Challenge, answer: Answer, credentials: Credentials
 ) -> None:
     """Raise LighthouseRefused if the server has refused the client, or if its MAC is wrong."""
-    if isinstance(verdict, Refused):
-        raise LighthouseRefused(verdict.code, verdict.detail)
+    if isinstance(reply, Refused):
+        raise LighthouseRefused(reply.code, reply.detail)
     if credentials.token is None:
         return
-    if not verify(credentials.token, verdict.mac, *_signed_parts(_SERVER_LABEL, challenge, answer)):
+    if not verify(credentials.token, reply.mac, *_signed_parts(_SERVER_LABEL, challenge, answer)):
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_UNPROVEN)
 
 

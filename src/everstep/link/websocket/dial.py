@@ -196,13 +196,13 @@ async def _shake_hands(
         raise RemoteProtocolError("Accepted before a Challenge")
     answer = auth.make_answer(challenge, credentials)
     await websocket.send_bytes(auth.encode(answer))
-    verdict = auth.decode_from_server(await _receive_binary(websocket))
-    if isinstance(verdict, auth.Challenge):
+    reply = auth.decode_from_server(await _receive_binary(websocket))
+    if isinstance(reply, auth.Challenge):
         raise RemoteProtocolError("a second Challenge")
-    # This raises LighthouseRefused if the verdict is a refusal, or if its MAC is wrong.
-    auth.check_verdict(verdict, challenge, answer, credentials)
-    assert isinstance(verdict, auth.Accepted), "a refusal has raised"
-    return verdict
+    # This raises LighthouseRefused if the reply is a refusal, or if its MAC is wrong.
+    auth.check_reply(reply, challenge, answer, credentials)
+    assert isinstance(reply, auth.Accepted), "a refusal has raised"
+    return reply
 
 
 async def _receive_binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:

@@ -244,9 +244,9 @@ class LinkServer:
         if received.type is not aiohttp.WSMsgType.BINARY:
             return None
         answer = auth.decode_from_client(received.data)
-        verdict = auth.check_answer(self._token, challenge, answer)
-        if isinstance(verdict, Refused):
-            return verdict
+        reply = auth.check_answer(self._token, challenge, answer)
+        if isinstance(reply, Refused):
+            return reply
         if answer.role not in self._roles:
             return Refused(
                 RefusalCode.BAD_CONFIG, f"this server does not serve the role {answer.role}"
@@ -257,7 +257,7 @@ class LinkServer:
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
-        accepted = auth.Accepted(verdict.mac, self._proxies(), numbers_groups=True)
+        accepted = auth.Accepted(reply.mac, self._proxies(), numbers_groups=True)
         link.write(_frame(_BINARY, auth.encode(accepted)))
         return answer
 

@@ -47,7 +47,7 @@ class _Proposal(msgspec.Struct, frozen=True):
     step: int | None = None
     subfolder: str = ""
     # The checkpoint does not say whether it is finite, so the ranks have to look.
-    is_unjudged: bool = False
+    needs_finite_check: bool = msgspec.field(default=False, name="is_unjudged")
     error: str = ""
 
 
@@ -93,7 +93,9 @@ def resume(
         if proposal.step is None:
             break
         checkpoint = Checkpoint.at(storage, proposal.subfolder, proposal.step)
-        weights = weights_among(flatten(script_state)[1], registry) if proposal.is_unjudged else ()
+        weights = (
+            weights_among(flatten(script_state)[1], registry) if proposal.needs_finite_check else ()
+        )
         state, own = _load(checkpoint, rank, script_state, weights)
         gathered = all_gather(f"findings {tries}", msgspec.msgpack.encode(own))
         findings = [msgspec.msgpack.decode(each, type=_Findings) for each in gathered]
@@ -129,7 +131,7 @@ class _Choice:
         step = best_of(self._standings())
         if step is not None:
             return _Proposal(
-                step, self._places[step], is_unjudged=self._seen[step].nonfinite is None
+                step, self._places[step], needs_finite_check=self._seen[step].nonfinite is None
             )
         if self._damages:
             return _Proposal(

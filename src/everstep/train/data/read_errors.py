@@ -2,7 +2,7 @@
 
 import traceback
 
-from everstep.core.error_kinds import ErrorKind, chain_of, judge_error
+from everstep.core.error_kinds import ErrorKind, chain_of, classify_error
 from everstep.damaged_files import is_readable_file
 
 
@@ -26,7 +26,7 @@ def may_pass(error: BaseException, source: str) -> bool:
     """
     if isinstance(error, UnreadablePiece):
         return error.may_pass
-    kind = judge_error(error)
+    kind = classify_error(error)
     if kind is ErrorKind.TRUNCATED:
         # A file system knows where a file ends. Any other source may be a download that has failed.
         # In a chained URL of fsspec's, such as "gzip://a::/data/a.gz", the file comes last.

@@ -15,7 +15,7 @@ ALL = (A, B, C, D)
 PAUSE_S = 10.0
 
 
-def judged(
+def evicted_after(
     paths: BrokenPaths,
     *complaints: tuple[MemberId, MemberId],
     now: float = 0.0,
@@ -24,21 +24,21 @@ def judged(
 ) -> dict[MemberId, str]:
     for reporter, peer in complaints:
         paths.complain(reporter, peer)
-    return paths.judge(ALL, step, now, lambda m: m == first and first is not A)
+    return paths.check(ALL, step, now, lambda m: m == first and first is not A)
 
 
 def test_the_first_round_of_a_pair_is_free_and_the_second_in_a_row_is_not() -> None:
     paths = BrokenPaths(PAUSE_S)
-    assert not judged(paths, (A, C))
+    assert not evicted_after(paths, (A, C))
     why = f"{C} and {A} cannot reach each other; {C} is evicted for 10 s"
-    assert judged(paths, (C, A), (A, C), now=5.0) == {C: why}
+    assert evicted_after(paths, (C, A), (A, C), now=5.0) == {C: why}
 
 
 def test_rounds_of_different_pairs_do_not_add_up() -> None:
     paths = BrokenPaths(PAUSE_S)
-    assert not judged(paths, (A, B))
-    assert not judged(paths, (C, D), now=1.0)
-    assert not judged(paths, (A, C), now=2.0)
+    assert not evicted_after(paths, (A, B))
+    assert not evicted_after(paths, (C, D), now=1.0)
+    assert not evicted_after(paths, (A, C), now=2.0)
 
 
 @pytest.mark.parametrize(("step", "is_left_out"), [(6, True), (7, False)])
@@ -46,43 +46,43 @@ def test_a_round_long_after_the_last_is_in_a_row_unless_steps_were_committed_in_
     step: int, is_left_out: bool
 ) -> None:
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (A, B), step=5)
-    assert bool(judged(paths, (A, B), step=step, now=100.0)) is is_left_out
+    evicted_after(paths, (A, B), step=5)
+    assert bool(evicted_after(paths, (A, B), step=step, now=100.0)) is is_left_out
 
 
 def test_who_is_dead_by_then_is_no_evidence() -> None:
     paths = BrokenPaths(PAUSE_S)
     for now in (0.0, 1.0, 2.0):
         paths.complain(A, B)
-        assert paths.judge((A, C, D), 5, now, lambda _: False) == {}
+        assert paths.check((A, C, D), 5, now, lambda _: False) == {}
 
 
 def test_one_that_is_cut_off_from_all_does_not_cost_the_others_their_place() -> None:
     """Whoever was first to complain: it is the others' complaints, too, that it is part of."""
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (A, B), (A, C), (A, D))
-    assert list(judged(paths, (A, B), (A, C), (A, D), now=5.0)) == [A]
+    evicted_after(paths, (A, B), (A, C), (A, D))
+    assert list(evicted_after(paths, (A, B), (A, C), (A, D), now=5.0)) == [A]
 
 
 def test_one_that_is_cut_off_from_all_makes_way_though_it_never_got_to_complain():
     """The first complaint opens a round, which interrupts the probes of all other members."""
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (D, A))
-    assert list(judged(paths, (D, A), now=5.0)) == [A]
+    evicted_after(paths, (D, A))
+    assert list(evicted_after(paths, (D, A), now=5.0)) == [A]
 
 
 def test_one_without_state_or_that_is_leaving_makes_way_first() -> None:
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (B, C))
-    assert list(judged(paths, (B, C), now=5.0, first=B)) == [B]
+    evicted_after(paths, (B, C))
+    assert list(evicted_after(paths, (B, C), now=5.0, first=B)) == [B]
 
 
 def test_pauses_double_while_it_is_on_probation_and_one_complaint_is_enough_then() -> None:
     paths = BrokenPaths(PAUSE_S)
     now, pauses = 0.0, []
-    judged(paths, (A, C))
+    evicted_after(paths, (A, C))
     for _ in range(9):
-        assert list(judged(paths, (A, C), now=now)) == [C]
+        assert list(evicted_after(paths, (A, C), now=now)) == [C]
         pause = paths.pause_of("c")
         assert pause is not None
         pauses.append(pause.pause_s)
@@ -96,11 +96,11 @@ def test_pauses_double_while_it_is_on_probation_and_one_complaint_is_enough_then
 
 def test_after_a_time_without_complaint_everything_begins_anew() -> None:
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (A, C))
-    judged(paths, (A, C), now=1.0)
+    evicted_after(paths, (A, C))
+    evicted_after(paths, (A, C), now=1.0)
     later = 1.0 + PAUSE_S + PROBATION_S + 1
-    assert not judged(paths, (A, C), now=later, step=900)
-    assert judged(paths, (A, C), now=later + 5, step=900)
+    assert not evicted_after(paths, (A, C), now=later, step=900)
+    assert evicted_after(paths, (A, C), now=later + 5, step=900)
     pause = paths.pause_of("c")
     assert pause is not None
     assert pause.pause_s == PAUSE_S
@@ -112,14 +112,14 @@ def test_what_is_remembered_is_bounded() -> None:
         other = MemberId(f"m{number}", number + 10)
         for now in (number, number + 0.5):
             paths.complain(A, other)
-            paths.judge((A, other), 5, now, lambda m, other=other: m == other)  # type: ignore[misc]
+            paths.check((A, other), 5, now, lambda m, other=other: m == other)  # type: ignore[misc]
     assert paths.pause_of("m0") is None
     assert paths.pause_of(f"m{KEPT_MAX + 9}") is not None
 
 
 def test_the_pause_grows_although_a_group_returns_only_after_steps_of_minutes():
     paths = BrokenPaths(PAUSE_S)
-    judged(paths, (A, C))
-    judged(paths, (A, C))
-    assert judged(paths, (A, C), now=600.0, step=7)
+    evicted_after(paths, (A, C))
+    evicted_after(paths, (A, C))
+    assert evicted_after(paths, (A, C), now=600.0, step=7)
     assert paths.pause_of("c").pause_s == 2 * PAUSE_S

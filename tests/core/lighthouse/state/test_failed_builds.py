@@ -17,8 +17,8 @@ class Answer:
 
 def left_out(builds, reporter, holders, joiners=(), now=0.0, step=5, leaving=()):
     reports = [Answer(member, member in holders, step) for member in (*holders, *joiners)]
-    verdicts = builds.judge(FailedBuild(reporter, "no device"), reports, leaving, now)
-    return {verdict.member: verdict.pause_s for verdict in verdicts}
+    blamed = builds.check(FailedBuild(reporter, "no device"), reports, leaving, now)
+    return {it.member: it.pause_s for it in blamed}
 
 
 def test_a_joiners_pauses_grow_though_steps_of_minutes_lie_between_its_tries():

@@ -69,26 +69,26 @@ def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds)
             assert (node.code == 0) == (code == 0 and is_done), seed
 
 
-def miss_each_verdict(story, seeds, *lighthouse_type):
+def miss_each_decision(story, seeds, *lighthouse_type):
     endings, codes = STORIES[story]
-    for seed, group, verdict in itertools.product(seeds, "012", range(4)):
+    for seed, group, decision in itertools.product(seeds, "012", range(4)):
         job = JobEnd(seed, endings, *lighthouse_type)
-        job.nodes[group].misses_verdict = verdict
-        assert (0 in job.run()) == (0 in codes), (seed, group, verdict)
+        job.nodes[group].misses_decision = decision
+        assert (0 in job.run()) == (0 in codes), (seed, group, decision)
 
 
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.soak)])
-def test_a_node_that_misses_a_verdict_still_ends(story, seeds):
-    miss_each_verdict(story, seeds)
+def test_a_node_that_misses_a_decision_still_ends(story, seeds):
+    miss_each_decision(story, seeds)
 
 
 def miss_the_failure(story, *lighthouse_type, restarts=False):
     endings, codes = STORIES[story]
     for seed, group in itertools.product(range(4), "012"):
         job = JobEnd(seed, endings, *lighthouse_type)
-        job.nodes[group].misses_verdict = 1
-        job.restarts_after_missed_verdict = restarts
+        job.nodes[group].misses_decision = 1
+        job.restarts_after_missed_decision = restarts
         found = job.run()
         reasons = {node.why_job_failed for node in job.nodes.values()}
         if found != codes or len(reasons) > 1 or job.now > 120.0:
@@ -156,11 +156,11 @@ def test_a_rerun_that_fails_before_the_main_rank_has_joined_is_the_last():
     fail_before_the_main_rank_joins()
 
 
-def test_a_clock_that_judges_a_rerun_by_an_earlier_failure_is_caught():
+def test_a_clock_that_blames_a_rerun_for_an_earlier_failure_is_caught():
     class Clock(JobClock):
-        def judge_rerun(self, mains, now):
+        def check_rerun(self, mains, now):
             self._rerun_began_at = 0.0
-            return super().judge_rerun(mains, now)
+            return super().check_rerun(mains, now)
 
     class Lighthouse(SabotagedLighthouse):
         clock_type = Clock
@@ -216,10 +216,10 @@ class _TakesAnyFinisherForMain(Completion):
 
 
 class _RerunsForAnyException(Completion):
-    def _judge_last_lines(self, now):
+    def _decide_last_lines(self, now):
         if any(report.ending is Ending.RAISED for report in self._reports.values()):
             return self._rerun([], 0, LAST_STEP, now)
-        return super()._judge_last_lines(now)
+        return super()._decide_last_lines(now)
 
 
 class _TakesAKillInTheLoopForOneAfterIt(Completion):
@@ -248,7 +248,7 @@ class _HasNoClock(Completion):
         (_HasNoClock, {"0": ["hangs"]}, "does not end"),
     ],
 )
-def test_a_lighthouse_that_misjudges_the_end_is_caught(sabotage, endings, violation):
+def test_a_lighthouse_that_decides_the_end_wrongly_is_caught(sabotage, endings, violation):
     class Lighthouse(SabotagedLighthouse):
         completion_type = sabotage
 
@@ -256,27 +256,27 @@ def test_a_lighthouse_that_misjudges_the_end_is_caught(sabotage, endings, violat
         JobEnd(0, endings, Lighthouse).run()
 
 
-class _OverlooksWhoAwaitsAVerdict(Completion):
+class _OverlooksWhoAwaitsADecision(Completion):
     def note_report(self, link, report, now):
         report = msgspec.structs.replace(report, is_training_over=False)
         return super().note_report(link, report, now)
 
 
-def test_a_lighthouse_that_overlooks_who_awaits_a_verdict_is_caught():
+def test_a_lighthouse_that_overlooks_who_awaits_a_decision_is_caught():
     class Lighthouse(_ForgetsTheFailure):
-        completion_type = _OverlooksWhoAwaitsAVerdict
+        completion_type = _OverlooksWhoAwaitsADecision
 
     with pytest.raises(Violation, match="does not end"):
-        miss_each_verdict("the main rank is killed in its last save", range(3), Lighthouse)
+        miss_each_decision("the main rank is killed in its last save", range(3), Lighthouse)
 
 
-class _JudgesAnEndAgain(Completion):
-    def _is_judged(self, link):
+class _DecidesAnEndAgain(Completion):
+    def _is_decided(self, link):
         return False
 
 
-def test_a_lighthouse_that_judges_an_end_again_is_caught():
+def test_a_lighthouse_that_decides_an_end_again_is_caught():
     class Lighthouse(SabotagedLighthouse):
-        completion_type = _JudgesAnEndAgain
+        completion_type = _DecidesAnEndAgain
 
     assert max(reruns_for(4, Lighthouse)) > 4

@@ -123,7 +123,7 @@ class DropsTheEndForThoseWhoComeBack(DropsTheEnd):
 )
 def test_a_broken_lighthouse_is_caught(sabotaged: type[RendezvousMachine], says: str) -> None:
     outcomes = [RendezvousWorld(seed, nodes=4, machine_type=sabotaged).run() for seed in range(12)]
-    assert any(not outcome.is_ok and says in outcome.verdict for outcome in outcomes)
+    assert any(not outcome.is_ok and says in outcome.result for outcome in outcomes)
 
 
 def test_the_round_of_a_replica_group_stands_through_outages_of_any_length() -> None:
@@ -159,7 +159,7 @@ class ContinuesWithTheFirstBack(RendezvousMachine):
     "sabotaged", [KeepsNoPlace, TakesSilenceForDeath, RestoresNoRound, ContinuesWithTheFirstBack]
 )
 def test_a_lighthouse_that_ends_workers_for_its_own_outage_is_caught(sabotaged) -> None:
-    assert any("workers were ended" in OutageWorld(s, sabotaged).run().verdict for s in range(60))
+    assert any("workers were ended" in OutageWorld(s, sabotaged).run().result for s in range(60))
 
 
 def test_each_lost_node_is_told_once_and_its_spare_knows_what_the_job_has_learned() -> None:
@@ -202,4 +202,4 @@ class TellsWithoutProof(RendezvousMachine):
     ],
 )
 def test_a_lighthouse_that_forgets_or_invents_is_caught(world, sabotaged, says) -> None:
-    assert any(says in world(seed, sabotaged).run().verdict for seed in range(60))
+    assert any(says in world(seed, sabotaged).run().result for seed in range(60))

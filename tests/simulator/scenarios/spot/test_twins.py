@@ -172,7 +172,7 @@ def the_later_job_has_other_arguments(world):
 def test_two_jobs_that_meet_end_as_one(story, seeds):
     for seed in seeds:
         outcome = FailoverWorld(seed, groups=3, story=story).run()
-        assert outcome.verdict == "ok", outcome
+        assert outcome.result == "ok", outcome
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_two_jobs_that_meet_end_as_one(story, seeds):
     ],
 )
 def test_two_jobs_that_both_train_on_are_caught(story, sabotage):
-    assert "two jobs train on" in FailoverWorld(0, groups=3, story=story, **sabotage).run().verdict
+    assert "two jobs train on" in FailoverWorld(0, groups=3, story=story, **sabotage).run().result
 
 
 # ---- clusters alone
@@ -262,14 +262,14 @@ def are_halted(nodes):
     return all(node.cluster.twins.undecided(node.now) for node in nodes if node.leads)
 
 
-def a_verdict_goes_stale(cut_after, old_course, **sabotage):
-    """The link breaks as soon as the job `cut_after` has written a verdict against the new job."""
+def a_decision_goes_stale(cut_after, old_course, **sabotage):
+    """The link breaks as soon as the job `cut_after` has written a decision against the new job."""
     world, old, new = two_clusters(**sabotage)
     tell(old, course())
     tell(new, course(step=10))
     world.fleet.cuts.clear()
     writers = old if cut_after == "old" else new
-    assert world.run_until(lambda: any(node.cluster.raft.entry.verdicts for node in writers), 3.0)
+    assert world.run_until(lambda: any(node.cluster.raft.entry.decisions for node in writers), 3.0)
     world.fleet.cut_off(*(node.name for node in new))
     tell(old, old_course)
     tell(new, course(step=5000))
@@ -281,8 +281,8 @@ def a_verdict_goes_stale(cut_after, old_course, **sabotage):
 
 @pytest.mark.parametrize("cut_after", ["old", "new"])
 @pytest.mark.parametrize("keeps_old", [True, False])
-def test_after_a_stale_verdict_both_halt_and_either_can_be_kept(cut_after, keeps_old):
-    world, old, new = a_verdict_goes_stale(cut_after, course())
+def test_after_a_stale_decision_both_halt_and_either_can_be_kept(cut_after, keeps_old):
+    world, old, new = a_decision_goes_stale(cut_after, course())
     assert not any(yields_of(old + new))
     assert are_halted(old + new)
     kept, other = (old, new) if keeps_old else (new, old)
@@ -293,12 +293,12 @@ def test_after_a_stale_verdict_both_halt_and_either_can_be_kept(cut_after, keeps
 
 @pytest.mark.parametrize("cut_after", ["old", "new"])
 def test_no_job_yields_to_one_that_has_lost_its_state(cut_after):
-    _, old, new = a_verdict_goes_stale(cut_after, None)
+    _, old, new = a_decision_goes_stale(cut_after, None)
     assert not any(yields_of(old + new))
 
 
-def test_a_verdict_that_never_lapses_is_caught():
-    _, _, new = a_verdict_goes_stale("new", course(), cluster_type=sabotaged.NeverWithdraws)
+def test_a_decision_that_never_lapses_is_caught():
+    _, _, new = a_decision_goes_stale("new", course(), cluster_type=sabotaged.NeverWithdraws)
     assert any(yields_of(new))
 
 
@@ -325,7 +325,7 @@ def test_a_job_that_trains_on_after_it_has_yielded_is_warned_of(has_old_release)
     tell(old, course())
     tell([first], course(step=10))
     for node in others if has_old_release else ():
-        # Release 0.3.0 knows no verdicts, and tells no course.
+        # Release 0.3.0 knows no decisions, and tells no course.
         node.cluster.twins.learn = lambda *_: None
     world.fleet.cuts.clear()
     world.run_for(12.0)
@@ -359,21 +359,21 @@ def test_of_two_jobs_that_each_hear_that_the_other_is_kept_only_one_accepts():
     twins = Twins()
     twins.course = course()
     view = View(asked_at="", course=course(is_kept=True))
-    assert twins.judge("a", "b", view, 1.0, ()).is_accepted
-    assert twins.judge("b", "a", view, 1.0, ()) is None
+    assert twins.decide("a", "b", view, 1.0, ()).is_accepted
+    assert twins.decide("b", "a", view, 1.0, ()) is None
 
 
-def test_twins_that_both_judge_are_caught():
+def test_twins_that_both_decide_are_caught():
     with pytest.raises(Violation, match="C6"):
-        both_are_kept(0, cluster_type=sabotaged.BothTwinsJudge)
+        both_are_kept(0, cluster_type=sabotaged.BothTwinsDecide)
 
 
-def a_judge_is_cut_off_from_its_voters(**sabotage):
+def a_leader_is_cut_off_from_its_voters(**sabotage):
     """It hears that the other job is kept, and its successor that its own is."""
     world, old, new = two_clusters(**sabotage)
-    (judge,) = [node for node in old if node.leads]
-    voters = [node for node in old if node is not judge]
-    tell([judge], course())
+    (leader,) = [node for node in old if node.leads]
+    voters = [node for node in old if node is not leader]
+    tell([leader], course())
     tell(new + voters, course(is_kept=True))
     world.fleet.cuts.clear()
     world.fleet.cut_off(*(node.name for node in voters))
@@ -383,9 +383,11 @@ def a_judge_is_cut_off_from_its_voters(**sabotage):
     return [node.cluster.times_yielded for node in old]
 
 
-def test_a_verdict_counts_only_when_it_is_committed():
-    assert a_judge_is_cut_off_from_its_voters() == [0, 0, 0]
-    assert any(a_judge_is_cut_off_from_its_voters(cluster_type=sabotaged.TellsUncommittedVerdicts))
+def test_a_decision_counts_only_when_it_is_committed():
+    assert a_leader_is_cut_off_from_its_voters() == [0, 0, 0]
+    assert any(
+        a_leader_is_cut_off_from_its_voters(cluster_type=sabotaged.TellsUncommittedDecisions)
+    )
 
 
 def the_first_node_restarts_beside_a_dead_job(**sabotage):

@@ -232,7 +232,7 @@ class Agents:
             return []
         if process_state in ALIVE_STATES:
             del peer.unconfirmed_workers[worker]
-            return self._judge_silent_member(peer, now) if not peer.unconfirmed_workers else []
+            return self._check_silent_member(peer, now) if not peer.unconfirmed_workers else []
         if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
             why = f"it is unresponsive, and its process is stopped (state {process_state})"
@@ -241,8 +241,8 @@ class Agents:
             return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)
         return []
 
-    def _judge_silent_member(self, peer: Peer, now: float) -> list[Effect]:
-        """Judge the progress of a silent but living member, by extrapolating its last heartbeat."""
+    def _check_silent_member(self, peer: Peer, now: float) -> list[Effect]:
+        """Check the progress of a silent but living member, by extrapolating its last heartbeat."""
         # This restarts the timeout for silence. `peer.heard_at` stays the time of the last message.
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
@@ -261,7 +261,7 @@ class Agents:
             assumed = msgspec.structs.replace(
                 beat, activity=Activity.COMPUTING, activity_s=silent_s
             )
-        return self._stuck.judge(peer, assumed, now)
+        return self._stuck.check(peer, assumed, now)
 
     def _is_frozen(self, peer: Peer, silent_s: float, now: float) -> bool:
         """Return whether a silent member holds up a round that no other member can end (G1d)."""

@@ -347,7 +347,7 @@ class FailureRounds:
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
             case Won(survivors):
-                out = self._judge_paths(survivors, now) + self._judge_build(now)
+                out = self._check_paths(survivors, now) + self._check_build(now)
                 remaining = tuple(m for m in survivors if m not in state.suspicions.suspects)
                 return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
@@ -363,7 +363,7 @@ class FailureRounds:
             return False
         return any(map(is_connected, may_return(self._state)))
 
-    def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
+    def _check_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Suspect the members that must be left out because of a broken path.
 
         A *broken path* is a pair of members that cannot reach each other. If the path stays
@@ -386,11 +386,11 @@ class FailureRounds:
 
         step = max(reports[m].step for m in survivors)
         out: list[Effect] = []
-        for member, why in state.paths.judge(answered, step, now, dispensability).items():
+        for member, why in state.paths.check(answered, step, now, dispensability).items():
             out += note_suspect(state, member, Cause.BROKEN_PATH, why)
         return out
 
-    def _judge_build(self, now: float) -> list[Effect]:
+    def _check_build(self, now: float) -> list[Effect]:
         """Suspect the members with which no process group can be built (failed_builds.py)."""
         state = self._state
         round_ = state.suspicions.round
@@ -409,7 +409,7 @@ class FailureRounds:
             return []
         out: list[Effect] = []
         reports = [answers[member] for member in members]
-        for blamed in self._builds.judge(failed_build, reports, state.leaving, now):
+        for blamed in self._builds.check(failed_build, reports, state.leaving, now):
             state.paths.begin_pause(blamed.member.replica_id, blamed.pause_s, blamed.why, now)
             out += note_suspect(state, blamed.member, Cause.BROKEN_PATH, blamed.why)
         return out

@@ -2,7 +2,7 @@
 
 Such a member is stuck: its script hangs, or it is a newcomer whose first steps are slow, for
 example because it compiles. progress.py and leaving.py say when the wait is too long. This file
-asks them after each heartbeat, and acts on their verdict.
+asks them after each heartbeat, and acts on their results.
 
 lighthouse.py passes every heartbeat on. For a member that is silent but alive, agents.py passes on
 a heartbeat that it has extrapolated.
@@ -16,7 +16,7 @@ from everstep.core.lighthouse.failures.fencing import spare
 from everstep.core.lighthouse.membership import leaving
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.progress import ProgressJudge
+from everstep.core.lighthouse.state.progress import StuckMemberDetector
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
@@ -35,7 +35,7 @@ class StuckMembers:
         self._rounds = rounds
         self._registry = registry
         self._proposer = proposer
-        self._progress = ProgressJudge(
+        self._progress = StuckMemberDetector(
             timeout_s=state.config.stuck_timeout_s,
             floor_s=state.config.stuck_floor_s,
             initial_s=state.config.stuck_initial_s,
@@ -51,7 +51,7 @@ class StuckMembers:
         """Return when to call `probe`. During a failure round the caller ignores this time."""
         return self._progress.next_deadline()
 
-    def judge(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
+    def check(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
         """Suspect the member if this heartbeat shows that it is stuck, or too slow to warm up."""
         state = self._state
         member = peer.member
@@ -63,13 +63,13 @@ class StuckMembers:
             return []
         # There are three reasons to continue without a member: it hangs, its first steps keep the
         # others from training, or its first steps keep the leavers from leaving.
-        stuck = self._progress.verdict(member, now)
+        stuck = self._progress.check_member(member, now)
         if stuck is None:
-            stuck = self._progress.judge_newcomer(
+            stuck = self._progress.check_newcomer(
                 member, now, lambda: self._can_continue_without(peer), peer.hello.reentry_s
             )
         if stuck is None:
-            stuck = leaving.judge_delay_of_leavers(
+            stuck = leaving.check_delay_of_leavers(
                 state, peer, is_stopped=self._proposer.is_stopped
             )
             if stuck is not None:

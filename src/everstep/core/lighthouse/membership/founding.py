@@ -221,7 +221,7 @@ class Founding:
         A silent member does not count as dead, because it may still be training.
         """
         state = self._state
-        # Judge only when a failure round is open and has all its answers. There must also be a
+        # Decide only when a failure round is open and has all its answers. There must also be a
         # quorum with members to give up.
         if (
             state.suspicions.round is None

@@ -8,7 +8,7 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
   the new group has finished its step.
 
 Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md). The
-exceptions are longer steps, and a member that is still fetching: see `judge_delay_of_leavers`.
+exceptions are longer steps, and a member that is still fetching: see `check_delay_of_leavers`.
 """
 
 import itertools
@@ -36,8 +36,8 @@ def patience_s(state: JobState) -> float:
     return PATIENT_SHARE * max(map(grace_of, _sampled_leavers(state)), default=GRACE_S)
 
 
-def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
-    """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
+def check_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
+    """Check after a heartbeat whether leavers have waited too long for this member's first steps.
 
     A newcomer that is still fetching the state is normally given its time, because it may be the
     only member with the state once the leavers are gone. If the whole job is being stopped

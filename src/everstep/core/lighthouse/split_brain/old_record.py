@@ -2,7 +2,7 @@
 
 When the lighthouse restarts, the record may be an old copy, or lost. A process may then say Hello
 with a quorum that the record lacks. strangers.py calls these functions for each Hello that it
-judges.
+checks.
 
 Each record has an id, which messages call `lighthouse`. `state.quorums.record_id` is the id of this
 record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
@@ -126,7 +126,7 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
 
 
 def close_links(state: JobState, why: str) -> list[Effect]:
-    """Forget every process. Those that live say Hello again, which is judged as usual."""
+    """Forget every process. Those that live say Hello again, which is checked as usual."""
     links = [peer.link for peer in state.roster.peers() if peer.link is not None]
     state.forget_processes()
     return [Close(link, why) for link in links]

@@ -34,8 +34,8 @@ from everstep.core.types import Log, QuorumId, RefusalCode
 
 # This stands for the step of a checkpoint if there is none. It is below the step of every state.
 _NO_CHECKPOINT = -1
-# A verdict is the refusal of a Hello, or None, and the effects that go with it.
-Verdict = tuple[Refused | None, list[Effect]]
+# This is the refusal of a Hello, or None, and the effects that go with it.
+HelloResult = tuple[Refused | None, list[Effect]]
 
 
 class _UnseenState(msgspec.Struct):
@@ -50,7 +50,7 @@ class _UnseenState(msgspec.Struct):
     # and is used if the lighthouse did not know which groups might hold state.
     missed: frozenset[str] | None
     # These groups have connected without state, so they no longer hold the state that was given up.
-    # If they bring state later, it is new, and is judged as usual.
+    # If they bring state later, it is new, and is checked as usual.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
@@ -60,7 +60,7 @@ class _UnseenState(msgspec.Struct):
 
 
 class Strangers:
-    """Judges every Hello before admission.py places its sender. Changes the shared JobState."""
+    """Checks every Hello before admission.py places its sender. Changes the shared JobState."""
 
     def __init__(self, state: JobState, rivals: Rivals) -> None:
         self._state = state
@@ -76,7 +76,7 @@ class Strangers:
 
     # ---- a Hello
 
-    def judge(self, hello: Hello, now: float) -> Verdict:
+    def check(self, hello: Hello, now: float) -> HelloResult:
         """Return the refusal, or None if the process may be admitted, and any effects."""
         state = self._state
         branch = _branch_of(hello)
@@ -93,12 +93,12 @@ class Strangers:
             old_record.advance_ids_past(state, hello)
             return None, out
         state.holders.note_holding(hello.report.member.replica_id)
-        verdict = self._judge_state(hello, branch, now)
+        result = self._check_state(hello, branch, now)
         old_record.advance_ids_past(state, hello)
-        return verdict
+        return result
 
-    def _judge_state(self, hello: Hello, branch: Branch, now: float) -> Verdict:
-        """Judge the Hello of a process that has state. `branch` led to that state."""
+    def _check_state(self, hello: Hello, branch: Branch, now: float) -> HelloResult:
+        """Check the Hello of a process that has state. `branch` led to that state."""
         state = self._state
         name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)
@@ -115,8 +115,8 @@ class Strangers:
         newest, why = self._branch_to_adopt(now)
         if newest is not None:
             out += strangers_quorum.adopt_branch(state, newest, now)
-            # The lighthouse now has another current quorum, so judge the process again.
-            refusal, more = self._judge_state(hello, branch, now)
+            # The lighthouse now has another current quorum, so check the process again.
+            refusal, more = self._check_state(hello, branch, now)
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
         return Refused(RefusalCode.STRANGER, detail), out + self._rivals.warn_members(now)
@@ -206,7 +206,7 @@ class Strangers:
         # the process cannot train at the moment (`is_unsettled`).
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
-    def _refuse_obsolete(self, hello: Hello) -> Verdict:
+    def _refuse_obsolete(self, hello: Hello) -> HelloResult:
         """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member

@@ -62,7 +62,7 @@ class BrokenPaths:
         if reporter.replica_id != peer.replica_id:
             self._complaints.add((reporter, peer))
 
-    def judge(
+    def check(
         self,
         answered: Collection[MemberId],
         step: int,

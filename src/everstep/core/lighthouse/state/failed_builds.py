@@ -67,7 +67,7 @@ class FailedBuilds:
         self._records: dict[str, _Record] = BoundedDict(KEPT_MAX)
         self._standstill: _Standstill | None = None
 
-    def judge(
+    def check(
         self,
         failed: FailedBuild,
         reports: Sequence[Report],

@@ -119,7 +119,7 @@ class Holders:
     def keep_only(self, kept: Branch) -> None:
         """Stop waiting for any group, since the operator has chosen the state on this branch."""
         # Remember only the strangers that hold the kept state or an ancestor of it. The others are
-        # judged again at their next Hello.
+        # checked again at their next Hello.
         self.strangers = {n: s for n, s in self.strangers.items() if kept.continues(s.branch)}
         self.missed.clear()
 

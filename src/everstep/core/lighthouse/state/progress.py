@@ -7,17 +7,17 @@ collectives (core/hangs/learning.py). It is at least the timeout that the script
 
 Two times must both reach the limit: how long the laggard has stood still, and how long every
 waiting member has waited. When both seem to have reached it, the laggard is asked for a fresh
-heartbeat (`ask`), and that heartbeat decides (`verdict`).
+heartbeat (`ask`), and that heartbeat decides (`check_member`).
 
-Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
-state or is in a section.
+Nobody is declared stuck while the laggards are a majority, or while one of them fetches the
+training state or is in a section.
 
-If a newcomer keeps the others waiting for too long, they continue without it (`judge_newcomer`). It
+If a newcomer keeps the others waiting for too long, they continue without it (`check_newcomer`). It
 joins again when it is done. So does a stuck member, unless its reprieve runs out first
 (core/hangs/reprieve.py).
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
-of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
+of NVIDIA's resiliency extension. Checking whether others wait is our own: a job whose members all
 compute for an hour is healthy.
 """
 
@@ -31,7 +31,7 @@ from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
 from everstep.core.types import DETAIL_CHARS_MAX, STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
 
 FACTOR = 10.0
-# While there are more laggards than this, none of them is judged.
+# While there are more laggards than this, none of them is checked.
 LAGGARDS_MAX = 16
 # The others wait for a newcomer for this factor times their own longest time between two
 # collectives, and for at least NEWCOMER_S.
@@ -46,7 +46,7 @@ SAME_START_S = 0.05
 
 
 class Stuck(msgspec.Struct, frozen=True):
-    """The verdict that the others are to continue without this member."""
+    """The decision that the others are to continue without this member."""
 
     member: MemberId
     detail: str
@@ -69,10 +69,10 @@ class _Laggard(msgspec.Struct):
     is_in_charge: bool = False
 
 
-class ProgressJudge:
+class StuckMemberDetector:
     """Gets every heartbeat of the quorum's members, and says which member is stuck.
 
-    A heartbeat takes O(1), and a judgement O(LAGGARDS_MAX).
+    A heartbeat takes O(1), and a check O(LAGGARDS_MAX).
     """
 
     def __init__(
@@ -179,7 +179,7 @@ class ProgressJudge:
     def ask(self, now: float) -> list[MemberId]:
         """Return the members that seem to have passed their limit.
 
-        The caller asks them for a heartbeat, and has the answer judged by `verdict`.
+        The caller asks them for a heartbeat, and passes the answer to `check_member`.
         """
         deadline = self.next_deadline()
         if deadline is None or now < deadline:
@@ -188,8 +188,8 @@ class ProgressJudge:
             laggard.is_probed = True
         return list(self._laggards)
 
-    def verdict(self, member: MemberId, now: float) -> Stuck | None:
-        """Judge a member after its heartbeat.
+    def check_member(self, member: MemberId, now: float) -> Stuck | None:
+        """Check a member after its heartbeat.
 
         The member is stuck if all waiting members have waited for as long as its limit, and every
         laggard has stood still for that laggard's own limit.
@@ -214,7 +214,7 @@ class ProgressJudge:
         return Stuck(member, detail, reprieve_s=reprieve_s, why_killed=why_killed(stood_s))
 
     def take_charge(self, member: MemberId) -> float | None:
-        """If the member is on its way to be judged stuck, return the time until its kill, once.
+        """If the member is about to be declared stuck, return the time until its kill, once.
 
         Its agents would otherwise kill it first, by limits that they have learned themselves.
         """
@@ -227,10 +227,10 @@ class ProgressJudge:
         laggard.is_in_charge = True
         return kill_limit_s(self._wait_limit_s(laggard), self._kill_timeout_s)
 
-    def judge_newcomer(
+    def check_newcomer(
         self, member: MemberId, now: float, can_continue: Callable[[], bool], reentry_s: float = 0.0
     ) -> Stuck | None:
-        """Judge after a heartbeat whether the others wait too long for this member's first steps.
+        """Check after a heartbeat whether the others wait too long for this member's first steps.
 
         `can_continue` returns whether enough other members remain to commit without this one. To
         leave it out and let it in again would cost them `reentry_s`.
@@ -294,7 +294,7 @@ class ProgressJudge:
         return max(laggard.since, self._last_wait_began_at)
 
     def _are_laggards_few(self) -> bool:
-        """Return whether there are laggards, and few enough of them to be judged.
+        """Return whether there are laggards, and few enough of them to be checked.
 
         If most members take long at the same time, the script presumably intends that.
         """

@@ -102,9 +102,9 @@ class Suspicions:
         """End the suspicion, and return its cause. Returns None if the member was no suspect."""
         return self.suspects.pop(member, None)
 
-    def note_stuck(self, verdict: Stuck) -> None:
+    def note_stuck(self, stuck: Stuck) -> None:
         """Note that the member makes no progress, so that no answer of it counts."""
-        self.stuck[verdict.member] = verdict
+        self.stuck[stuck.member] = stuck
 
     def note_progress(self, member: MemberId) -> None:
         """Note that a stuck member moves on, so that its answers count again."""

@@ -1,4 +1,4 @@
-"""The judge, on records that are written by hand. Weights are words, and a step takes a second."""
+"""The checker, on synthetic records. Weights are words, and a step takes a second."""
 
 import ast
 import dataclasses
@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 
 import pytest
 
-import everstep.fault_injection.judge
-from everstep.fault_injection.judge import checks
-from everstep.fault_injection.judge.figures import SAYS_TRUE
-from everstep.fault_injection.judge.history import batches_of, history_of
-from everstep.fault_injection.judge.records import (
+import everstep.fault_injection.checker
+from everstep.fault_injection.checker import checks
+from everstep.fault_injection.checker.figures import SAYS_TRUE
+from everstep.fault_injection.checker.history import batches_of, history_of
+from everstep.fault_injection.checker.records import (
     Abort,
     Batch,
     Failure,
@@ -27,7 +27,7 @@ from everstep.fault_injection.judge.records import (
     line_of,
     read,
 )
-from everstep.fault_injection.judge.verdict import Retraining, judge
+from everstep.fault_injection.checker.run_result import Retraining, check_run
 from everstep.fault_injection.picture import picture
 from everstep.fault_injection.plan import Plan
 from everstep.fault_injection.results import Results
@@ -64,12 +64,12 @@ class Run:
             self.pids[node] += 1
 
     @property
-    def verdict(self):
-        return judge(self.folder, Retraining())
+    def result(self):
+        return check_run(self.folder, Retraining())
 
     @property
     def broken(self):
-        return {it.claim: it.detail for it in self.verdict.findings if it.holds is False}
+        return {it.claim: it.detail for it in self.result.findings if it.holds is False}
 
 
 @pytest.fixture
@@ -79,9 +79,9 @@ def run(tmp_path):
     return run
 
 
-def test_the_judge_imports_nothing_of_everstep():
+def test_the_checker_imports_nothing_of_everstep():
     allowed = sys.stdlib_module_names | {"msgspec", "torch"}
-    for file in Path(everstep.fault_injection.judge.__file__).parent.glob("*.py"):
+    for file in Path(everstep.fault_injection.checker.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Import):
                 assert {it.name.partition(".")[0] for it in node.names} <= allowed
@@ -96,7 +96,7 @@ def test_a_machine_that_gets_slower_does_not_make_failures_cost_time(run):
         run.step(f"w{number - 1}", f"w{number}", seconds=2.0, number=number)
         if number in (35, 40):
             run.fail("storage", "")
-    assert run.verdict.costs[-1].time_lost_s == 0
+    assert run.result.costs[-1].time_lost_s == 0
 
 
 def test_a_node_that_dies_and_catches_up_costs_its_share_and_the_pause(run):
@@ -105,7 +105,7 @@ def test_a_node_that_dies_and_catches_up_costs_its_share_and_the_pause(run):
     run.step("old", "older", "c", seconds=0.0, counts=False)
     run.train(7, 8, "ab")
     run.train(9, 12)
-    (cost,) = run.verdict.costs
+    (cost,) = run.result.costs
     assert run.broken == {}
     assert (cost.steps_lost, cost.steps_aborted, cost.pause_s) == (0, 0, 3.0)
     assert cost.time_lost_s == pytest.approx(2 + 3 * 1 / 3)
@@ -116,7 +116,7 @@ def test_only_the_aborts_of_the_other_nodes_count(run):
     for node in "abcc":
         run.write(Abort(run.now + 0.7, node, 1))
     run.train(6, 7)
-    assert run.verdict.costs[0].steps_aborted == 1
+    assert run.result.costs[0].steps_aborted == 1
 
 
 @pytest.mark.parametrize("redone", ["w", "x"], ids=["to the same weights", "to others"])
@@ -127,9 +127,9 @@ def test_steps_since_the_checkpoint_are_lost_and_the_pause_lasts_until_they_are_
     run.step("w3", f"{redone}4")
     run.step(f"{redone}4", f"{redone}5")
     run.step(f"{redone}5", f"{redone}6")
-    (cost,) = run.verdict.costs
+    (cost,) = run.result.costs
     assert (run.broken, cost.steps_lost, cost.pause_s) == ({}, 2, 3.0)
-    assert [point.step for point in run.verdict.curve] == [1, 2, 3, 4, 5, 4, 5, 6]
+    assert [point.step for point in run.result.curve] == [1, 2, 3, 4, 5, 4, 5, 6]
 
 
 def test_going_back_although_a_node_lived_is_a_violation(run):
@@ -149,7 +149,7 @@ def test_resuming_from_weights_that_the_job_never_had_is_a_violation(run):
     run.fail("damage", "abc")
     run.step("damaged w3", "x4", number=4)
     assert run.broken == {checks.EQUAL_WEIGHTS: "step 4 began with weights that the job never had"}
-    assert run.verdict.costs[0].steps_lost == 2
+    assert run.result.costs[0].steps_lost == 2
 
 
 @pytest.mark.parametrize("ahead_s", [-0.1, 0.1])
@@ -158,7 +158,7 @@ def test_the_worker_with_other_weights_is_named_whoever_steps_first(run, ahead_s
     run.step("w5", "odd", "c", seconds=-ahead_s, contributors=3)
     run.train(7, 8)
     assert run.broken == {checks.EQUAL_WEIGHTS: "c had different weights after step 6"}
-    assert run.verdict.curve[-1].step == 8
+    assert run.result.curve[-1].step == 8
 
 
 def test_a_returned_worker_that_counts_with_wrong_weights_is_no_return_to_step_0(run):
@@ -179,7 +179,7 @@ def test_a_script_may_change_its_weights_between_steps(run):
     run.step("clipped w5", "w6", number=6)
     run.fail("everything", "abc")
     run.step("clipped w6", "w7", number=7)
-    assert (run.broken, run.verdict.curve[-1].step) == ({}, 7)
+    assert (run.broken, run.result.curve[-1].step) == ({}, 7)
 
 
 @pytest.mark.parametrize(("contributors", "batches"), [(3, [[1], [1], [8]]), (2, [[1], [1]])])
@@ -196,7 +196,7 @@ def test_a_dead_workers_last_batch_counts_if_the_others_say_so(run, contributors
 def test_a_line_that_a_kill_has_cut_short_is_left_out(run):
     with (run.folder / "events.jsonl").open("ab") as file:
         file.write(b'{"type":"Step","at"')
-    assert run.verdict.curve[-1].step == 5
+    assert run.result.curve[-1].step == 5
 
 
 EPOCH = list(range(50))
@@ -278,21 +278,21 @@ def test_a_bad_gpu_does_not_excuse_a_later_member_of_the_same_name(run):
 @pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not reported")])
 def test_a_bad_sample_that_was_not_skipped_is_not_said_to_be(run, sample, said):
     run.write(Spoilt(run.now, "a:1", is_bad_gpu=False, sample=sample))
-    (finding,) = (it for it in run.verdict.findings if it.claim == checks.SKIPS_BAD)
+    (finding,) = (it for it in run.result.findings if it.claim == checks.SKIPS_BAD)
     assert finding.holds is None
     assert said in finding.detail
 
 
-def test_a_campaign_that_makes_no_nan_does_not_judge_whom_the_job_blames(run):
+def test_a_campaign_that_makes_no_nan_does_not_check_whom_the_job_blames(run):
     run.write(Skip(run.now, 5, ["data 9"], "failed"))
     run.write(LeftOut(run.now, "a", "a:1"))
     assert run.broken == {}
 
 
-def test_the_steps_of_a_ruined_job_are_not_judged(run):
+def test_the_steps_of_a_ruined_job_are_not_checked(run):
     run.step("w5", "nan", is_ruined=True)
     run.step("nan", "nan")
-    assert run.verdict.curve[-1].step == 6
+    assert run.result.curve[-1].step == 6
 
 
 @pytest.mark.parametrize(("error", "holds"), [(1e-5, True), (0.05, False), (float("nan"), False)])
@@ -319,19 +319,19 @@ def test_growth_that_stays_is_a_leak(life, holds):
 
 
 def test_what_was_not_checked_is_not_said_to_hold(run):
-    unchecked = {it.claim for it in run.verdict.findings if it.holds is None}
+    unchecked = {it.claim for it in run.result.findings if it.holds is None}
     assert unchecked == {checks.SAMPLES_ONCE, checks.REPLAYS, checks.LEARNS, checks.NO_LEAK}
 
 
 def test_contenders_are_compared_on_the_failures_that_all_have_met(run):
     run.fail("node", "c")
     run.train(6, 9)
-    rival = run.verdict
+    rival = run.result
     run.fail("hang", "a")
     run.train(10, 12)
-    verdicts = {"Everstep": run.verdict, "a <rival>": rival}
-    assert "| the same 1 failures" in tables(verdicts)
-    marks = ElementTree.fromstring(picture(verdicts)).findall(".//{*}g/{*}circle")
+    runs = {"Everstep": run.result, "a <rival>": rival}
+    assert "| the same 1 failures" in tables(runs)
+    marks = ElementTree.fromstring(picture(runs)).findall(".//{*}g/{*}circle")
     assert len(marks) == 2 * 2  # contenders and panels
 
 
@@ -339,11 +339,11 @@ def test_the_rounds_of_make_campaign_give_the_spread_of_the_goodput(run, tmp_pat
     summary = runpy.run_path(str(LANGUAGE_MODEL / "rounds.py"))["summary"]
     run.fail("node", "c")
     run.train(6, 9)
-    (cost,) = run.verdict.costs
+    (cost,) = run.result.costs
 
     def losing(*seconds):
         costs = [dataclasses.replace(cost, window_s=10.0, time_lost_s=it) for it in seconds]
-        return dataclasses.replace(run.verdict, costs=costs)
+        return dataclasses.replace(run.result, costs=costs)
 
     # The rival runs first in one round, meets fewer faults in another, and is absent in the last.
     rounds = [
@@ -353,10 +353,10 @@ def test_the_rounds_of_make_campaign_give_the_spread_of_the_goodput(run, tmp_pat
         {"Everstep": losing(0.0)},
     ]
     directories = [tmp_path / f"round-{number}" for number in range(len(rounds))]
-    for directory, verdicts in zip(directories, rounds, strict=True):
+    for directory, runs in zip(directories, rounds, strict=True):
         directory.mkdir()
         results = Results(Plan(script=("train.py",), results=directory))
-        results.runs = verdicts
+        results.runs = runs
         results.write()
     text = " ".join(summary(directories).split())
     assert "maximum | 40 / 80 / 90 % | 50 / 60 / 70 % |" in text

@@ -1,4 +1,4 @@
-"""What a run of `everstep campaign` leaves in its folder, so that the run can be judged afterwards.
+"""What a run of `everstep campaign` leaves in its folder, so that it can be checked afterwards.
 
     steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps, and who was blamed
     events.jsonl           what the campaign did and saw

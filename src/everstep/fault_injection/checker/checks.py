@@ -1,4 +1,4 @@
-"""The rules that judge a campaign. Each function checks one claim, and says what it has found.
+"""The checker's rules. Each function checks one claim about a run, and says what it has found.
 
 A History (history.py) has the job's committed steps. Its `heads` are the steps by which the job has
 advanced, including those that it lost later.

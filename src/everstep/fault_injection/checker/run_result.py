@@ -50,7 +50,7 @@ class Point:
 
 @dataclasses.dataclass(frozen=True)
 class RunResult:
-    """What the judge has found in one contender's run."""
+    """What the checker has found in one contender's run."""
 
     findings: list[checks.Finding]
     usual_step_s: float
@@ -64,7 +64,7 @@ class RunResult:
         return all(finding.holds is not False for finding in self.findings)
 
 
-def judge(folder: Path, retraining: Retraining) -> RunResult:
+def check_run(folder: Path, retraining: Retraining) -> RunResult:
     records = read(folder)
     # Each part of a sharded model has a history of its own. Part 0 has one even without any steps.
     parts = [

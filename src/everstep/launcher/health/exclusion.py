@@ -1,6 +1,6 @@
 """Decides whether this machine may take part in a job.
 
-The verdict rests on the quick checks of node_health.py, on the user's `--health-check` command,
+The decision rests on the quick checks of node_health.py, on the user's `--health-check` command,
 and on how often workers have failed here. The agent asks for it before each rendezvous round.
 """
 
@@ -21,7 +21,7 @@ from everstep.settings.spelling import OFF
 COMMAND_TIMEOUT_S = 120.0
 # If the command fails, at most this many bytes from the end of its output are logged.
 LOGGED_BYTES = 1 << 20
-# The verdict quotes fewer bytes, since the lighthouse keeps only 200 characters of a reason.
+# The reason for an exclusion quotes fewer bytes, since the lighthouse keeps only 200 characters.
 QUOTED_BYTES = 150
 HOUR_S = 3600.0
 # The pause before a background check, and before a failed check is repeated. The resources of
@@ -36,9 +36,9 @@ class NodeHealth:
 
     All groups of a node share one NodeHealth, and any thread may use it.
 
-    A check consists of the user's command and the quick checks. `verdict` always waits for the
+    A check consists of the user's command and the quick checks. `why_excluded` always waits for the
     command, but waits for the quick checks only the first time. After a failure the quick checks
-    run on a background thread, and a fault that they find goes to `on_fault`, not into the verdict.
+    run on a background thread, and a fault that they find goes to `on_fault`, not into the result.
     If this is the job's only node, they run in the background the first time too, since no other
     machine could replace this one.
 
@@ -59,7 +59,7 @@ class NodeHealth:
         is_alone: bool = False,
         pause_s: float = PAUSE_S,
     ) -> None:
-        """Store the settings. Nothing is checked before the first call of `verdict`.
+        """Store the settings. Nothing is checked before the first call of `why_excluded`.
 
         - `command` is run by /bin/sh. "" means no command. OFF also turns off the quick checks.
         - `failures_max` is the number of failures within an hour that excludes the node. With 0,
@@ -78,7 +78,7 @@ class NodeHealth:
         self._failure_times: deque[float] = deque(maxlen=max(1, failures_max))
         self._last_failure = ""
         self._name_of_last_failure = ""
-        # If the verdict rests on the number of failures, this is the name of the last one.
+        # If the exclusion rests on the number of failures, this is the name of the last one.
         self.excluding_failure = ""
         self._lock = threading.Lock()
         self._must_check = command != OFF
@@ -90,10 +90,10 @@ class NodeHealth:
         # The clock and GPU faults that the first quick checks have found. They are only logged.
         # This is None until those checks have run.
         self._tolerated: set[Finding] | None = None
-        self._verdict = ""
+        self._exclusion_reason = ""
 
     def worker_failed(self, why: str, name: str = "", *, counts: bool = True) -> None:
-        """Have the next `verdict` check this node again, and count the failure against it.
+        """Have the next `why_excluded` check this node again, and count the failure against it.
 
         Call this only for a failure that began on this node. `name` identifies the exception, if
         there was one (followed_failures.py).
@@ -105,18 +105,18 @@ class NodeHealth:
                 self._name_of_last_failure = name
             self._must_check = self._command != OFF
 
-    def verdict(self) -> str:
+    def why_excluded(self) -> str:
         """Return why this node must not join, or "" if it may. A refusal is final."""
         with self._lock:
-            if self._must_check and not self._verdict:
+            if self._must_check and not self._exclusion_reason:
                 self._must_check = False
-                self._verdict = self._check()
-            if not self._verdict and self._has_failed_too_often():
-                self._verdict = (
+                self._exclusion_reason = self._check()
+            if not self._exclusion_reason and self._has_failed_too_often():
+                self._exclusion_reason = (
                     f"{self._failures_max} failures within an hour, the last: {self._last_failure}"
                 )
                 self.excluding_failure = self._name_of_last_failure
-            return self._verdict
+            return self._exclusion_reason
 
     def _check(self) -> str:
         """Run the quick checks (now or on a thread) and the user's command. Return any fault."""

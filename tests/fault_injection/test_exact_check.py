@@ -1,9 +1,9 @@
-"""The judge's claim on an exact script, with weights that move by 1 in each step."""
+"""The checker's claim on an exact script, with weights that move by 1 in each step."""
 
 import torch
 
-from everstep.fault_injection.judge.exact import is_exact, sketch_of
-from everstep.fault_injection.judge.records import Step
+from everstep.fault_injection.checker.exact import is_exact, sketch_of
+from everstep.fault_injection.checker.records import Step
 
 FLOAT64 = torch.finfo(torch.float64).eps
 

@@ -1,9 +1,9 @@
-"""Compares the figures in the job's log and status with the judge's own measurements.
+"""Compares the figures in the job's log and status with the checker's own measurements.
 
-The log's sentences are what is judged here, so this file reads them as a person would.
+The log's sentences are what is checked here, so this file reads them as a person would.
 
-The judge sees only the ends of steps, on a machine whose speed varies. So for a time or a share it
-works out a range in which the truth lies.
+The checker sees only the ends of steps, on a machine whose speed varies. So for a time or a share
+it works out a range in which the truth lies.
 """
 
 import itertools
@@ -112,7 +112,7 @@ def _certain_pause_s(commits: list[Commit], step_s: float) -> float:
 
 
 def _counts_alike(history: History) -> bool:
-    """Return whether the job's steps are the judge's commits.
+    """Return whether the job's steps are the checker's commits.
 
     They are not if the script has no Manager, has several optimizers, or had a checkpoint before.
     """
@@ -155,7 +155,7 @@ def _goodput(
             took_s -= _certain_pause_s([before, commit], step_s)
         most_s += share * took_s
     wall_s = line[-1].at - line[0].at
-    # The job counts its first step too, which may compile. The judge cannot see that one begin.
+    # The job counts its first step too, which may compile. The checker cannot see that one begin.
     first_s = max(step_s, shown.wall_s - wall_s)
     return least_s / wall_s, (most_s + first_s) / (wall_s + first_s)
 

@@ -28,7 +28,7 @@ class Recipe:
         return runpy.run_path(str(self.file))["Plain"](list(self.arguments))
 
     def try_out(self) -> None:
-        """Use each part of `Plain` that the judge needs, so that a mistake in it raises now."""
+        """Use each part of `Plain` that the checker needs, so that a mistake in it raises now."""
         plain = self.make()
         plain.step([[0, 1]])  # one batch, of the samples 0 and 1
         float(plain.validate())

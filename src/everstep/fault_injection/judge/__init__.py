@@ -1,9 +1,0 @@
-"""Judges a run from what its processes wrote down. It imports nothing from outside this folder.
-
-So it cannot share a mistake with Everstep, and it judges other launchers by the same rules.
-
-Begin with verdict.py. checks.py has the rules.
-
-The *replay* trains on the batches that the job has committed again, in plain PyTorch. An
-*undisturbed* run does the same training without failures, with the samples in another order.
-"""
