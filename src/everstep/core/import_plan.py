@@ -16,7 +16,7 @@ SAFE_LIBRARIES = frozenset(
     [
         *("accelerate", "datasets", "diffusers", "huggingface_hub", "numpy", "pandas", "peft"),
         *("pyarrow", "safetensors", "scipy", "sklearn", "sympy", "timm", "tokenizers", "torch"),
-        *("torchaudio", "torchdata", "torchmetrics", "torchvision", "transformers"),
+        *("torchaudio", "torchdata", "torchvision", "transformers"),
     ]
 )
 # The prefixes of the variables that differ between workers, or between two starts of one.

@@ -4,8 +4,9 @@ A standby imports before the script's first line. That changes nothing, unless t
 an import. So the record ends for good once the script has
 
 - changed an environment variable that an import may read,
-- replaced a function or a class of a library, or
-- imported a library that changes later imports.
+- replaced a function or a class of a library,
+- replaced `sys.stdout` or `sys.stderr`, which a library's log handler keeps, or
+- imported downloaded code, or a library that changes later imports.
 
 standby.py makes the recorded imports, and checks what only it can see.
 """
@@ -16,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from importlib.machinery import PathFinder
 from types import ModuleType
 from typing import NamedTuple
 
@@ -38,6 +40,8 @@ COMPILER_PREFIXES = ("TORCH", "INDUCTOR", "AOT", "TRITON")
 PATCHING_LIBRARIES = frozenset(
     ["clearml", "comet_ml", "ddtrace", "eventlet", "gevent", "sklearnex", "torch_npu", "unsloth"]
 )
+# `trust_remote_code` imports these from a cache, which a spare may not have.
+DOWNLOADED_PACKAGES = frozenset(["datasets_modules", "diffusers_modules", "transformers_modules"])
 # An update of the plan searches all modules, and replaces the standbys. So imports within a library
 # are collected until they have taken this long.
 WORTH_AN_UPDATE_S = 0.15
@@ -64,12 +68,16 @@ class ImportRecorder:
         plan: ImportPlan,
         environ: Mapping[str, str],
         report: Callable[[ImportPlan], None],
+        patches: loaded_modules.PatchDetector,
         *,
         records_libraries: bool,
     ) -> None:
         self._plan = plan
         self._environ = environ
         self._report = report
+        self._patches = patches
+        self._streams = (sys.stdout, sys.stderr)
+        self._path_at_start = list(sys.path)
         self._pid = os.getpid()
         self._folder = os.getcwd() + os.sep
         self._variables_at_start = dict(environ)
@@ -85,6 +93,9 @@ class ImportRecorder:
     def start(self) -> None:
         before_import("torch", self._before_torch)
         before_import(COMPILER, self._before_compiler)
+        for name in ("torch", COMPILER):
+            if name not in sys.modules:
+                after_import(name, self._after_torch)
         if self._is_recording:
             sys.meta_path.insert(0, self)
         if "torch" in sys.modules:
@@ -95,9 +106,14 @@ class ImportRecorder:
     def _before_torch(self) -> None:
         changed = self._read_early_and_changed()
         allocator = {it: self._environ[it] for it in ALLOCATOR_VARIABLES if it in self._environ}
+        added_folders = [
+            it for it in sys.path if it not in (*self._path_at_start, _script_folder())
+        ]
+        vendored = PathFinder.find_spec("torch", added_folders)
+        is_vendored = vendored is not None and vendored.has_location
         self._plan = replace(
             self._plan,
-            allows_torch=changed <= allocator.keys(),
+            allows_torch=changed <= allocator.keys() and not is_vendored,
             allocator=tuple((name, value) for name, value in allocator.items() if name in changed),
         )
         self._update(loaded_modules.own_files_by_module())
@@ -106,6 +122,13 @@ class ImportRecorder:
         is_set_up = any(it.startswith(COMPILER_PREFIXES) for it in self._read_early_and_changed())
         self._plan = replace(self._plan, allows_compiler=not is_set_up)
         self._update(loaded_modules.own_files_by_module())
+
+    def _after_torch(self, _: ModuleType) -> None:
+        """Report the user's own copies of what torch imports, such as a vendored NumPy."""
+        own_files = loaded_modules.own_files_by_module()
+        if self._is_recording and self._patches.scan(own_files):
+            self._is_recording = False
+        self._update(own_files)
 
     def _read_early_and_changed(self) -> set[str]:
         changed = differing_variables(self._variables_at_start, self._environ)
@@ -138,7 +161,8 @@ class ImportRecorder:
             all(variable.startswith(harmless) for variable in self._set_by_script)
             # A library may ask whether CUDA is available, which fixes the visible GPUs.
             and VISIBLE_DEVICES not in self._set_by_script
-            and not any(library in sys.modules for library in PATCHING_LIBRARIES)
+            and not any(it in sys.modules for it in PATCHING_LIBRARIES | DOWNLOADED_PACKAGES)
+            and (sys.stdout, sys.stderr) == self._streams
             and os.getpid() == self._pid
         )
         if self._is_recording:
@@ -160,7 +184,7 @@ class ImportRecorder:
         pending, self._pending = self._pending, {}
         modules = tuple(dict.fromkeys([*self._plan.modules, *pending]))
         is_too_large = len(modules) > MODULES_MAX or len(own_files) > SOURCES_MAX
-        if is_too_large or loaded_modules.has_patched_library(own_files):
+        if is_too_large or self._patches.scan(own_files):
             self._is_recording = False
             return
         self._plan = replace(
@@ -171,7 +195,9 @@ class ImportRecorder:
     def _update(self, own_files: Mapping[str, str]) -> None:
         """Add the user's code that has run so far to the plan, and report the plan."""
         checksums = dict(self._plan.sources)
-        for file in own_files.values():
+        for module, file in own_files.items():
+            if module.partition(".")[0] in DOWNLOADED_PACKAGES:
+                continue
             # A spare may have the same files in another working directory.
             path = file.removeprefix(self._folder)
             if path.endswith(".py") and path not in checksums and len(checksums) < SOURCES_MAX:
@@ -187,3 +213,8 @@ class ImportRecorder:
         # A forked child sends nothing, since its variables may differ from the worker's.
         if "torch" in sys.modules and os.getpid() == self._pid:
             self._report(self._plan)
+
+
+def _script_folder() -> str:
+    """Return the folder of the script, which a standby also has in its `sys.path`."""
+    return os.path.dirname(os.path.realpath(sys.argv[0])) if sys.argv else ""

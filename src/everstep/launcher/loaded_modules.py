@@ -17,6 +17,8 @@ PACKAGE_FOLDERS = tuple(it for it in sys.path if it.endswith(("site-packages", "
 # These are never the user's own. Older versions of torch generate the last in a temporary folder.
 _NEVER_OWN = ("torch", "everstep", "_remote_module_non_scriptable")
 _INSTALLED = tuple(folder + os.sep for folder in (os.path.dirname(os.__file__), *PACKAGE_FOLDERS))
+# A function that one of these replaces does not count as a patch by the script.
+_MAY_PATCH = SAFE_LIBRARIES | {"everstep"}
 
 
 def files_by_module() -> dict[str, str]:
@@ -43,22 +45,39 @@ def checksum_of(path: str) -> int:
         return -1
 
 
-def has_patched_library(own_modules: Collection[str]) -> bool:
-    """Return whether a library's module holds a function or class of one of these modules."""
-    for name, namespace in _namespaces():
-        if name.partition(".")[0] not in SAFE_LIBRARIES:
-            continue
-        for value in list(namespace.values()):
-            # `isinstance` would ask a proxy for its class, and `functools.wraps` copies `__module__`.
-            if type(value) is FunctionType:
-                home = value.__globals__.get("__name__")
-            elif issubclass(type(value), type):
-                home = type.__getattribute__(value, "__dict__").get("__module__")
-            else:
+class PatchDetector:
+    """Notices that other code has put its functions or classes into a safe library's module."""
+
+    def __init__(self) -> None:
+        # The libraries' functions and classes at the previous scan, by module and name.
+        self._known: dict[str, dict[str, object]] = {}
+
+    def scan(self, own_modules: Collection[str] = ()) -> bool:
+        """Return whether one comes from `own_modules`, or was replaced since the previous scan."""
+        for module, namespace in _namespaces():
+            if module.partition(".")[0] not in SAFE_LIBRARIES:
                 continue
-            if type(home) is str and home in own_modules:
-                return True
-    return False
+            known = self._known.setdefault(module, {})
+            for name, value in namespace.copy().items():
+                if not callable(value) or known.get(name) is value:
+                    continue
+                origin = _origin_of(value)
+                is_foreign = origin.partition(".")[0] not in _MAY_PATCH
+                if origin in own_modules or (name in known and is_foreign):
+                    return True
+                known[name] = value
+        return False
+
+
+def _origin_of(value: object) -> str:
+    """Return the module that defines this function, this class, or the class of this object."""
+    # `isinstance` would ask a proxy for its class, and `functools.wraps` copies `__module__`.
+    if type(value) is FunctionType:
+        origin = value.__globals__.get("__name__")
+    else:
+        kind: Any = value if issubclass(type(value), type) else type(value)
+        origin = type.__getattribute__(kind, "__dict__").get("__module__")
+    return origin if type(origin) is str else ""
 
 
 def _namespaces() -> Iterator[tuple[str, dict[str, Any]]]:

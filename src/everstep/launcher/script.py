@@ -113,7 +113,9 @@ def main() -> None:
         os._exit(CODE_NOT_RUN)
     report = functools.partial(_send_plan if rest else _send_imported, channel)
     records_libraries = work.get("records_libraries", False)
-    recorder = ImportRecorder(plan, os.environ, report, records_libraries=records_libraries)
+    recorder = ImportRecorder(
+        plan, os.environ, report, standby.patches, records_libraries=records_libraries
+    )
     run(channel, recorder, work["run_as"], work["target"], work["args"])
 
 

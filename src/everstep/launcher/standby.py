@@ -42,6 +42,7 @@ class Standby:
         self._modified_at: dict[str, int | None] = {}
         # The imports have set these variables. They would have done so in the worker, too.
         self.variables: dict[str, str] = {}
+        self.patches = loaded_modules.PatchDetector()
 
     def load(self, preload: Sequence[str]) -> None:
         """Import `preload`, and then the plan's modules. Raises ImportError for the former."""
@@ -54,8 +55,12 @@ class Standby:
         if self._plan.modules:
             self._import_plan()
         self.variables = dict(self._environ.items() - before.items())
-        for file in loaded_modules.files_by_module().values():
+        own_modules = set(self._plan.own_modules)
+        for module, file in loaded_modules.files_by_module().items():
+            if module in own_modules and not loaded_modules.is_own(module, file):
+                raise ImportError(f"it would import {module}, which the script has or hides itself")
             self._modified_at[file] = _modified_at(file)
+        self.patches.scan()
 
     def check_files(self) -> None:
         """Raise ImportError if a new interpreter would now run other code."""

@@ -40,7 +40,7 @@ class Node:
         self.packages = scripts.folder / "site-packages"
         self.packages.mkdir()
         (self.packages / "torch.py").write_text(TORCH)
-        (self.packages / "deepspeed.py").touch()
+        (self.packages / "deepspeed.py").write_text("def relu(): return 'its'")
         (self.packages / "unsloth.py").touch()
         (scripts.folder / "mine.py").touch()
         folder = str(scripts.folder)
@@ -100,6 +100,17 @@ def variant(*values):
         ("", "seen = os.getenv('RANK')", "1"),
         ("torch.relu = lambda: 'mine'", "from torch import relu; seen = relu()", "mine"),
         ("", "import mine", "None"),
+        (
+            "import deepspeed; torch.relu = deepspeed.relu",
+            "from torch import relu; seen = relu()",
+            "its",
+        ),
+        ("sys.stderr = sys.stdout", "import sys; seen = sys.stderr is sys.stdout", "True"),
+        variant(
+            "import functools; torch.relu = functools.partial(str, 5)",
+            "from torch import relu; seen = relu()",
+            "5",
+        ),
         variant("os.environ['WANDB_MODE'] = 'a'", "seen = os.getenv('WANDB_MODE')", "a"),
         variant("os.environ['CUDA_VISIBLE_DEVICES'] = '3'", "", "None"),
         variant("import unsloth", "", "None"),
@@ -115,7 +126,28 @@ def test_a_library_whose_import_depends_on_the_worker_is_left_to_it(node, script
     node.install(library)
     node.write_script(before_library=script)
     node.run()
-    assert node.run(rank="1") == ("torch", f"{seen} None None")
+    for _ in range(2):
+        assert node.run(rank="1") == ("torch", f"{seen} None None")
+
+
+@pytest.mark.parametrize("library", ["numpy", "torch"])
+def test_a_restarted_script_gets_its_vendored_copy_of_a_library(node, tmp_path, library):
+    node.install("")
+    (node.packages / "torch.py").write_text("from numpy import allocator")
+    (node.packages / "numpy.py").write_text("allocator = 'installed'")
+    (tmp_path / "vendor").mkdir()
+    (tmp_path / f"vendor/{library}.py").write_text("allocator = 'vendored'")
+    node.write_script(before_torch="sys.path.insert(0, 'vendor')")
+    assert node.run() == node.run() == ("", "None vendored None")
+
+
+def test_a_standby_needs_none_of_the_code_that_the_script_downloads(node, tmp_path):
+    node.install("")
+    download = "open('transformers_modules.py', 'w').close(); sys.path_importer_cache.clear()"
+    node.write_script(before_library=f"{download}; import transformers_modules")
+    node.run()
+    (tmp_path / "transformers_modules.py").unlink()
+    assert node.run() == ("torch", "None None None")
 
 
 def test_the_users_module_with_the_name_of_a_library_is_not_imported_in_advance(node, tmp_path):

@@ -20,7 +20,7 @@ from everstep.train.data.rank_blocks import RankBlocks
 
 
 class BatchSeeds:
-    """Borrows the script's generators for the batches of one sampler."""
+    """Temporarily seeds the script's generators for the batches of one sampler."""
 
     def __init__(self, engine: EngineApi, blocks: RankBlocks, seed: int) -> None:
         self._generators = engine.generators
@@ -45,12 +45,12 @@ class BatchSeeds:
 
     def read(self, batches: Iterator[Any], default: object) -> Any:
         """Return the loader's next batch, and undo the seeding that `for_loader` has done for it."""
-        # Between two batches of a step the generators stay borrowed: keeping their state is slow.
-        was_borrowed = self._generators.is_active
+        # Between two batches of a step the generators stay seeded: saving their state is slow.
+        was_seeded = self._generators.is_active
         try:
             return next(batches, default)
         finally:
-            if not was_borrowed:
+            if not was_seeded:
                 self._generators.restore()
 
     # ---- a batch is computed
