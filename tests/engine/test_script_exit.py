@@ -53,7 +53,7 @@ def does_returned_group_train_on(older, lighthouse):
 
 
 @pytest.mark.parametrize(
-    ("last_lines", "is_clean"),
+    ("script_end", "is_clean"),
     [
         pytest.param("", True, id="end"),
         pytest.param("sys.exit(1)", False, id="exit 1"),
@@ -64,8 +64,8 @@ def does_returned_group_train_on(older, lighthouse):
     ],
 )
 @pytest.mark.cold
-def test_only_a_clean_exit_ends_a_returned_group(last_lines, is_clean, spawn, tmp_path, lighthouse):
-    path = script(tmp_path, OLDER_GROUP + last_lines)
+def test_only_a_clean_exit_ends_a_returned_group(script_end, is_clean, spawn, tmp_path, lighthouse):
+    path = script(tmp_path, OLDER_GROUP + script_end)
     options = ("--lighthouse", lighthouse.url, "--rdzv-id=node", "--no-standby", "--max-restarts=0")
     older = start_agent(spawn, tmp_path, *options, path, lighthouse.url)
     assert does_returned_group_train_on(older, lighthouse) != is_clean

@@ -153,7 +153,7 @@ class EngineApi:
         self.set_checkpoints = engine.set_checkpoints
 
         self.within = engine.loop.within
-        self.follow_loop = engine.last_lines.follow
+        self.follow_loop = engine.after_loop.follow
         self.iteration_starts = engine.loop.iteration_starts
         self.begin_work = engine.loop.begin_work
         self.start_step = engine.loop.start_step
@@ -189,7 +189,7 @@ class EngineApi:
         self.num_participants = engine.participant.num_participants
         self.participating_rank = engine.participant.participating_rank
         self.is_main = engine.participant.is_main
-        self.script_tests_is_main = engine.last_lines.script_tests_is_main
+        self.script_tests_is_main = engine.after_loop.script_tests_is_main
         self.is_first_rank_present = engine.participant.is_first_rank_present
         self.is_first_in = engine.participant.is_first_in
         self.finds_job_running = engine.participant.finds_job_running
@@ -254,7 +254,7 @@ class EngineApi:
                 case Trait.SEEKS_DATA:
                     engine.warnings.loader_follows_job()
                 case Trait.IS_TRAINER:
-                    engine.last_lines.belongs_to_trainer()
+                    engine.after_loop.belongs_to_trainer()
                 case Trait.MAY_CATCH_UP:
                     engine.join_choice.prefer_catch_up()
                 case Trait.CANNOT_CATCH_UP:

@@ -28,13 +28,13 @@ from everstep.core.loop.position import position_in
 from everstep.core.loop.turns import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
+from everstep.engine.after_loop import AfterLoop
 from everstep.engine.batch_loop import BatchLoop
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.final_state import FinalState
 from everstep.engine.join_choice import JoinChoice
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.joining.sliced_fetches import SlicedFetches
-from everstep.engine.last_lines import LastLines
 from everstep.engine.loop.listeners import DecidedStep, Listener, Listeners
 from everstep.engine.loop.object_copies import ObjectCopies
 from everstep.engine.loop.stale_gradients import StaleGradients
@@ -147,9 +147,9 @@ class Engine:
         self.saves = Saves(participant, live_state, comparison, self.listeners)
         self.diagnosis = Diagnosis(live_state, max_skips, participant.is_main)
         final_state = FinalState(participant, live_state, self.rank_layout)
-        self.last_lines = LastLines(self._machine, participant, live_state, comparison, final_state)
+        self.after_loop = AfterLoop(self._machine, participant, live_state, comparison, final_state)
         self.ranges = RangeLoop(
-            self.loop, participant, live_state, self.last_lines, self._first_range_begins
+            self.loop, participant, live_state, self.after_loop, self._first_range_begins
         )
         self.batches = BatchLoop(self.ranges, self.loop, participant, self.gather_bytes)
         self._own_handler = OwnSigtermHandler(participant, may_warn=drain_on_sigterm)
@@ -162,7 +162,7 @@ class Engine:
             Suspicion(
                 self.diagnosis, comparison, lambda: participant.session.runtime, participant.is_main
             ),
-            self.last_lines,
+            self.after_loop,
             self.warnings,
             SavePoints(self._machine, participant, live_state),
             self._own_handler,
@@ -236,7 +236,7 @@ class Engine:
         # so a script that names a start has loaded that itself. And only automatic groups are
         # certain to include a group 0.
         return (
-            not self.last_lines.is_of_trainer
+            not self.after_loop.is_of_trainer
             and self.participant.numbers.is_told_of_other_group_zero
             and self.participant.session.recovery.held.scripts_step == 0
             and grouping() is Grouping.AUTOMATIC
@@ -272,14 +272,14 @@ class Engine:
         try:
             batch = self.step_so_far.current_batch
             had_batch = self.diagnosis.script_ends(error, session.runtime, batch)
-            is_at_end = self.ranges.has_run_out or self.last_lines.has_loop_ended
+            is_at_end = self.ranges.has_run_out or self.after_loop.has_loop_ended
             if not is_at_end and (error is None or not is_failure(error)):
                 self._own_handler.script_ends_early()
             if error is None:
                 self.ranges.script_finishes()
             self._machine.script_ends(is_interrupted=error is not None)
             self.loop.perform()
-            self.last_lines.manager_ends(
+            self.after_loop.manager_ends(
                 error, had_batch=had_batch, was_within_step=self._machine.since_vote.has_forward
             )
             if self.ranges.world is not None and isinstance(error, GroupDrained | None):
@@ -358,7 +358,7 @@ class Engine:
     def _on_sigterm(self) -> None:
         # A group that has left may be writing the last checkpoint, so it ignores the signal.
         if self.participant.is_running:
-            self.last_lines.note_signal()
+            self.after_loop.note_signal()
             self.drain()
 
     # ---- what the script hands over

@@ -31,7 +31,7 @@ from everstep.recovery.layout import flatten
 from everstep.recovery.sharded import Meshes, is_sharded, offsets_of
 from everstep.settings.worker_environment import final_state_paths
 
-# The copy may take this share of the free host memory. The last lines may need some too.
+# The copy may take this share of the free host memory. The code after the loop may need some too.
 FREE_MEMORY_SHARE = 0.5
 
 _WRITER = "everstep.train.checkpoints.final"
@@ -60,7 +60,7 @@ class FinalState:
 
     @property
     def has_agent(self) -> bool:
-        """Whether an agent keeps the copy, and would start the job again for its last lines."""
+        """Whether an agent keeps the copy, and would rerun the code after the loop."""
         return final_state_paths() is not None
 
     def keep(self, edits: dict[str, object]) -> bool:

@@ -15,7 +15,7 @@ from everstep.core.loop.position import Position, Range
 from everstep.core.loop.same_loop import Refusal, index_among
 from everstep.core.messages import LoopProgress
 from everstep.core.restarts.script_note import Rerun
-from everstep.engine.last_lines import LastLines
+from everstep.engine.after_loop import AfterLoop
 from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.loop.progress import Progress
 from everstep.engine.mid_epoch import MidEpochEntry
@@ -122,18 +122,18 @@ class RangeLoop(Listener):
         loop: ScriptLoop,
         participant: Participant,
         live_state: LiveState,
-        last_lines: LastLines,
+        after_loop: AfterLoop,
         on_first_loop: Callable[[Unit], None],
     ) -> None:
         self._loop = loop
         self._machine = loop.machine
         self._participant = participant
         self._live_state = live_state
-        self._last_lines = last_lines
+        self._after_loop = after_loop
         self._on_first_loop = on_first_loop
         self.world: WorldEvents | None = None
         self.progress = Progress()
-        self.entry = MidEpochEntry(self._machine, participant, lambda: last_lines.has_loop_ended)
+        self.entry = MidEpochEntry(self._machine, participant, lambda: after_loop.has_loop_ended)
         # The loop that the script is within, and the number of its iteration at hand.
         self._own = Range()
         self.unit: Unit | None = None
@@ -179,7 +179,7 @@ class RangeLoop(Listener):
 
     def iterate(self, numbers: range, unit: Unit, name: str = "") -> Iterator[int]:
         """Yield the numbers from the job's current one on."""
-        return self._last_lines.follow(RANGE_EPOCHS, "", self._numbers(numbers, unit, name))
+        return self._after_loop.follow(RANGE_EPOCHS, "", self._numbers(numbers, unit, name))
 
     def _numbers(self, numbers: range, unit: Unit, name: str) -> Generator[int, None, None]:
         self._loops_begun += 1
@@ -296,7 +296,7 @@ class RangeLoop(Listener):
         """Find the script's loop among the job's, and begin it if it is a new one."""
         own = self._own
         position = self._machine.position
-        may_be_edited = not position.is_live and self._last_lines.rerun is Rerun.NO
+        may_be_edited = not position.is_live and self._after_loop.rerun is Rerun.NO
         index = index_among(own, position, self._index + 1, may_be_edited=may_be_edited)
         if isinstance(index, Refusal):
             raise GroupFailed(index.why) if index.may_pass else ConfigError(index.why)
@@ -324,7 +324,7 @@ class RangeLoop(Listener):
         is_epoch = self.unit is Unit.EPOCH
         if is_epoch:
             self._calls = 0
-            self._last_lines.epoch_begins(self._index + 1, self.number)
+            self._after_loop.epoch_begins(self._index + 1, self.number)
         self._loop.iteration_starts(self._start(is_first=is_first))
         if not is_epoch or machine.phase is Phase.PREPARING:
             return

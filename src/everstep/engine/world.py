@@ -89,7 +89,7 @@ class World:
         engine.listeners.add(self._rank_state)
         engine.listeners.add(_SharedGenerators(self._streams))
         engine.listeners.add(self.gather_warning)
-        engine.last_lines.world_begins()
+        engine.after_loop.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.expect_scaled_counts()
         part = Part("world", self._state_dict, self._load_state_dict)
@@ -186,7 +186,7 @@ class World:
             raise ConfigError(_NO_STATE)
         # An equal start does not mean equal weights, since rank 0 may have read them alone.
         has_checkpoint = self._engine.live_state.checkpoints.newest() is not None
-        is_rerun = self._engine.last_lines.rerun is not Rerun.NO
+        is_rerun = self._engine.after_loop.rerun is not Rerun.NO
         self._setup.needs_rank_zero = is_rerun or not has_checkpoint
         # These reductions also make the groups wait for each other, so that they begin together.
         names, _ = self.reduce(self._rank_state.registered_names(), "min", END.name)
@@ -199,7 +199,7 @@ class World:
         if self.among_ranks is not None:
             self.among_ranks.share([is_job_running])
         has_other_groups = self._engine.participant.numbers.job_ranks().num_groups > 1
-        self._engine.last_lines.begins_job = has_other_groups and not is_job_running
+        self._engine.after_loop.begins_job = has_other_groups and not is_job_running
 
     def group_has_entered(self, unit: Unit) -> None:
         engine = self._engine
@@ -207,16 +207,16 @@ class World:
         is_scripts_start = not (
             self._setup.is_job_running
             or engine.live_state.has_checkpointer
-            or engine.last_lines.rerun is not Rerun.NO
+            or engine.after_loop.rerun is not Rerun.NO
         )
         if start > 0 and is_scripts_start and engine.participant.is_first_rank_present():
             announce(self._session.runtime.log, _SCRIPTS_START, unit.value, start)
         lineage = self._session.runtime.view().lineage
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)
-        if engine.last_lines.rerun is not Rerun.NO:
+        if engine.after_loop.rerun is not Rerun.NO:
             self._rank_state.check_rerun()
-            engine.last_lines.final_state.restore_own_parts()
+            engine.after_loop.final_state.restore_own_parts()
 
     def loop_begins(self) -> None:
         self._session.runtime.note_patience(self._timeout_s)
@@ -238,7 +238,7 @@ class World:
             return
         is_first = engine.participant.is_main()
         is_unsaved = self._absence.has_rank_zero_missed_last_step
-        final_state = engine.last_lines.final_state
+        final_state = engine.after_loop.final_state
         if engine.ranges.has_run_out and not view.is_departing and not final_state.has_agent:
             # All groups come here. They hold the state until rank 0 has come too, or has died.
             own = engine.participant.numbers.job_ranks().rank
@@ -246,7 +246,7 @@ class World:
                 lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
                 is_first = int(lowest) == own
                 is_unsaved |= int(lowest) > 0
-        has_trained = engine.participant.batches_committed and engine.last_lines.rerun is Rerun.NO
+        has_trained = engine.participant.batches_committed and engine.after_loop.rerun is Rerun.NO
         if is_first and is_unsaved and has_trained:
             final_state.preserve()
 

@@ -262,7 +262,8 @@ class Orders:
             name = row["replica_id"]
             if name in spared:
                 continue
-            # A group that starts may have come to run the last lines again, or a second Manager.
+            # A group that starts may have come to run the code after the loop again, or a second
+            # Manager.
             is_computing = row["activity"] not in ("starting", "waiting")
             if row["connected"] and not row["holds_state"] and is_computing:
                 order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)

@@ -20,7 +20,7 @@ RANK_IN_GROUP = "EVERSTEP_RANK_IN_GROUP"
 GROUP_SIZE = "EVERSTEP_GROUP_SIZE"
 # The agent sets this if it would start the worker again with job ranks, when it is asked to.
 OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
-# These three are for the script's last lines (launcher/workers/final_states.py).
+# These three are for the code after the loop (launcher/workers/final_states.py).
 FINAL_STATE = "EVERSTEP_FINAL_STATE"
 RERUN = "EVERSTEP_RERUN"
 PROVEN_END = "EVERSTEP_PROVEN_END"

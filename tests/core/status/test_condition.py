@@ -258,7 +258,7 @@ def test_starting_up_is_no_loss_in_the_goodput():
 
 
 def test_after_the_jobs_end_a_group_that_starts_anew_is_not_taken_for_hung():
-    """It may run the script's last lines again, or its second Manager."""
+    """It may run the code after the loop again, or its second Manager."""
     activities = ["starting", "waiting", "computing"]
     rows = [
         member(str(group)) | {"activity": activity, "holds_state": False}

@@ -200,7 +200,7 @@ class Node:
         if "hangs" in endings:
             job.after(45.0, functools.partial(self._look, start.start_number, are_idle=True))
         for rank, ending in enumerate(endings):
-            seconds = 7200.0 if ending == "works for hours" else job.rng.uniform(*job.last_lines_s)
+            seconds = 7200.0 if ending == "works for hours" else job.rng.uniform(*job.after_loop_s)
             if ending != "hangs":
                 self._end_after(seconds, rank, ending)
 
@@ -248,7 +248,7 @@ class JobEnd:
         self.rng = random.Random(seed)
         self.workers = max(1 + seed % 3, 2 * any("." in key for key in endings))
         # If the scripts end together, as after a barrier, reports and decisions cross on the way.
-        self.last_lines_s = (20.0, 20.1) if seed % 2 else (5.0, 40.0)
+        self.after_loop_s = (20.0, 20.1) if seed % 2 else (5.0, 40.0)
         self.now = 0.0
         self.numbers = itertools.count(1)
         self.is_exported = False

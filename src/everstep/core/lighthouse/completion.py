@@ -1,7 +1,7 @@
-"""Decides whether a job's work is done, or fails, or needs its script's last lines once more.
+"""Decides whether a job's work is done, or fails, or needs the code after the loop once more.
 
 The groups leave the job when the training ends, but their scripts continue: they test the model, or
-export it. Those are the *last lines*. Only the agents see how they end. So an agent does not exit
+export it. Only the agents see how this code after the loop ends. So an agent does not exit
 when its workers have, but sends an EndReport and waits. This is rule G15 of docs/internals/protocol.md:
 
 1. A report shows that the training is over, and no group is left that could train on. All agents
@@ -263,7 +263,7 @@ class Completion:
             out += self._tell_all(EndOrder(EndDecision.TRAINING_IS_OVER))
         if not self._is_open:
             return self._decide_never_joined(now)
-        return out if self._busy or self._patient_until else out + self._decide_last_lines(now)
+        return out if self._busy or self._patient_until else out + self._decide_code_after_loop(now)
 
     def _can_nobody_train_on(self) -> bool:
         if self._state.has_holder():
@@ -273,7 +273,7 @@ class Completion:
         endings = (report.ending for report in self._after_training.values())
         return Ending.FINISHED in endings or self._founding.is_state_gone
 
-    def _decide_last_lines(self, now: float) -> list[Effect]:
+    def _decide_code_after_loop(self, now: float) -> list[Effect]:
         # A node that has given up or was drained has left, and its last report still counts.
         reports = [*(self._reports | self._after_training).values()]
         # The step of a group that has failed earlier may be one of another history.
@@ -298,7 +298,7 @@ class Completion:
         return self._rerun(mains, closed, last_step, now)
 
     def _rerun(self, mains: list[str], closed_managers: int, step: int, now: float) -> list[Effect]:
-        """Have all groups run the last lines again, or fail if they cannot."""
+        """Have all groups run the code after the loop again, or fail if they cannot."""
         reports = self._reports.values()
         needs_group_zero = any(report.needs_group_zero for report in reports)
         needed = [*mains, *[GROUP_ZERO] * needs_group_zero]

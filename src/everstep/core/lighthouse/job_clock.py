@@ -139,7 +139,7 @@ class JobClock:
         self._stands_still_since: float | None = None
         self._all_ready_since: float | None = None
         self._reruns = 0
-        # The failure for which the script's last lines run again, if an agent has reported one.
+        # The failure for which the code after the loop runs again, if an agent has reported one.
         self._first_failure: WorkersFailed | None = None
 
     # ---- what is heard
@@ -215,7 +215,7 @@ class JobClock:
         return self._check_given_up() or self._check_failing(now)
 
     def check_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
-        """Count another run of the last lines, which the main rank of these groups has not finished."""
+        """Count a rerun of the code after the loop, which the main rank has not finished."""
         if self._stands_still_since is None:
             self._stands_still_since = now
         of_mains = [self._failures[group] for group in mains if group in self._failures]

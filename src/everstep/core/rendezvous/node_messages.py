@@ -280,7 +280,7 @@ class Ending(enum.IntEnum):
 
 
 class StateSource(enum.IntEnum):
-    """Where a group would get the final state from, if the script's last lines ran again."""
+    """Where a group would get the final state from, if the code after the loop ran again."""
 
     # It cannot get that by itself.
     NONE = 0
@@ -304,14 +304,14 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     is_after_training: bool = False
     # Only the lighthouse of release 0.5 reads these three, and only its agents set the last two.
     has_run_out: bool = False
-    owes_last_lines: bool = False
+    owes_code_after_loop: bool = msgspec.field(default=False, name="owes_last_lines")
     has_mistake: bool = False
     is_main: bool = False
     # The script keeps torchrun's ranks, so no other group does the work of group 0.
     needs_group_zero: bool = False
     final_state: StateSource = StateSource.NONE
     is_restart: bool = False
-    # The node's options allow its workers to start once more for the last lines.
+    # The node's options allow its workers to start once more for the code after the loop.
     may_rerun: bool = True
     # Release 0.5 sends none of the rest. The first three and `is_main` change while the workers
     # run. The script's loop has ended at this step.
@@ -322,7 +322,7 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     has_main_finished: bool = False
     # This many of the script's Managers have ended without an error, the last one at `step`.
     closed_managers: int = 0
-    # The workers start only to run the script's last lines again.
+    # The workers start only to run the code after the loop again.
     is_rerun: bool = False
     # The node has been told that the training is over, and starts nothing until the next decision.
     is_training_over: bool = False
@@ -348,7 +348,7 @@ class EndDecision(enum.IntEnum):
     UNFINISHED = 2
     # The script's work is done.
     COMPLETE = 3
-    # The last lines must run again, and group 0 has no node.
+    # The code after the loop must run again, and group 0 has no node.
     WAIT = 4
     # All groups start again, from the state that an agent keeps or from their checkpoints.
     RERUN_FROM_KEPT = 5

@@ -8,7 +8,7 @@ to perform them. A group is in one of these stages:
     RUNNING    The workers were started. Some of them may have ended since.
     STOPPING   The workers were signalled to end. What happens afterwards is decided already.
     PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
-    WAITING    No worker runs, and the lighthouse is to say if the job's work is done (last_lines.py).
+    WAITING    No worker runs, and the lighthouse decides if the job is done (after_loop_state.py).
     FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
@@ -22,8 +22,8 @@ import enum
 import msgspec
 
 from everstep.core.rendezvous.node_messages import EndReport
+from everstep.core.restarts.after_loop_state import AfterLoopState
 from everstep.core.restarts.budget import BudgetPolicy
-from everstep.core.restarts.last_lines import LastLines
 from everstep.core.restarts.restart_config import RestartConfig
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
@@ -112,7 +112,7 @@ class GroupState(msgspec.Struct):
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
-    last_lines: LastLines = msgspec.field(default_factory=LastLines)
+    after_loop: AfterLoopState = msgspec.field(default_factory=AfterLoopState)
     # What the lighthouse was last told of those.
     reported: EndReport | None = None
 
@@ -166,7 +166,7 @@ class GroupState(msgspec.Struct):
         counted_steps = next((gone.counted_steps for gone in self.gone if not gone.is_clean), 0)
         self.earlier_counts = (*self.earlier_counts, counted_steps)[-COUNTS_KEPT:]
         self.gone = []
-        self.last_lines.note_start()
+        self.after_loop.note_start()
         self.steps = 0
         self.reached = 0
         self.is_killed = False
@@ -182,9 +182,9 @@ class GroupState(msgspec.Struct):
         # Workers that are stopped for a drain of their node may still finish their script.
         was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
         if not was_stopped:
-            self.last_lines.note_worker_gone(gone)
+            self.after_loop.note_worker_gone(gone)
         if not self.alive:
-            self.last_lines.note_start_ended(self.gone, was_stopped=was_stopped)
+            self.after_loop.note_start_ended(self.gone, was_stopped=was_stopped)
         self.steps = max(self.steps, gone.steps or 0)
         self.reached = max(self.reached, gone.reached)
         self.has_departed |= gone.has_departed
@@ -195,29 +195,29 @@ class GroupState(msgspec.Struct):
 
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
         """Return what the lighthouse should know of the end of the group's script."""
-        last_lines = self.last_lines
-        # The main rank runs its last lines again only after its pause.
-        is_pausing = last_lines.report.is_main and last_lines.is_held and now < self.pause_until
+        after_loop = self.after_loop
+        # The main rank runs the code after the loop again only after its pause.
+        is_pausing = after_loop.report.is_main and after_loop.is_held and now < self.pause_until
         if self.stage is GroupStage.JOINING:
             # A spare has yet to start, and may never.
-            is_busy = self.start_number > 0 and not last_lines.is_training_over
+            is_busy = self.start_number > 0 and not after_loop.is_training_over
         elif self.stage is GroupStage.WAITING:
             is_busy = is_pausing
         else:
             is_busy = self.stage not in (GroupStage.FINISHED, GroupStage.ENDED)
-        is_at_work = last_lines.are_workers_at_work
+        is_at_work = after_loop.are_workers_at_work
         if self.stage is not GroupStage.RUNNING:
             # A round may never come about. All other stages end by themselves.
             is_at_work = self.stage is not GroupStage.JOINING
         return msgspec.structs.replace(
-            last_lines.report,
+            after_loop.report,
             group=self.name,
             is_busy=is_busy,
             is_last=self.stage is GroupStage.ENDED,
             is_restart=self.start_number > 1,
-            may_rerun=budget.allows_restarts and not last_lines.report.deliberate_exit,
-            is_rerun=last_lines.rerun is not Rerun.NO,
-            is_training_over=last_lines.is_training_over,
+            may_rerun=budget.allows_restarts and not after_loop.report.deliberate_exit,
+            is_rerun=after_loop.rerun is not Rerun.NO,
+            is_training_over=after_loop.is_training_over,
             is_idle=not is_at_work,
             no_progress_s=budget.no_progress_s,
         )

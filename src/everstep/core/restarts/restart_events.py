@@ -36,7 +36,8 @@ class Joined(msgspec.Struct, frozen=True):
     restarts: int = 0
     # The round has this many nodes.
     size: int = 1
-    # The lighthouse will say what the end of the group's script means for the job (last_lines.py).
+    # The lighthouse will say what the end of the group's script means for the job
+    # (after_loop_state.py).
     lighthouse_decides_end: bool = False
 
 
@@ -286,7 +287,7 @@ class StartWorkers(msgspec.Struct, frozen=True):
     group: str
     start_number: int
     restarts: int
-    # The workers get a place for the final state, in case the last lines have to run again.
+    # The workers get a place for the final state, in case the code after the loop has to run again.
     keeps_final_state: bool = False
     rerun: Rerun = Rerun.NO
     # For a rerun: the `closed_managers` and the `step` of its EndOrder.

@@ -27,13 +27,14 @@ Two kinds of failure are never followed by a restart:
 
 The lighthouse ends a job that gets nowhere (core/lighthouse/job_clock.py). And it says whether a
 group whose workers have exited with 0, or have failed after their loop, is done or starts again.
-Until then the group is WAITING (last_lines.py).
+Until then the group is WAITING (after_loop_state.py).
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
 """
 
 from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, FailedAttempt, NodeHealth
+from everstep.core.restarts.after_loop_state import AfterLoopState, is_after_training
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, RestartBudget
 from everstep.core.restarts.failed_start import attempt_for_clock, counts_steps, describe_start
@@ -44,7 +45,6 @@ from everstep.core.restarts.group_state import (
     GroupState,
     Outcome,
 )
-from everstep.core.restarts.last_lines import LastLines, is_after_training
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
@@ -179,7 +179,7 @@ class RestartMachine:
         """Add the reports that have changed. They precede a group's end, which closes its link."""
         reports: list[RestartAction] = []
         for group in self._groups.values():
-            if not group.last_lines.lighthouse_decides:
+            if not group.after_loop.lighthouse_decides:
                 continue
             if (report := group.end_report(self._config.budget, now)) != group.reported:
                 group.reported = report
@@ -226,7 +226,7 @@ class RestartMachine:
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
             case ScriptsRun() if event.start_number == group.start_number and group.alive:
-                group.last_lines.note_running(event)
+                group.after_loop.note_running(event)
             case StillSaving():
                 return group.put_off_kill(now)
             case RestartRequested():
@@ -251,24 +251,24 @@ class RestartMachine:
         if group.stage is not GroupStage.JOINING:
             return []
         self._budget.adopt_count(group.name, joined.restarts)
-        last_lines = group.last_lines
-        last_lines.lighthouse_decides = joined.lighthouse_decides_end
-        if last_lines.is_training_over:
+        after_loop = group.after_loop
+        after_loop.lighthouse_decides = joined.lighthouse_decides_end
+        if after_loop.is_training_over:
             group.stage = GroupStage.WAITING
             return []
         group.begin_start(self._config.workers, joined.size, now)
         restarts = self._budget.restarts(group.name)
-        end = (last_lines.lighthouse_decides, last_lines.rerun, last_lines.proven_end)
+        end = (after_loop.lighthouse_decides, after_loop.rerun, after_loop.proven_end)
         return [StartWorkers(group.name, group.start_number, restarts, *end)]
 
     def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
-        last_lines = group.last_lines
-        if group.stage is GroupStage.FINISHED and last_lines.is_job_complete:
+        after_loop = group.after_loop
+        if group.stage is GroupStage.FINISHED and after_loop.is_job_complete:
             return group.end(JOB_COMPLETE)
-        if group.stage is GroupStage.RUNNING and last_lines.report.loop_ended_at is not None:
+        if group.stage is GroupStage.RUNNING and after_loop.report.loop_ended_at is not None:
             # These workers may finish without the node that has left.
-            last_lines.is_held = True
-        if last_lines.is_held:
+            after_loop.is_held = True
+        if after_loop.is_held:
             return []
         if group.stage is GroupStage.RUNNING and group.failures:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
@@ -296,13 +296,13 @@ class RestartMachine:
             case GroupStage.STOPPING:
                 # The group may be stopping for a restart (`group.code` is None) or for a drain. A
                 # worker that asks not to be started again overrides both with its own exit code.
-                is_decisive = gone.code in NO_RESTART_CODES and group.last_lines.rerun is Rerun.NO
+                is_decisive = gone.code in NO_RESTART_CODES and group.after_loop.rerun is Rerun.NO
                 if is_decisive and group.code in (None, CODE_DRAINED):
                     assert gone.code is not None
                     group.outcome = Outcome(gone.code, gone.cause)
                 if not group.alive:
                     return self._on_all_workers_gone(group, now)
-            case GroupStage.RUNNING if group.last_lines.is_held:
+            case GroupStage.RUNNING if group.after_loop.is_held:
                 group.failures += not gone.is_clean
                 return [] if group.alive else self._on_all_workers_gone(group, now)
             case GroupStage.RUNNING if gone.is_clean:
@@ -320,16 +320,16 @@ class RestartMachine:
         if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.gone):
             # Whoever wants a node to leave signals its agent, too.
             return self._restart_for_free(group, "a worker exited after a signal", now)
-        if group.last_lines.rerun is not Rerun.NO and group.last_lines.has_never_joined:
+        if group.after_loop.rerun is not Rerun.NO and group.after_loop.has_never_joined:
             return self._on_never_joined(group, now)
-        if group.last_lines.awaits_decision:
+        if group.after_loop.awaits_decision:
             group.stage = GroupStage.WAITING
             return []
         return self._finish(group)
 
     def _finish(self, group: GroupState, success: Outcome = SUCCESS) -> list[RestartAction]:
         """Finish a group whose workers on this node have exited, and do not start again."""
-        if not group.last_lines.lighthouse_decides and group.last_lines.report.has_main_finished:
+        if not group.after_loop.lighthouse_decides and group.after_loop.report.has_main_finished:
             success = JOB_COMPLETE
         if group.is_closed:
             # The group succeeds even if MIN_HEALTHY has tolerated a failure on this node, since the
@@ -358,10 +358,10 @@ class RestartMachine:
     def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
         why = gone.cause
-        last_lines = group.last_lines
-        is_after_loop = last_lines.lighthouse_decides and last_lines.is_after_loop(gone)
+        after_loop = group.after_loop
+        is_after_loop = after_loop.lighthouse_decides and after_loop.is_after_loop(gone)
         # The lighthouse considers a rerun's failure together with the first one.
-        is_decisive = last_lines.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
+        is_decisive = after_loop.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
         if gone.note.is_refused_at_start and is_decisive:
             attempt = FailedAttempt(is_refused_at_start=True)
             return self._give_up(group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt)
@@ -369,7 +369,7 @@ class RestartMachine:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asked not to be restarted", now)
         if is_after_loop:
-            last_lines.is_held = True
+            after_loop.is_held = True
             return self._ask_budget(group, why, gone, now)
         if gone.may_be_bad_resume and not group.is_closed and not group.is_job_stopped:
             failure = ReportFailure(
@@ -392,7 +392,7 @@ class RestartMachine:
                 ReportFailure(group.name, why, then, error=gone.error),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        if is_after_training(gone) and group.name and not last_lines.lighthouse_decides:
+        if is_after_training(gone) and group.name and not after_loop.lighthouse_decides:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
             return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
         return self._ask_budget(group, why, gone, now)
@@ -402,7 +402,7 @@ class RestartMachine:
         match group.stage:
             case GroupStage.RUNNING if closed.exit_code is not None:
                 actions = group.stop_for_good(_closed_by_others(closed), self._config, now)
-                if closed.may_hold_state and group.last_lines.report.loop_ended_at is None:
+                if closed.may_hold_state and group.after_loop.report.loop_ended_at is None:
                     group.allow_last_step(now)
                 return actions
             case GroupStage.RUNNING if group.failures and not group.alive:
@@ -448,19 +448,19 @@ class RestartMachine:
     def _on_end_decided(
         self, group: GroupState, decided: EndDecided, now: float
     ) -> list[RestartAction]:
-        last_lines = group.last_lines
+        after_loop = group.after_loop
         is_waiting = group.stage is GroupStage.WAITING
         has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
         match decided.order.decision:
             case EndDecision.TRAINING_IS_OVER:
-                last_lines.is_training_over = True
+                after_loop.is_training_over = True
                 self._shorten_pauses(now)
                 is_late = group.stage is GroupStage.RUNNING and not decided.have_workers_joined
                 if is_late or group.stage is GroupStage.PAUSING:
                     return self._restart(group, now)
             case EndDecision.GO_AHEAD:
-                was_held = last_lines.is_held
-                last_lines.go_ahead()
+                was_held = after_loop.is_held
+                after_loop.go_ahead()
                 if is_waiting and has_exited_cleanly:
                     return self._finish(group)
                 if is_waiting or (was_held and group.stage is GroupStage.RUNNING):
@@ -478,17 +478,17 @@ class RestartMachine:
 
     def _on_complete(self, group: GroupState, now: float) -> list[RestartAction]:
         """End the group with the code that its own scripts deserve."""
-        last_lines = group.last_lines
-        report = last_lines.report
-        last_lines.is_job_complete = True
+        after_loop = group.after_loop
+        report = after_loop.report
+        after_loop.is_job_complete = True
         actions: list[RestartAction] = []
-        if report.has_main_finished and last_lines.reruns:
+        if report.has_main_finished and after_loop.reruns:
             actions.append(Report(_RERUN_DONE_TEXT, is_warning=True))
         failed = next((gone for gone in group.gone if not gone.is_clean), None)
         if group.stage is GroupStage.WAITING and group.gone and failed is None:
             return actions + self._finish(group, JOB_COMPLETE)
         outcome = JOB_COMPLETE
-        if failed is not None and last_lines.is_after_loop(failed):
+        if failed is not None and after_loop.is_after_loop(failed):
             outcome = Outcome(CODE_FAILED, f"{failed.cause}, after its loop", is_job_complete=True)
         elif group.alive and report.loop_ended_at is not None:
             outcome = Outcome(CODE_FAILED, _HANGS_TEXT, is_job_complete=True)
@@ -498,10 +498,10 @@ class RestartMachine:
         return self._ask_budget(group, _NEVER_JOINED_TEXT, group.gone[0], now)
 
     def _rerun(self, group: GroupState, order: EndOrder, now: float) -> list[RestartAction]:
-        """Start the workers again, only to run the script's last lines."""
-        last_lines = group.last_lines
-        last_lines.begin_rerun(order)
-        again = "again" if last_lines.reruns == 1 else f"again ({last_lines.reruns} times so far)"
+        """Start the workers again, only to run the code after the loop."""
+        after_loop = group.after_loop
+        after_loop.begin_rerun(order)
+        again = "again" if after_loop.reruns == 1 else f"again ({after_loop.reruns} times so far)"
         text = f"{order.why}, so all groups start {again}, and run the code after the training loop"
         actions: list[RestartAction] = [Report(text, is_warning=True), SaveFinalState(group.name)]
         return actions + (self._restart(group, now) if group.is_in_round else [])
@@ -517,7 +517,7 @@ class RestartMachine:
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
         group.pause_until = 0.0
-        group.last_lines = LastLines(lighthouse_decides=group.last_lines.lighthouse_decides)
+        group.after_loop = AfterLoopState(lighthouse_decides=group.after_loop.lighthouse_decides)
         actions: list[RestartAction] = [Report(request.why, group.name)]
         if group.stage is GroupStage.ENDED:
             self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
@@ -574,7 +574,7 @@ class RestartMachine:
     def _restart_after_failure(
         self, group: GroupState, why: str, pause_s: float, now: float, attempt: FailedAttempt | None
     ) -> list[RestartAction]:
-        is_held = group.last_lines.is_held
+        is_held = group.after_loop.is_held
         then = _AFTER_LOOP_TEXT if is_held else self._budget.describe(group.name)
         if pause_s >= 1 and not is_held:
             then += f" in {pause_s:g} s"
@@ -621,9 +621,9 @@ class RestartMachine:
             return group.end(group.outcome)
         if group.is_job_stopped:
             return group.end(SUCCESS)
-        last_lines = group.last_lines
-        last_lines.is_held &= last_lines.report.is_after_training
-        if last_lines.is_training_over or last_lines.is_held:
+        after_loop = group.after_loop
+        after_loop.is_held &= after_loop.report.is_after_training
+        if after_loop.is_training_over or after_loop.is_held:
             group.stage = GroupStage.WAITING
             return []
         if now < group.pause_until:
@@ -695,9 +695,9 @@ class RestartMachine:
             return SUCCESS
         if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.gone):
             return Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT)
-        if any(each.last_lines.report.has_main_finished for each in self._groups.values()):
+        if any(each.after_loop.report.has_main_finished for each in self._groups.values()):
             return JOB_COMPLETE
-        if not group.last_lines.report.is_after_training:
+        if not group.after_loop.report.is_after_training:
             return SUCCESS
         return Outcome(CODE_LIGHTHOUSE_UNREACHABLE, _NO_DECISION_TEXT)
 

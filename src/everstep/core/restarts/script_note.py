@@ -8,7 +8,7 @@ from everstep.core.rendezvous.node_messages import StateSource
 
 
 class Rerun(enum.Enum):
-    """Whether workers start only to run the script's last lines again, and from which state."""
+    """Whether workers start only to run the code after the loop again, and from which state."""
 
     NO = ""
     # This node keeps the final state, and its group begins the history with it.

@@ -33,7 +33,7 @@ class OwnStart(NamedTuple):
 
 
 class KeptStart(NamedTuple):
-    """The final state of a job that starts again only for its last lines (last_lines.py)."""
+    """The final state of a job that only reruns the code after the loop (after_loop.py)."""
 
     step: int
     # This returns the state. It is None in the groups that have to fetch it.

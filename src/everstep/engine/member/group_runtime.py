@@ -156,7 +156,7 @@ class RankRuntime(MemberRuntime):
             with self.timekeeper.waiting():
                 self.wait_until(lambda _: self._has_everyone_left, math.inf)
         except GroupFailed:
-            if not self.is_in_last_lines:
+            if not self.is_after_loop:
                 raise
 
     def check_not_abandoned(self) -> None:
@@ -212,7 +212,7 @@ class RankRuntime(MemberRuntime):
             if self._current_fetch is not None:
                 self._current_fetch.abort()
             self.changed.notify_all()
-        if self.is_in_last_lines:
+        if self.is_after_loop:
             return
         self.log.error(
             "this group has failed (%s); exiting so that its launcher can restart it",
@@ -224,7 +224,7 @@ class RankRuntime(MemberRuntime):
 
     def _exit(self) -> None:
         """End the process, since its script has not ended after the failure of its group."""
-        if self.is_in_last_lines:
+        if self.is_after_loop:
             return
         log.error(
             "the script did not exit within %g s of the failure of its group: exiting", EXIT_GRACE_S

@@ -211,7 +211,7 @@ class MemberRuntime:
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
         # The script is past its loop, under an agent. Another rank's failure then does not end it.
-        self.is_in_last_lines = False
+        self.is_after_loop = False
         # True if the process was asked to leave while it trains alone, without a lighthouse.
         self.is_leave_requested = False
         self.status = ScriptStatus()

@@ -87,7 +87,7 @@ class RankValues:
         # These two describe the state that was loaded last.
         self._is_from_checkpoint = False
         self._source: int | None = None
-        # The job has started again only for its last lines, and has not begun anew.
+        # The job has started again only for the code after the loop, and has not begun anew.
         self.is_rerun = False
         # The sets and dicts know an entry by its number, which is the same in all processes.
         self._entries: dict[int, _Entry] = {}

@@ -46,7 +46,7 @@ class FinalReport:
         self._failures: dict[str, list[Failure]] = {}
         # Those of the start before, and the incident with which the lighthouse has ended the job.
         self._earlier_failures: dict[str, list[Failure]] = {}
-        # For each group, those that have led to the first rerun of the script's last lines.
+        # For each group, those that have led to the first rerun of the code after the loop.
         self._before_rerun: dict[str, list[Failure]] = {}
         self._why_job_ends = ""
         # The groups that have ended for another reason than success.

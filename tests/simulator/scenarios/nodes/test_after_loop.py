@@ -1,4 +1,4 @@
-"""A node exits with 0 only if the script's last lines have run (G15)."""
+"""A node exits with 0 only if the code after the loop has run (G15)."""
 
 import itertools
 
@@ -45,7 +45,7 @@ STORIES = {
 
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_each_node_exits_with_the_code_that_the_last_lines_deserve(story, seeds):
+def test_each_node_exits_with_the_result_of_the_code_after_the_loop(story, seeds):
     endings, codes = STORIES[story]
     for seed in seeds:
         assert JobEnd(seed, endings).run() == codes, seed
@@ -216,10 +216,10 @@ class _TakesAnyFinisherForMain(Completion):
 
 
 class _RerunsForAnyException(Completion):
-    def _decide_last_lines(self, now):
+    def _decide_code_after_loop(self, now):
         if any(report.ending is Ending.RAISED for report in self._reports.values()):
             return self._rerun([], 0, LAST_STEP, now)
-        return super()._decide_last_lines(now)
+        return super()._decide_code_after_loop(now)
 
 
 class _TakesAKillInTheLoopForOneAfterIt(Completion):

@@ -110,7 +110,7 @@ if dist.get_rank() == 0:
     assert steps_in("model.pt") == {203.0}
 
 
-def test_the_last_lines_run_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
+def test_the_code_after_the_loop_runs_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
     source = """
 for _ in manager.steps(0, 5):
     step()
@@ -135,7 +135,7 @@ if dist.get_rank() == 0:
     assert steps_in("model.pt") == {5.0}
 
 
-def test_rank_0_is_not_called_away_if_it_is_signalled_when_its_last_lines_run_again(
+def test_rank_0_is_not_called_away_if_it_is_signalled_when_the_code_after_its_loop_runs_again(
     start, tmp_path
 ):
     source = """

@@ -1,13 +1,14 @@
-"""Tells the agent where the script's training ends, and lets its last lines run a second time.
+"""Tells the agent where the script's training ends, and lets the code after the loop run again.
 
 A script continues after its loop: it tests the model, and exports it. If the main rank does not
-finish those *last lines*, all groups start again (core/lighthouse/completion.py), and must then
+finish that code, all groups start again (core/lighthouse/completion.py), and must then
 find the training done. So one group copies its state when the training ends
 (final_state.py). That is not the main group, unless it is alone: the main group's node is the one
 whose loss would matter.
 
-The copy is made where the script's first loop ends, before the last lines can change the weights.
-A script with further loops is copied when its Manager ends, if the weights are still the same then.
+The copy is made where the script's first loop ends, before the code after it can change the
+weights. A script with further loops is copied when its Manager ends, if the weights are still the
+same then.
 
 The end of a loop does not prove that of the training, since another loop may follow. The end of the
 Manager does, and after that proof a rerun makes no step.
@@ -58,7 +59,7 @@ _T = TypeVar("_T")
 _managers_started = itertools.count(1)
 
 
-class LastLines(Listener):
+class AfterLoop(Listener):
     """Lives as long as the Engine. Only the training thread calls it."""
 
     def __init__(
@@ -85,7 +86,7 @@ class LastLines(Listener):
         self._has_world = False
         # This rank does the work of an absent rank 0 after the loop.
         self._replaces_rank_zero = False
-        # This outlasts the session, as the script's last lines do.
+        # This outlasts the session, as the code after the loop does.
         self._steps_file = StepsFile("")
         # It has ended its setup together with the other ranks, and has not come to a running job.
         self.begins_job = False
@@ -199,7 +200,7 @@ class LastLines(Listener):
         """Forget the end of the last loop, and free the copy that was made there."""
         self.has_loop_ended = False
         self._replaces_rank_zero = False
-        self._participant.session.runtime.is_in_last_lines = False
+        self._participant.session.runtime.is_after_loop = False
         self._role = None
         self._left_earlier = []
         self._weights_after_loop = None
@@ -268,7 +269,7 @@ class LastLines(Listener):
 
     def _loop_ends(self) -> None:
         self.has_loop_ended = True
-        self._participant.session.runtime.is_in_last_lines = self.final_state.has_agent
+        self._participant.session.runtime.is_after_loop = self.final_state.has_agent
         self._loops_ended += 1
         if self._loops_ended == 1:
             self._copy_final_state_if_needed(has_all_loops=True)

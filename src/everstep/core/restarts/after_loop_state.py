@@ -1,6 +1,6 @@
 """What one node knows of the end of a group's script, and has been told about the job's end.
 
-A script's *last lines* follow its training. The job is done only when they have run, which the
+The job is done only when the code after the training loop has run, which the
 lighthouse decides from the reports of all nodes (core/lighthouse/completion.py).
 """
 
@@ -25,7 +25,7 @@ def is_after_training(gone: WorkerGone) -> bool:
 
 
 @dataclasses.dataclass
-class LastLines:
+class AfterLoopState:
     """One group's part in the job's end. It outlasts the starts of the group's workers."""
 
     # The lighthouse answers reports. That of a job without replica groups is not asked.
@@ -46,7 +46,7 @@ class LastLines:
     reruns: int = 0
 
     def is_after_loop(self, gone: WorkerGone) -> bool:
-        """Return whether this worker has ended in its last lines, or on its way there in a rerun."""
+        """Return whether this worker has ended after its loop, or on its way there in a rerun."""
         is_in_rerun = self.rerun is not Rerun.NO and gone.note.has_joined and not gone.steps
         return is_after_training(gone) or is_in_rerun
 
