@@ -5,7 +5,7 @@
 Prints min / median / max over the repetitions, each the slowest survivor's:
 
     silence   SIGSTOP, with the default heartbeat timeout (2 s) and with 0.5 s; seconds
-    hang      the training thread stands still while the link thread lives (on a GPU: a kernel that does not end),
+    hang      the training thread stalls while the link thread lives (on a GPU: a kernel that does not end),
               with --stuck-timeout 2: seconds beyond it
     notice    SIGKILL: from the lighthouse's decision that a member failed to a subscriber having the event, in
               another process of this host; milliseconds

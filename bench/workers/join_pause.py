@@ -1,4 +1,4 @@
-"""How long do the survivors of a job stand still for a joiner, beyond its transfer? For live_recovery.py."""
+"""How long do the survivors of a job pause for a joiner, beyond its transfer? For live_recovery.py."""
 
 import logging
 import re

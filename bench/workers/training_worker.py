@@ -2,7 +2,7 @@
 
 Every line has `at`, the monotonic clock, which all processes of a host share. Reports: each step, and each change of
 the member's machine (notice, granted, settled, ...). Standard input takes `die POINT STEP` (SIGKILL itself there),
-`hang STEP` (its training thread stands still after that step); at its end the process ends.
+`hang STEP` (its training thread stalls after that step); at its end the process ends.
 
 `--device cuda` trains on the GPU, over NCCL. `--compute-s` makes every forward pass sleep so long, on a smaller model:
 that stands for an accelerator, so that the groups do not share what they compute with.

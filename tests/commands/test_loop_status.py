@@ -155,7 +155,7 @@ def test_a_replay_is_said_instead_of_all_is_well(steps, words, has_remedy):
 
 def test_a_long_replay_is_no_stall_unless_it_stops():
     assert summary_after(*map(replaying, range(73, 40, -1)))["state"] == "training"
-    # The two groups stand still, one step apart.
+    # The two groups are stalled, one step apart.
     stopped = summary_after(*map(replaying, [41, 40] * 15))
     assert stopped["state"] == "stalled"
     assert "steps before it advances" in stopped["why"]

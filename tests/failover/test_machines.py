@@ -170,7 +170,7 @@ def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
             lambda: told.read_text().count("are waiting for `everstep keep`") == 2, DEADLINE_S
         )
         nodes.release("node1")
-        # A group saves when it has stood still for half a minute.
+        # A group saves when it has been stalled for half a minute.
         for name in nodes.names:
             nodes.until_logged(name, "saved step")
         ahead = step_of_node0()
@@ -186,7 +186,7 @@ def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
 
 
 def lose_the_majority(nodes):
-    """Let two of three nodes lose power. Return the step at which node2 then stands still."""
+    """Let two of three nodes lose power. Return the step at which node2 then stalls."""
     nodes.start_all()
     nodes.until_any_may_fail()
     wait_until(lambda: len(nodes.commits("node2")) > 50, DEADLINE_S)

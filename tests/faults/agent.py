@@ -50,7 +50,7 @@ class StandInAgent:
             self.client.worker_started(name_of(member))
 
     def report_end(self, member: Running, detail: str) -> float:
-        """Returns when it was reported. The process stands still from now on: nothing else tells of its end."""
+        """Returns when it was reported. The process is paused from now on: nothing else tells of its end."""
         assert member.process.pid is not None
         os.kill(member.process.pid, signal.SIGSTOP)
         reported_at = time.monotonic()

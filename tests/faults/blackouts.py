@@ -87,7 +87,7 @@ class Blackouts:
         self._pass(away_s)
         _signal([member], signal.SIGCONT)
         self.counts["stops"] += 1
-        return f"group {member.plan.group} stands still for {away_s:g} s"
+        return f"group {member.plan.group} pauses for {away_s:g} s"
 
     def _blackout(self) -> str:
         job, rng = self._job, self._rng

@@ -54,7 +54,7 @@ def until_together(job: Job, everyone: list[Running], within_s: float = HEALING_
     return time.monotonic() - healed_at
 
 
-def assert_stands_still(job: Job, members: list[Running], seconds: float) -> None:
+def assert_stalls(job: Job, members: list[Running], seconds: float) -> None:
     """Nothing is committed by these from now on, but for what their pipes still hold."""
     before = [m.step for m in members]
     with pytest.raises(AssertionError, match="not within"):
@@ -107,7 +107,7 @@ def run_partition(
         )
         noticed_s = time.monotonic() - cut_at
         at = max(m.step for m in others)
-        assert_stands_still(job, out, lasts_s)
+        assert_stalls(job, out, lasts_s)
         job.until_steps(others, at + 5)
         network.hosts.heal()
         healed_s = until_together(job, everyone)

@@ -211,7 +211,7 @@ class Job:
         """Let these (all that live) end after the same step, some steps from here."""
         members = members if members is not None else self.living()
         # and so do the others: who hears of the step last is not beyond it
-        with _standing_still(members[0]):
+        with _paused(members[0]):
             # on a busy machine they are further by now than what was heard of them
             for _ in range(BACKLOG_MAX):
                 if not any(member.pipe.poll() for member in members if not member.has_ended):
@@ -323,7 +323,7 @@ class Job:
 
 
 @contextlib.contextmanager
-def _standing_still(member: Running) -> Iterator[None]:
+def _paused(member: Running) -> Iterator[None]:
     pid = member.process.pid
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)

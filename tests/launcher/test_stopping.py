@@ -74,7 +74,7 @@ with es.Manager() as manager:
     assert list(tmp_path.glob("saved/step-*/.metadata"))
 
 
-STANDS_STILL = """
+STALLS = """
 import signal
 import torch
 import everstep as es
@@ -86,7 +86,7 @@ with es.Manager() as manager:
         optimizer.zero_grad()
         model(torch.ones(8, 4)).sum().backward()
         if optimizer.step().step == 3 and manager.participating_rank() == 0:
-            print("stands still", flush=True)
+            print("stalls here", flush=True)
             while True:
                 signal.pause()
 """
@@ -97,8 +97,8 @@ with es.Manager() as manager:
 def test_the_second_signal_ends_a_job_in_the_middle_of_a_step(
     spawn: Spawner, tmp_path: Path, number: int
 ) -> None:
-    agent = start_agent(spawn, tmp_path, *TWO_GROUPS, script(tmp_path, STANDS_STILL))
-    agent.expect_line("stands still", START_S)
+    agent = start_agent(spawn, tmp_path, *TWO_GROUPS, script(tmp_path, STALLS))
+    agent.expect_line("stalls here", START_S)
     send(agent, number)
     wait_until(lambda: "a second signal kills them" in stderr_of(agent), LEAVE_S)
     send(agent, number)

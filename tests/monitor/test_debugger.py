@@ -82,7 +82,7 @@ def test_restart_on_hang_spares_a_session_and_ends_a_hang_that_follows_it(spawn,
     assert "no step for" in stderr_of(agent)
 
 
-def test_a_rank_that_has_waited_for_a_session_in_torchs_collective_has_not_stood_still():
+def test_a_rank_that_has_waited_for_a_session_in_torchs_collective_has_not_stalled():
     reporter = GroupReporter([1], now=0.0)
     reporter.beats[1] = RankBeat(Activity.COMPUTING, 600.0, "debugger")
     reporter.heartbeat(Heartbeat(activity=Activity.COMPUTING, activity_s=600.0), now=600.0)

@@ -398,7 +398,7 @@ input()
     parent.expect_line("watching")
     parent.kill(signal.SIGSTOP)
     wait_until(lambda: process(parent.pid).state == "T")
-    child.kill(signal.SIGSTOP)  # as when the whole machine stands still
+    child.kill(signal.SIGSTOP)  # as when the whole machine is paused
     wait_until(lambda: process(child.pid).state == "T")
     stopped_at = time.monotonic()
     wait_until(lambda: time.monotonic() > stopped_at + 1.8, what="longer than the limit")

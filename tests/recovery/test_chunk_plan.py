@@ -53,7 +53,7 @@ def test_a_donor_is_slow_when_one_that_has_nothing_to_do_would_be_much_sooner() 
     assert plan.claim(0, now + 2.0) == Work(range(1), is_check=False)
 
 
-def test_a_donor_that_owes_many_chunks_is_not_slow_for_standing_still_a_moment() -> None:
+def test_a_donor_that_owes_many_chunks_is_not_slow_for_pausing_a_moment() -> None:
     plan = ChunkPlan(4 * RUN_CHUNKS_MAX, 2)
     plan.appoint(0)
     assert plan.claim(1, 0.0) == Work(range(RUN_CHUNKS_MAX), is_check=False)

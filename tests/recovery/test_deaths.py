@@ -112,7 +112,7 @@ def test_a_donor_that_is_stopped_in_the_middle_is_robbed_of_its_work() -> None:
     assert strike.struck == [1]
 
 
-def test_the_only_donor_may_stand_still_for_a_while() -> None:
+def test_the_only_donor_may_stall_for_a_while() -> None:
     with far_donors(1, MIB, TOKEN) as donors:
         ((donor, _),) = donors
         strike = Striking(donors, {0: 0.3}, signal.SIGSTOP)

@@ -152,7 +152,7 @@ def test_when_all_donors_are_lost_it_fails() -> None:
 
 
 @pytest.mark.timed
-def test_a_donor_that_stands_still_is_robbed_of_its_work() -> None:
+def test_a_donor_that_stalls_is_robbed_of_its_work() -> None:
     state = state_of(MIB)
     with donors(state, state) as offered:
         slow_url, quick_url = offered[0][1], offered[1][1]

@@ -48,7 +48,8 @@ RANK_POINTS = (
     "RankBallot",
     "RankCollectiveFailed",
 )
-# Reached where live state is served: by a donor that keeps still, by a joiner that has read a chunk, or all of them.
+# Reached where live state is served: by a donor that pauses, by a joiner that has read a chunk, or
+# all of them.
 OFFER_POINTS = ("Served", "Landed", "Fetched")
 GROUPS_MANY = 6
 # After the message went to one link, before it goes to the next: only for "lighthouse_sending", which draws from these.
@@ -126,7 +127,7 @@ class Faults:
     leave: int = 0  # a process says Goodbye and exits; nobody starts it again
     join: int = 0
     at_points: int = 0  # triggers, drawn
-    hang: int = 0  # a training thread stands still while its link lives
+    hang: int = 0  # a training thread stalls while its link lives
     drain_group: int = 0  # the operator asks a group to leave
     # two groups cannot reach each other for a while; both reach the lighthouse
     broken_path: int = 0

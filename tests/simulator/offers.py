@@ -1,4 +1,4 @@
-"""Live state on its way in the virtual world: a donor serves its own and keeps still, a joiner reads it chunk by chunk.
+"""Live state on its way in the virtual world: a donor serves its own and pauses, a joiner reads it chunk by chunk.
 
 Reading a chunk takes a while, and finds what the donor's state is by then; whether to believe it is decided after that,
 by a look at the offer. One chunk after another, each from a donor drawn at random. Which donor's digests decide where

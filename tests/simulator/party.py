@@ -228,7 +228,7 @@ class Party(abc.ABC):
         self.stop(seconds)
 
     def hang(self) -> None:
-        """The training thread stands still from its next computation on; the link thread lives."""
+        """The training thread stalls from its next computation on; the link thread lives."""
         self._hangs_next = True
 
     def wake_up(self) -> None:

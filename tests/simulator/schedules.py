@@ -234,12 +234,12 @@ OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
         (*ONE_DONOR_DIES, _in_the_middle("stall_down", seconds=8.0)),
     ),
     "the joiner's link is lost": (3, (_G0_RETURNS, _in_the_middle("link", seconds=1.0))),
-    "the joiner stands still": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=1.0))),
-    "the joiner stands still for too long": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=6.0))),
+    "the joiner stalls": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=1.0))),
+    "the joiner stalls for too long": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=6.0))),
     "the joiner is late": (3, (_G0_RETURNS, at("Recover", "stop", by="g0", seconds=1.0))),
     "the joiner's transfer fails": (3, (_G0_RETURNS, _in_the_middle("error"))),
-    "a donor stands still": (3, (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=1.0))),
-    "a donor stands still for too long": (
+    "a donor stalls": (3, (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=1.0))),
+    "a donor stalls for too long": (
         3,
         (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=6.0)),
     ),

@@ -496,7 +496,7 @@ class Trainer(Party):
         return Memory(self.weights.value, self.weights.step, self._changes)
 
     def _serves(self) -> bool:
-        """After a barrier, before anything changes: where others need the state it keeps still until they have it."""
+        """After a barrier, before anything changes: where others need the state it pauses until they have it."""
         quorum_id, self._settling = self._settling, None
         replica = self.replica
         quorum, plan = replica.quorum, replica.plan
@@ -516,9 +516,9 @@ class Trainer(Party):
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)
         replica.choose_account(replica.next_move(), self._world.now)
-        return self._keep_still(quorum, [quorum.members[rank].id for rank in plan.source_of])
+        return self._pause_for_joiners(quorum, [quorum.members[rank].id for rank in plan.source_of])
 
-    def _keep_still(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
+    def _pause_for_joiners(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
         def let_go() -> None:
             ranks = range(self._world.ranks)
             parties = [self._world.process_of(joiner, rank) for joiner in joiners for rank in ranks]

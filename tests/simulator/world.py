@@ -253,7 +253,7 @@ class World:
         self.after(self.rng.choice((0.0, 0.5)), process.kill)
 
     def exited(self, process: Party) -> None:
-        """It was told to, because its training thread stands still; something starts it again."""
+        """It was told to, because its training thread stalls; something starts it again."""
         process.kill()
         self.after(0.1, lambda: self.restart(process.replica_id))
 

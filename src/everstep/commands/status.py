@@ -53,8 +53,8 @@ def in_colour(summary: Summary) -> str:
     ending = summary.get("ending") or {}
     state = summary["state"]
     colour = YELLOW
-    stands_still = state in (OverallState.STALLED, OverallState.NOT_TRAINING)
-    if stands_still or ending.get("outcome") == "failed":
+    is_stalled = state in (OverallState.STALLED, OverallState.NOT_TRAINING)
+    if is_stalled or ending.get("outcome") == "failed":
         colour = RED
     elif state in (*STEPPING_STATES, OverallState.FINISHED) and not summary.get("is_degraded"):
         colour = GREEN

@@ -163,7 +163,7 @@ class FailureDetector(Generic[MemberT]):
         return Suspicion(member, Cause.SILENT, f"no heartbeat received for {self._timeout_s:g} s")
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
-        """Extend every deadline by the time that this process itself has stood still.
+        """Extend every deadline by the time that this process itself has been paused.
 
         After a pause of 5 s, every member would seem to have been silent for that long, although
         its heartbeats only wait to be read.

@@ -125,7 +125,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     missing_s: Seconds = 0.0
     # In this time the groups handled a failure, or waited for something.
     disturbed_s: Seconds = 0.0
-    # The job has ended on purpose at `until`. Its time stands still until its next step.
+    # The job has ended on purpose at `until`. Its time is paused until its next step.
     is_stopped: bool = False
 
     @property

@@ -1,4 +1,4 @@
-"""Notices when the lighthouse itself has stood still, as after Ctrl-Z or on a paused machine.
+"""Notices when the lighthouse itself has been paused, as after Ctrl-Z or on a suspended machine.
 
 Messages wait in its sockets meanwhile. If it acted on its deadlines before reading them, it would
 blame the groups for its own pause, and evict those that have answered in time. So the deadlines

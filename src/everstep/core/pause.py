@@ -11,7 +11,7 @@ from everstep.core.types import FailureRound, Seconds
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True):
-    """A member has stood still for `seconds`, during one failure round or several in a row."""
+    """A member has paused for `seconds`, during one failure round or several in a row."""
 
     # The last round before the pause, and the last one within it.
     previous_round: FailureRound

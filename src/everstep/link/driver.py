@@ -117,7 +117,7 @@ class Driver(Generic[EventT]):
         try:
             self._tick()
         except Exception as error:
-            # Without `on_crash` the loop only logs the error, and the machine stands still.
+            # Without `on_crash` the loop only logs the error, and the machine stalls.
             if self._on_crash is None:
                 raise
             self._on_crash(error)

@@ -151,7 +151,7 @@ def test_the_second_validation_is_not_reported_since_the_first_was_learned():
     assert ranks.step(600).pause(100, validates) is None
 
 
-def test_the_first_steps_have_a_longer_limit_and_are_not_ended_for_standing_still():
+def test_the_first_steps_have_a_longer_limit_and_are_not_ended_for_stalling():
     ranks = Ranks().step(2, steps_per_s=1)
     assert ranks.pause(59, hangs) is None
     assert not ranks.pause(600, hangs).is_overdue

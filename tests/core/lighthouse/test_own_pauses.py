@@ -1,4 +1,4 @@
-"""A lighthouse that has stood still (Ctrl-Z, a paused machine) gives all time to be heard (G1c)."""
+"""A lighthouse that has been paused (Ctrl-Z, a paused machine) gives all time to be heard (G1c)."""
 
 import dataclasses
 
@@ -17,7 +17,7 @@ PAUSE_S = 100.0
 
 
 def pause(stage):
-    """Let the lighthouse stand still. Its timer then fires before it has read any message."""
+    """Let the lighthouse pause. Its timer then fires before it has read any message."""
     assert stage.lighthouse.next_deadline() is not None
     stage.now += PAUSE_S
     stage._lighthouse_did(stage.lighthouse.tick(stage.now))

@@ -67,7 +67,7 @@ def sent(effects: list[Effect]) -> list[object]:
 
 
 class Driver(Replica):
-    """A replica with a clock that stands still."""
+    """A replica with a clock that never advances."""
 
     def __init__(self, **settings: object) -> None:
         super().__init__(ReplicaConfig(replica_id="a", nonce="n", **settings))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""A rendezvous whose lighthouse has stood still gives its nodes time to be heard."""
+"""A rendezvous whose lighthouse has been paused gives its nodes time to be heard."""
 
 from everstep.core.messages import SendToNodes
 from everstep.core.rendezvous.node_messages import (

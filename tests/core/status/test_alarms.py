@@ -87,18 +87,18 @@ def test_a_group_that_is_given_up_is_told_once_and_the_next_one_when_the_hour_is
     assert causes(night.passes(3 * HOUR_S, groups=both)) == [AlarmCause.GIVEN_UP]
 
 
-def test_a_job_that_stands_still_is_told_after_a_minute_and_then_once_an_hour():
+def test_a_job_that_stalls_is_told_after_a_minute_and_then_once_an_hour():
     night = Night()
     assert night.passes(50, speed=0, state="stalled") == []
     told = night.passes(2.5 * HOUR_S, speed=0, state="stalled")
-    assert causes(told) == [AlarmCause.STANDS_STILL] * 3
+    assert causes(told) == [AlarmCause.STALLED] * 3
     assert told[0].title == "the job has made no progress for 1 min"
 
 
 def test_a_long_validation_is_told_only_after_half_an_hour():
     night = Night()
     assert night.passes(1700, speed=0, state="stalled", is_busy=True) == []
-    assert causes(night.passes(200, state="stalled", is_busy=True)) == [AlarmCause.STANDS_STILL]
+    assert causes(night.passes(200, state="stalled", is_busy=True)) == [AlarmCause.STALLED]
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ def test_a_group_that_trains_another_state_is_no_waiting_one():
     )
 
 
-def test_of_several_nodes_that_stand_still_the_one_with_the_odd_rank_is_named_and_ended():
+def test_of_several_nodes_that_stall_the_one_with_the_odd_rank_is_named_and_ended():
     registry = registry_of("", "", one_agent=False)
     common = Stall(for_s=70.0, where="all", line="train.py:21", ranks=8, is_overdue=True)
     odd = Stall(for_s=70.0, where="rank 9 hangs", line="train.py:17", ranks=1, is_overdue=True)

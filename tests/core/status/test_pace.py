@@ -22,7 +22,7 @@ def test_the_speed_is_what_the_members_steps_say() -> None:
     assert (status["step"], status["steps_per_s"], status["usual_steps_per_s"]) == (240, 4.0, 4.0)
 
 
-def test_a_job_that_stands_still_is_seen_to() -> None:
+def test_the_pace_shows_a_stalled_job() -> None:
     status = after(60, stalled_s=30)
     assert (status["steps_per_s"], status["usual_steps_per_s"], status["step_s_ago"]) == (
         0.0,
@@ -86,7 +86,7 @@ def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint(
     assert pace.status(20.0)["save_failure"] == ""
 
 
-def minutes_overdue(saves, *, every_s=600, drift_s=0, stands_still=range(0)):
+def minutes_overdue(saves, *, every_s=600, drift_s=0, stalled_during=range(0)):
     """Return the minutes of three hours in which the status misses a checkpoint.
 
     `saves` has when each checkpoint is begun, and when it is complete. Only its writer knows of it.
@@ -97,7 +97,7 @@ def minutes_overdue(saves, *, every_s=600, drift_s=0, stands_still=range(0)):
     for now in range(60, 3 * 3600, 60):
         begun = [begun_at for begun_at, complete_at in saves if complete_at <= now]
         pace.heard(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
-        last_step_at = stands_still.start if now in stands_still else now
+        last_step_at = stalled_during.start if now in stalled_during else now
         due_at = (last_step_at - drift_s) // every_s * every_s + drift_s
         pace.heard(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
         if pace.status(now)["save_failure"]:
@@ -124,8 +124,8 @@ def test_a_job_that_never_completes_a_checkpoint_is_overdue_too() -> None:
     assert minutes_overdue([])[0] == 21
 
 
-def test_a_job_that_stands_still_misses_no_checkpoint() -> None:
-    assert minutes_overdue(punctual(until=1801), stands_still=range(1900, 3 * 3600)) == []
+def test_a_job_that_stalls_misses_no_checkpoint() -> None:
+    assert minutes_overdue(punctual(until=1801), stalled_during=range(1900, 3 * 3600)) == []
 
 
 def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_seen_all() -> None:

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.member.emergency_save_need import STANDSTILL_S
+from everstep.engine.member.emergency_save_need import STALL_S
 from everstep.engine.state.live_state import Election
 from everstep.train.checkpoints.election import Elections
 from everstep.train.checkpoints.ownership import Ownership
@@ -93,12 +93,12 @@ def waited_s(manager):
     return manager.metrics()["everstep/seconds_waiting"]
 
 
-def test_a_group_that_stands_still_saves_its_step_and_deletes_and_claims_nothing(tmp_path):
+def test_a_group_that_stalls_saves_its_step_and_deletes_and_claims_nothing(tmp_path):
     def watch(manager):
         for claim in tmp_path.glob(".owner-*"):
             claim.unlink()
         wait_for_step(tmp_path, 5)
-        assert waited_s(manager) >= STANDSTILL_S - 1
+        assert waited_s(manager) >= STALL_S - 1
 
     committed = survivor(tmp_path, watch)
     # BatchNorm's statistics have moved on in the pass that could not commit.
@@ -388,7 +388,7 @@ def elections_in(folder, history="abc"):
     return Elections(storage, Ownership(storage, history, is_first_rank=True))
 
 
-def test_of_many_groups_that_stand_still_together_the_first_that_lives_writes(tmp_path):
+def test_of_many_groups_that_stall_together_the_first_that_lives_writes(tmp_path):
     positions = [3, *range(100, 164)]
     start = threading.Barrier(len(positions))
 

@@ -275,7 +275,7 @@ def test_a_donors_rank_killed_in_the_middle_costs_the_other_ranks_no_step(networ
 
 
 def assert_served(donors: list[Running]) -> None:
-    """They kept still until the joiners had the state, and no forward pass changed what these read."""
+    """They paused until the joiners had the state, and no forward pass changed what these read."""
     for donor in donors:
         assert any(line.startswith("sent step=") for line in donor.logs), donor.logs
 

@@ -11,7 +11,7 @@ TELLS_VOTE = {"tells_vote_at_step": STEP}
 
 
 def stops_in(point: str) -> dict[str, Any]:
-    """The plan of a group that stands still there until `kill_group_1`."""
+    """The plan of a group that pauses there until `kill_group_1`."""
     return {"die_in": point, "at_step": STEP, "signal": signal.SIGSTOP}
 
 

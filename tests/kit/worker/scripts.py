@@ -66,9 +66,9 @@ class Plan:
     # report a failed collective between backward and step, though nobody died
     fail_at_step: int = 0
     flip_at_step: int = 0  # a bit of a weight flips after this one, as in a machine's bad memory
-    stall_at_step: int = 0  # stand still in its forward pass, once
+    stall_at_step: int = 0  # stall in its forward pass, once
     stall_s: float = 0.0
-    # as a C extension that never lets go of it: the link thread stands still as well
+    # as a C extension that never lets go of it: the link thread stalls as well
     stall_holds_gil: bool = False
     stall_section: str = ""
     holds_first_pass: bool = False  # its first forward pass ends when the test says go: it compiles

@@ -17,10 +17,10 @@ from tests.simulator.ranks import RankParty
 from tests.simulator.trainer import Trainer
 
 
-class DoesNotKeepStill(Process):
+class DoesNotPause(Process):
     """Neither donors nor joiners meet."""
 
-    def _keep_still(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
+    def _pause_for_joiners(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
         return False
 
     def _fetched_all(self, move: Recover, fetched: Weights) -> None:
@@ -125,16 +125,16 @@ class FollowerLetsGoAtOnce(_LetsGoAtOnce, FollowerParty):
     pass
 
 
-class _DoesNotKeepStill(RankParty):
-    def _keep_still(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
+class _DoesNotPause(RankParty):
+    def _pause_for_joiners(self, quorum: Quorum, joiners: Sequence[MemberId]) -> bool:
         return False
 
 
-class LeaderDoesNotKeepStill(_DoesNotKeepStill, LeaderParty):
+class LeaderDoesNotPause(_DoesNotPause, LeaderParty):
     pass
 
 
-class FollowerDoesNotKeepStill(_DoesNotKeepStill, FollowerParty):
+class FollowerDoesNotPause(_DoesNotPause, FollowerParty):
     pass
 
 

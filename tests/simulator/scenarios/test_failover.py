@@ -82,7 +82,7 @@ def network_splits_in_halves(world):
     only_one_side_commits(world, ["g0", "g1"][: world.groups // 2])
 
 
-def leaders_agent_stands_still(world):
+def leaders_agent_is_paused(world):
     """Its successor is elected for nothing. That costs no group its place."""
     before = world.processes["g0"].replica.quorum.members
     world.fleet.nodes["g0"].stopped_until = world.now + 2.5
@@ -143,7 +143,7 @@ STORIES = {
             leader_is_cut_off,
             leader_comes_back_and_still_believes,
             network_splits_in_halves,
-            leaders_agent_stands_still,
+            leaders_agent_is_paused,
             worker_holds_the_gil_meanwhile,
             most_die_and_all_return,
             most_die_and_the_operator_forces_the_lead,

@@ -66,7 +66,7 @@ def test_the_others_train_on_while_a_newcomer_compiles(seed: int) -> None:
     assert steps_while_one_compiles(seed, Lighthouse) >= 0.8 * COMPILE_S / A_STEP_S
 
 
-def test_without_that_rule_they_stand_still() -> None:
+def test_without_that_rule_they_stall() -> None:
     assert steps_while_one_compiles(0, WaitsForNewcomers) == 0
 
 

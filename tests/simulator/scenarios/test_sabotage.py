@@ -298,9 +298,7 @@ CASES = {
     "a notice aborts no follower's collectives": Sabotage(
         follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seed=14, ranks=2, steps=6
     ),
-    "donors do not keep still": Sabotage(
-        process=sabotaged_offers.DoesNotKeepStill, expect="R2", **_OFFER
-    ),
+    "donors do not pause": Sabotage(process=sabotaged_offers.DoesNotPause, expect="R2", **_OFFER),
     "a donor revokes its offer after it continued": Sabotage(
         process=sabotaged_offers.RevokesAfterwards, expect="R2", **_OFFER
     ),
@@ -322,10 +320,10 @@ CASES = {
         expect="R5",
         **_OFFER_OF_RANKS,
     ),
-    "a donor's ranks do not keep still": Sabotage(
+    "a donor's ranks do not pause": Sabotage(
         rank_types=(
-            sabotaged_offers.LeaderDoesNotKeepStill,
-            sabotaged_offers.FollowerDoesNotKeepStill,
+            sabotaged_offers.LeaderDoesNotPause,
+            sabotaged_offers.FollowerDoesNotPause,
         ),
         expect="R2",
         is_sharded=True,

@@ -5,13 +5,13 @@ last made progress, and alone decides for the whole job:
 
     the job                                              ends                           code
     can make steps                                       never
-    stands still, and each group has failed three times
+    is stalled, and each group has failed three times
         at the same place with a certain error           at once                        93
     needs a group that cannot enter in mid-epoch         at once                        1
-    stands still for any other reason                    after --no-progress-timeout    1
+    is stalled for any other reason                      after --no-progress-timeout    1
     has never made a step                                at the third attempt           93
 
-The job *stands still* if the groups that do not fail cannot train by themselves. So one broken node
+The job is *stalled* if the groups that do not fail cannot train by themselves. So one broken node
 ends nothing, not even while the others load their data or validate for an hour.
 
 There are two exceptions to the first row. If the main rank makes the same mistake three times in a
@@ -136,7 +136,7 @@ class JobClock:
         self.refused_start: JobFailure | None = None
         # The fields below begin anew at each progress.
         self._failures: dict[str, _Series] = BoundedDict(GROUPS_MAX)
-        self._stands_still_since: float | None = None
+        self._stalled_since: float | None = None
         self._all_ready_since: float | None = None
         self._reruns = 0
         # The failure for which the code after the loop runs again, if an agent has reported one.
@@ -191,7 +191,7 @@ class JobClock:
 
     def _note_progress(self) -> None:
         self._failures.clear()
-        self._stands_still_since = None
+        self._stalled_since = None
         self._all_ready_since = None
         self._reruns = 0
         self._first_failure = None
@@ -210,14 +210,14 @@ class JobClock:
         has_failures = bool(self._failures or self._registry.given_up)
         if not has_failures or self._state.can_train():
             return None
-        if self._stands_still_since is None:
-            self._stands_still_since = now
+        if self._stalled_since is None:
+            self._stalled_since = now
         return self._check_given_up() or self._check_failing(now)
 
     def check_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
         """Count a rerun of the code after the loop, which the main rank has not finished."""
-        if self._stands_still_since is None:
-            self._stands_still_since = now
+        if self._stalled_since is None:
+            self._stalled_since = now
         of_mains = [self._failures[group] for group in mains if group in self._failures]
         # The main rank is stopped, and reports no failure, if another group fails before it joins.
         of_mains = [it for it in of_mains if it.failed_at > self._rerun_began_at]
@@ -334,13 +334,13 @@ class JobClock:
         return needed
 
     def _is_past_timeout(self, series: _Series, at: float) -> bool:
-        assert self._stands_still_since is not None
+        assert self._stalled_since is not None
         timeout_s = series.latest.no_progress_s
-        return timeout_s is not None and at >= self._stands_still_since + timeout_s
+        return timeout_s is not None and at >= self._stalled_since + timeout_s
 
     def _times_out(self, series: _Series, now: float) -> JobFailure:
-        assert self._stands_still_since is not None
-        seconds = now - self._stands_still_since
+        assert self._stalled_since is not None
+        seconds = now - self._stalled_since
         why = f"the job has made no progress in {seconds:.0f} s (--no-progress-timeout)"
         return _ends_for(series, why, CODE_FAILED)
 

@@ -29,7 +29,7 @@ class BudgetPolicy:
     max_restarts: int = 0
     # The user has passed `--max-restarts auto` instead of a number.
     is_automatic: bool = False
-    # The first pause before a restart, and the longest one while the job stands still.
+    # The first pause before a restart, and the longest one while the job is stalled.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
     # A start that fails within this time has failed quickly.
@@ -39,7 +39,7 @@ class BudgetPolicy:
     # If the user gives this number, it replaces the job's clock: a group is given up after so many
     # starts in a row without progress, and with 0 never.
     no_progress_cycles: int | None = None
-    # The job's clock ends a job that has stood still for this long. None sets no limit.
+    # The job's clock ends a job that has been stalled for this long. None sets no limit.
     no_progress_s: float | None = 1800.0
 
     @property

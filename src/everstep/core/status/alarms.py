@@ -23,10 +23,10 @@ from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.core.types import BoundedDict, BoundedSet
 
 HOUR_S = 3600.0
-# A job that stands still, or a failed group that nobody restarts, is reported after this time.
-STANDSTILL_S = 60.0
+# A job that stalls, or a failed group that nobody restarts, is reported after this time.
+STALL_S = 60.0
 # A job that starts, validates, compiles or uploads is reported only after this long without a step.
-BUSY_STANDSTILL_S = 1800.0
+BUSY_STALL_S = 1800.0
 # Goodput and speed are sampled every SAMPLE_S. They are evaluated over the last hour, as soon as
 # the samples span SPAN_MIN_S.
 SPAN_MIN_S = 600.0
@@ -62,7 +62,7 @@ class AlarmCause(str, enum.Enum):
     KEEPS_FAILING = "group-keeps-failing"
     NODE_LOST = "node-lost"
     NO_SPARE = "no-spare-left"
-    STANDS_STILL = "stands-still"
+    STALLED = "stands-still"
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
     MEMORY_CHECKPOINTS = "memory-checkpoints"
@@ -154,8 +154,8 @@ class Alarms:
     def __init__(self) -> None:
         self._receivers: dict[str, _Receiver] = BoundedDict(RECEIVERS_MAX)
         self._started_at: float | None = None
-        # When the job's current standstill began. It is None while the job steps or is finished.
-        self._standstill_since: float | None = None
+        # When the job's current stall began. It is None while the job steps or is finished.
+        self._stalled_since: float | None = None
         # Since when a job that has had spares has none.
         self._no_spare_since: float | None = None
         self._samples: collections.deque[_Sample] = collections.deque()
@@ -191,18 +191,18 @@ class Alarms:
         return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=position)
 
     def _observe(self, summary: Summary, at: float) -> None:
-        """Note from the summary whether the job stands still, and sample its goodput and speed."""
+        """Note from the summary whether the job is stalled, and sample its goodput and speed."""
         if summary["started_at"] != self._started_at:
             # The same job was started again. The time between the runs does not count as lost.
             self._started_at = summary["started_at"]
-            self._standstill_since = None
+            self._stalled_since = None
             self._samples.clear()
         if summary["state"] in (*STEPPING_STATES, OverallState.FINISHED):
-            self._standstill_since = None
-        elif self._standstill_since is None:
+            self._stalled_since = None
+        elif self._stalled_since is None:
             # A job is called "stalled" only some time after its last step, so count from that step.
             silence_s = summary["step_s_ago"] if summary["state"] == OverallState.STALLED else 0.0
-            self._standstill_since = at - (silence_s or 0.0)
+            self._stalled_since = at - (silence_s or 0.0)
         if not summary.get("has_had_spares") or summary["spares"]:
             self._no_spare_since = None
         elif self._no_spare_since is None:
@@ -274,11 +274,11 @@ class Alarms:
         if summary.get("has_twin") and ask.knows_checkpoints:
             title = "two jobs have the same name and are waiting for `everstep keep`"
             raised.append((Alarm(AlarmCause.TWO_JOBS, title), []))
-        elif self._standstill_since is not None:
-            standstill_s = at - self._standstill_since
-            if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):
-                title = f"the job has made no progress for {exact_span(standstill_s)}"
-                raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))
+        elif self._stalled_since is not None:
+            stall_s = at - self._stalled_since
+            if stall_s >= (BUSY_STALL_S if summary["is_busy"] else STALL_S):
+                title = f"the job has made no progress for {exact_span(stall_s)}"
+                raised.append((Alarm(AlarmCause.STALLED, title), []))
         elif title := self._low_goodput_title(ask, summary):
             raised.append((Alarm(AlarmCause.LOW_GOODPUT, title), []))
         return raised
@@ -335,16 +335,16 @@ class Alarms:
 def _given_up_groups(summary: Summary) -> list[_Occurrence]:
     """Return the failures of the groups that will not come back by themselves.
 
-    Either the group's agent has given it up, or nobody has restarted it for STANDSTILL_S.
+    Either the group's agent has given it up, or nobody has restarted it for STALL_S.
     """
-    # If no group is left, the job stands still or ends, which raises another alarm.
+    # If no group is left, the job stalls or ends, which raises another alarm.
     if summary["state"] not in STEPPING_STATES:
         return []
     return [
         _Occurrence(AlarmCause.GIVEN_UP, row["failed_at"], row["name"])
         for row in summary["groups"]
         if row["state"] == GroupState.FAILED
-        and (row["is_given_up"] or summary["at"] >= row["since"] + STANDSTILL_S)
+        and (row["is_given_up"] or summary["at"] >= row["since"] + STALL_S)
     ]
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from everstep.core.commands import option_words
 from everstep.core.job_mode import WORLD
-from everstep.core.status import standstill
+from everstep.core.status import stall_descriptions
 from everstep.core.status.advice import (
     Advice,
     advice,
@@ -155,7 +155,7 @@ def _overrides_if_stalled(
     """Return what a group's row says if its script hangs or delays its join, and otherwise {}."""
     report = _agent_report(job, record.name)
     restart = restart_command(job_id, record.name) if report.get("can_restart") else None
-    return standstill.of_group(record, member, report, restart, at)
+    return stall_descriptions.of_group(record, member, report, restart, at)
 
 
 def _agent_report(job: Job, name: str) -> Row:

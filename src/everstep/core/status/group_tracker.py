@@ -139,7 +139,7 @@ class Incident(msgspec.Struct):
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
     is_ordered: bool = False
-    # The failure round after which the others continued, and how long they stood still.
+    # The failure round after which the others continued, and how long they paused.
     round: str = ""
     pause_s: float | None = None
     is_node_lost: bool = False

@@ -200,7 +200,7 @@ class Pace:
             return _rate(recent[0], recent[-1]) if len(recent) > 1 else None
         latest = list(self._durations)[-RECENT_SLOW_STEPS:]
         # If the step under way has taken longer than the last complete one, it replaces that one.
-        # So the pace falls while the job stands still.
+        # So the pace falls while the job is stalled.
         latest[-1] = max(latest[-1], now - self._stepped_at)
         return 1 / statistics.mean(latest)
 

@@ -24,7 +24,7 @@ import msgspec
 
 from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.ledger import JobTime
-from everstep.core.status import restarts, standstill
+from everstep.core.status import restarts, stall_descriptions
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import failed_if_without_nodes, known_states
@@ -108,7 +108,7 @@ def summary(
         "node_failures": tracker.node_failures,
         **_spares(job),
         "has_stepped": _has_stepped(job, training),
-        "is_busy": standstill.is_busy(state, job),
+        "is_busy": stall_descriptions.is_busy(state, job),
         "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(tracker.resumed),
         **pace,
@@ -271,10 +271,10 @@ def _job_state(
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
     if world is not None and world.state in (GroupState.RUNNING, GroupState.RESTARTING):
-        return standstill.of_plain_job(job, restarts.why_not_back(job, world))
+        return stall_descriptions.of_plain_job(job, restarts.why_not_back(job, world))
     if any(record.state is GroupState.RUNNING for record in records):
         # The groups' script has no Manager.
-        return standstill.of_plain_job(job, why_not_back="")
+        return stall_descriptions.of_plain_job(job, why_not_back="")
     if not mode.has_groups:
         why = (
             "the workers have ended"
@@ -290,12 +290,12 @@ def _job_state(
 
 
 def stall_of_members(job: Job) -> str:
-    """Say for how long and where the members stand still, or return "" if they step as usual."""
+    """Say for how long and where the members are stalled, or return "" if they step as usual."""
     silence_s = job["pace"]["step_s_ago"]
     usual_steps_per_s = job["pace"]["usual_steps_per_s"]
     learned_limit_s = STALLED_FACTOR / usual_steps_per_s if usual_steps_per_s else 0.0
     if silence_s is None or silence_s <= max(STALLED_S, learned_limit_s):
         return ""
-    if not usual_steps_per_s and standstill.may_be_in_long_first_step(job):
+    if not usual_steps_per_s and stall_descriptions.may_be_in_long_first_step(job):
         return ""
-    return f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"
+    return f"no step for {silence_s:.0f} s{stall_descriptions.who_holds_up(job)}"

@@ -47,7 +47,7 @@ class _Mark:
 
 
 class CommittedState:
-    """The training thread calls `note` and `forget`. Others read while it stands still."""
+    """The training thread calls `note` and `forget`. Others read while it is paused."""
 
     def __init__(self, state: LiveState, comparison: Comparison) -> None:
         self._state = state

@@ -2,7 +2,7 @@
 
 A group that holds the newest state saves it in three cases (emergency_save_need.py):
 
-- It has stood still for a while, for want of a lighthouse or of other groups.
+- It has been stalled for a while, for want of a lighthouse or of other groups.
 - It is asked to leave, as by SIGTERM, and no other holder is known to stay.
 - It is about to fail, and may be the last holder. Either its agent is going to kill a rank that
   hangs (monitor/saves.py), or an exception from outside the script's own code ends it.
@@ -12,7 +12,7 @@ The training thread may be anywhere by then, so a thread of its own does the wor
 1. The ranks of the group agree to begin. Any of them may propose that, and the leader decides.
 2. Each rank holds its training thread (parking.py), and checks that it has the state of the last
    committed step (committed_state.py).
-3. The leader makes sure that no other group saves that step. A thousand may stand still together.
+3. The leader makes sure that no other group saves that step. A thousand may stall together.
 4. Each rank copies its state, lets the training thread continue, and writes the copy.
 """
 
@@ -28,7 +28,7 @@ import msgspec
 from everstep.core.loop.machine import LoopMachine
 from everstep.engine.emergency_save.committed_state import BETWEEN_STEPS, CommittedState
 from everstep.engine.emergency_save.rank_channel import EmergencySaveChannel
-from everstep.engine.member.emergency_save_need import STANDSTILL_S, EmergencySaveNeed
+from everstep.engine.member.emergency_save_need import STALL_S, EmergencySaveNeed
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import Election, EmergencySaveWriter
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -37,7 +37,7 @@ from everstep.monitor import agent_notes, saves
 
 # The thread looks this often whether an emergency save is needed.
 POLL_S = 0.25
-# The training thread has this long to come to a place where it stands still.
+# The training thread has this long to come to a place where it pauses.
 PARKING_S = 2.0
 _FINISH_POLL_S = 0.01
 # The agent is asked for this long to start an emergency save, and for this long to copy the state
@@ -56,7 +56,7 @@ class _Cause(enum.Enum):
     """Why a group makes an emergency save. The value goes into the log."""
 
     NONE = ""
-    STANDSTILL = f"this group has not been able to train for {STANDSTILL_S:g} s"
+    STALL = f"this group has not been able to train for {STALL_S:g} s"
     LEAVING = "this group must leave, and may be the last that has the state"
     FAILING = "this group is about to end, and may be the last that has the state"
 
@@ -104,7 +104,7 @@ class EmergencySaver:
 
         # The newest step that an emergency save has found or put on the storage.
         self._saved_step: int | None = None
-        # A group that stands still tries again from this time on.
+        # A group that stalls tries again from this time on.
         self._retry_at = 0.0
         # A group that leaves needs one emergency save, although it may train on for a while.
         self._has_saved_for_leaving = False
@@ -210,9 +210,9 @@ class EmergencySaver:
                 self._has_saved_for_leaving = True
                 return _Cause.FAILING
             return _Cause.LEAVING
-        if time.monotonic() >= self._retry_at and self._need.has_stood_still():
-            self._retry_at = time.monotonic() + STANDSTILL_S
-            return _Cause.STANDSTILL
+        if time.monotonic() >= self._retry_at and self._need.has_stalled():
+            self._retry_at = time.monotonic() + STALL_S
+            return _Cause.STALL
         return _Cause.NONE
 
     def _save_in_emergency(self, cause: _Cause) -> None:
@@ -259,7 +259,7 @@ class EmergencySaver:
         return ranks[0].step if are_at_one_step and not obstacle else None
 
     def _readiness(self, cause: _Cause) -> _Readiness:
-        """Wait for the training thread, which is held, to stand still. Then look at its state."""
+        """Wait for the training thread, which is held, to pause. Then look at its state."""
         is_parked = self._runtime.parking.wait_until_parked(PARKING_S)
         is_at_rest = is_parked and not self._modules.is_within_sharded_pass
         # A thread that hangs never comes to rest. It cannot commit a step while it is held.

@@ -13,7 +13,7 @@ from everstep.engine.member.runtime import MemberRuntime
 
 # A holder that cannot train saves after this time. An ordinary failure is over within seconds,
 # whatever the length of a step, so it causes no save.
-STANDSTILL_S = 30.0
+STALL_S = 30.0
 # A group that is asked to leave has this long to learn that others stay, or to finish a short step.
 LEAVING_S = 1.0
 # A group that fails waits this long to see whether the other holders fail with it.
@@ -36,14 +36,14 @@ class EmergencySaveNeed:
         member = self._replica.member
         return holders.index(member) if member in holders else len(holders)
 
-    def has_stood_still(self) -> bool:
-        """Return whether this holder has waited for STANDSTILL_S, and the job cannot train.
+    def has_stalled(self) -> bool:
+        """Return whether this holder has waited for STALL_S, and the job cannot train.
 
-        To wait for a group that computes or validates is no such standstill.
+        To wait for a group that computes or validates is no such stall.
         """
         with self._runtime.changed:
             activity, seconds = self._replica.stopwatch.activity_at(time.monotonic())
-            has_waited = activity is Activity.WAITING and seconds >= STANDSTILL_S
+            has_waited = activity is Activity.WAITING and seconds >= STALL_S
             return has_waited and self._has_trained_state and self._replica.cannot_train
 
     def may_leave_last(self) -> bool:

@@ -70,7 +70,7 @@ class Parking:
             self._released.set()
 
     def wait_until_parked(self, timeout_s: float) -> bool:
-        """Return whether the thread parks in time. It then stands still as long as it is held."""
+        """Return whether the thread parks in time. It then stays paused as long as it is held."""
         deadline = time.monotonic() + timeout_s
         while not self._is_parked:
             if time.monotonic() >= deadline:

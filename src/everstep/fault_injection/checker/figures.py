@@ -106,7 +106,7 @@ def _struck_commits(history: History, failure: Failure) -> list[Commit]:
 
 
 def _certain_pause_s(commits: list[Commit], step_s: float) -> float:
-    """Return the least time for which the job has stood still between two of these commits."""
+    """Return the least time for which the job has paused between two of these commits."""
     gaps = (after.at - before.at for before, after in itertools.pairwise(commits))
     return max(0.0, CERTAIN_SHARE * (max(gaps, default=0.0) - 2 * step_s) - SLACK_S)
 

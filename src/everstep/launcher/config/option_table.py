@@ -218,8 +218,8 @@ class EverstepOptions:
         default="0",
     )
     # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
-    # Ranks "stand still" when their stacks do not change and they do no I/O. If all do, they get a
-    # minute, or longer if the script has paused for long before. Ranks get 30 minutes if they are
+    # Ranks count as stalled when their stacks do not change and they do no I/O. If all do, they get
+    # a minute, or longer if the script has paused for long before. Ranks get 30 minutes if they are
     # busy but make no step, or if the job has made only a few steps so far. An attempt's start may
     # take longer than this option says (core/hangs/stalls.py).
     hang_timeout: float | None = option(

@@ -26,7 +26,7 @@ from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stalls import LastStep, StallDetector, StallPolicy, main_stacks
 from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
-from everstep.core.status.standstill import BUSY_S, before_first_step
+from everstep.core.status.stall_descriptions import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.attempt_log import AttemptLog, AttemptTimer
 from everstep.launcher.workers.collective_watch import CollectiveWatch

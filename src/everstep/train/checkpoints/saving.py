@@ -79,7 +79,7 @@ class Saving:
         self._job = job
         self._step = step
         self._copy = copy
-        # The save calls `progress.record()` whenever it advances. A save that stands still for too
+        # The save calls `progress.record()` whenever it advances. A save that stalls for too
         # long is given up, and its next such call raises GivenUp.
         self._progress = progress
         # The subfolder that this job saves into, or "" for the folder itself (ownership.py).

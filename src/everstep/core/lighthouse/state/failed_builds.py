@@ -48,7 +48,7 @@ class _Record(msgspec.Struct):
     pause_s: float = 0.0
 
 
-class _Standstill(msgspec.Struct):
+class _BuildStall(msgspec.Struct):
     """The failed builds, since the last commit, of quorums without joiners."""
 
     step: int
@@ -65,7 +65,7 @@ class FailedBuilds:
     def __init__(self, pause_s: float) -> None:
         self._pause_s = pause_s
         self._records: dict[str, _Record] = BoundedDict(KEPT_MAX)
-        self._standstill: _Standstill | None = None
+        self._stall: _BuildStall | None = None
 
     def check(
         self,
@@ -91,15 +91,15 @@ class FailedBuilds:
         self, reporter: MemberId, reports: Sequence[Report], leaving: Collection[MemberId]
     ) -> bool:
         step = max(report.step for report in reports)
-        if self._standstill is None or self._standstill.step != step:
-            self._standstill = _Standstill(step, holders=len(reports))
-        standstill = self._standstill
-        standstill.failures = standstill.failures + 1 if standstill.reporter == reporter else 1
-        standstill.reporter = reporter
+        if self._stall is None or self._stall.step != step:
+            self._stall = _BuildStall(step, holders=len(reports))
+        stall = self._stall
+        stall.failures = stall.failures + 1 if stall.reporter == reporter else 1
+        stall.reporter = reporter
         # If leaving members out does not help, the fault is common to all. The state must then not
         # end up on a single node, so half of its holders always stay.
         staying = [r for r in reports if r.member != reporter and r.member not in leaving]
-        return standstill.failures >= MEMBER_FAILURES and 2 * len(staying) >= standstill.holders
+        return stall.failures >= MEMBER_FAILURES and 2 * len(staying) >= stall.holders
 
     def _count_failure(self, member: MemberId, now: float) -> int:
         # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.

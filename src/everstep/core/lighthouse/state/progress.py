@@ -1,11 +1,11 @@
-"""Finds a stuck member: it is connected, but its training thread stands still while others wait.
+"""Finds a stuck member: it is connected, but its training thread stalls while others wait.
 
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
 waiting for the others is a *laggard*. Its *limit* is how long it may keep them waiting. The usual
 limit is learned: ten times the longest time that any member has lately computed between two
 collectives (core/hangs/learning.py). It is at least the timeout that the script has given.
 
-Two times must both reach the limit: how long the laggard has stood still, and how long every
+Two times must both reach the limit: how long the laggard has been stalled, and how long every
 waiting member has waited. When both seem to have reached it, the laggard is asked for a fresh
 heartbeat (`ask`), and that heartbeat decides (`check_member`).
 
@@ -192,7 +192,7 @@ class StuckMemberDetector:
         """Check a member after its heartbeat.
 
         The member is stuck if all waiting members have waited for as long as its limit, and every
-        laggard has stood still for that laggard's own limit.
+        laggard has been stalled for that laggard's own limit.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not laggard.is_probed or not self._are_laggards_few():
@@ -261,7 +261,7 @@ class StuckMemberDetector:
         return Stuck(member, detail, Cause.WARMING_UP)
 
     def limit_of(self, beat: Heartbeat) -> float:
-        """Return for how many seconds the member that sent this heartbeat may stand still.
+        """Return for how many seconds the member that sent this heartbeat may stall.
 
         Usually that is the learned limit. A member that may be at work which takes longer than a
         step gets at least `initial_s`.

@@ -31,7 +31,7 @@ Row = Mapping[str, Any]
 def of_group(
     record: GroupRecord, member: Row | None, agent_report: Row, restart: Advice | None, at: float
 ) -> dict[str, object]:
-    """Return the entries to override in a group's row if it stands still, and otherwise {}.
+    """Return the entries to override in a group's row if it is stalled, and otherwise {}.
 
     `restart` is the command that restarts the group, if there is one.
     """
