@@ -64,8 +64,8 @@ def node(rank, nodes, folder, port, barrier, results):
     try:
         # A process must not fork while it hosts a store, whose thread may hold the resolver's lock.
         if rank == 0:
-            server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-            port.value = server.port
+            store_server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            port.value = store_server.port
         barrier.wait()
         store = dist.TCPStore("127.0.0.1", port.value)
         dist.init_process_group("fake", store=store, rank=rank, world_size=nodes)
