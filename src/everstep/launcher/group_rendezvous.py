@@ -191,6 +191,7 @@ class GroupRendezvous(NodeClient):
             elif standbys.settled_plan != self._sent_plan:
                 self._sent_plan = standbys.settled_plan
                 self._send([NodeHeartbeat(imports=self._sent_plan)])
+        standbys.renew()
         if not has_had_workers and received is not None and received.is_safe:
             standbys.warm_spare(spare_environments(self._settings), received)
             if agent_hosts_store(self._settings):

@@ -34,6 +34,14 @@ def is_own(module: str, file: str) -> bool:
     return not file.startswith(_INSTALLED) and module.partition(".")[0] not in _NEVER_OWN
 
 
+def modified_at(path: str) -> int | None:
+    """Return None for a module that has no file of its own, as in an archive, or no longer has."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return None
+
+
 def checksum_of(path: str) -> int:
     """Return the CRC-32 of a regular file, or -1 if it cannot be read."""
     if not os.path.isfile(path):

@@ -47,7 +47,7 @@ class Standby:
     def load(self, preload: Sequence[str]) -> None:
         """Import `preload`, and then the plan's modules. Raises ImportError for the former."""
         folders = loaded_modules.PACKAGE_FOLDERS
-        self._modified_at = {folder: _modified_at(folder) for folder in folders}
+        self._modified_at = {folder: loaded_modules.modified_at(folder) for folder in folders}
         self._environ.update(self._plan.allocator)
         before = dict(self._environ)
         for module in preload:
@@ -59,12 +59,14 @@ class Standby:
         for module, file in loaded_modules.files_by_module().items():
             if module in own_modules and not loaded_modules.is_own(module, file):
                 raise ImportError(f"it would import {module}, which the script has or hides itself")
-            self._modified_at[file] = _modified_at(file)
+            self._modified_at[file] = loaded_modules.modified_at(file)
         self.patches.scan()
 
     def check_files(self) -> None:
         """Raise ImportError if a new interpreter would now run other code."""
-        changed = [path for path, at in self._modified_at.items() if _modified_at(path) != at]
+        changed = [
+            path for path, at in self._modified_at.items() if loaded_modules.modified_at(path) != at
+        ]
         for path, checksum in self._plan.sources:
             if loaded_modules.checksum_of(path) != checksum:
                 changed.append(path)
@@ -150,11 +152,3 @@ def _has_children() -> bool:
     except ChildProcessError:
         return False
     return True
-
-
-def _modified_at(path: str) -> int | None:
-    """Return None for a module that has no file of its own, as in an archive, or no longer has."""
-    try:
-        return os.stat(path).st_mtime_ns
-    except OSError:
-        return None

@@ -5,6 +5,8 @@ The libraries here have the names of real ones, but load at once.
 
 import contextlib
 import dataclasses
+import os
+import signal
 import threading
 
 import pytest
@@ -190,3 +192,24 @@ def test_standbys_take_only_their_share_of_the_memory(share, count):
         starter.standbys.warm_spare([environment(LOCAL_RANK=it) for it in "01"], ImportPlan())
         wait_for_standbys(before)
         assert len(starter.standbys.pids) == count
+
+
+def test_a_spare_renews_a_standby_that_has_died_or_predates_an_installation(tmp_path):
+    settings = Standbys(count=1, preload=(), renew_every_s=0, package_folders=(str(tmp_path),))
+    with contextlib.closing(Starter(standbys=settings)) as starter:
+        pool = starter.standbys
+
+        def standby_after(old_pid):
+            def find():
+                pool.renew()
+                return set(pool.pids) - {old_pid}
+
+            return wait_until(find, DEADLINE_S).pop()
+
+        pool.warm_spare([environment()], ImportPlan())
+        first = standby_after(None)
+        os.kill(first, signal.SIGKILL)
+        second = standby_after(first)
+        (tmp_path / "torch-3.0.dist-info").mkdir()
+        third = standby_after(second)
+        assert pool.pids == (third,)

@@ -136,6 +136,12 @@ class Interpreter:
             self.discard()
             raise
 
+    def has_exited(self) -> bool:
+        try:
+            return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+        except ChildProcessError:
+            return True
+
     def discard(self) -> None:
         """Kill the interpreter, and reap it."""
         self.channel.close()

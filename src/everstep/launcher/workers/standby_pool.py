@@ -22,6 +22,7 @@ from everstep.core.import_plan import (
     common_plan,
     differing_variables,
 )
+from everstep.launcher.loaded_modules import PACKAGE_FOLDERS, modified_at
 from everstep.launcher.workers.interpreter import (
     ImportRefused,
     Interpreter,
@@ -35,6 +36,8 @@ from everstep.settings.worker_environment import GROUP_SIZE
 IMPORT_TIMEOUT_S = 600.0
 # The standbys take at most this share of the free memory, which in-memory checkpoints leave unused.
 MEMORY_SHARE_MAX = 0.2
+# A spare may wait for weeks. Each check costs its node one `stat` for each folder of packages.
+RENEW_EVERY_S = 60.0
 
 Environment = Mapping[str, str]
 # This identifies a worker of this node, over all of its starts.
@@ -59,6 +62,8 @@ class Standbys:
     # the CPUs.
     after_s: float = 5.0
     memory_share_max: float = MEMORY_SHARE_MAX
+    renew_every_s: float = RENEW_EVERY_S
+    package_folders: tuple[str, ...] = PACKAGE_FOLDERS
 
 
 class StandbyPool:
@@ -79,6 +84,10 @@ class StandbyPool:
         # When to load the missing standbys. This is None unless the loading thread runs.
         self._load_at: float | None = None
         self._is_closed = False
+        self._renewed_at = time.monotonic()
+        self._has_reported_memory = False
+        # When the folders of packages were last modified. Only the loading thread uses this.
+        self._installed_at: list[int | None] | None = None
         # What the workers had in common when they last stopped importing.
         self.settled_plan: ImportPlan | None = None
 
@@ -117,6 +126,14 @@ class StandbyPool:
             self._plan_of_others = dataclasses.replace(plan, modules=modules)
             self._load_in(0.0)
         self._discard(lambda standby: not standby.plan.imports_torch_like(plan))
+
+    def renew(self) -> None:
+        """Replace the standbys that have died, or that predate a `pip install`. Call it often."""
+        with self._changed:
+            is_due = time.monotonic() >= self._renewed_at + self._settings.renew_every_s
+            if is_due and self._standbys and self._load_at is None:
+                self._renewed_at = time.monotonic()
+                self._load_in(0.0)
 
     def load(self, environment: Environment, plan: ImportPlan = EMPTY_PLAN) -> None:
         """Load the standby of one worker, in place of its present one. Raises WorkerNotStarted."""
@@ -173,7 +190,14 @@ class StandbyPool:
 
     # ---- the loading thread
 
+    def _discard_unusable(self) -> None:
+        installed_at = list(map(modified_at, self._settings.package_folders))
+        are_outdated = self._installed_at not in (None, installed_at)
+        self._installed_at = installed_at
+        self._discard(lambda standby: are_outdated or standby.has_exited())
+
     def _load_missing(self) -> None:
+        self._discard_unusable()
         while (missing := self._wait_for_missing()) is not None:
             try:
                 self.load(*missing)
@@ -181,7 +205,7 @@ class StandbyPool:
                 log.info("standbys do not import %s in advance: %s", refusal.module, refusal.why)
                 with self._changed:
                     self._refused.add(refusal.module)
-            except WorkerNotStarted as error:
+            except (WorkerNotStarted, OSError) as error:
                 with self._changed:
                     self._load_at = None
                     if not self._is_closed:
@@ -239,6 +263,9 @@ class StandbyPool:
         allowed = self._settings.memory_share_max * (free_memory_bytes() + sum(sizes))
         if sum(sizes) + max(sizes) <= allowed:
             return True
+        if self._has_reported_memory:
+            return False
+        self._has_reported_memory = True
         log.info(
             "restarts may take seconds longer: host memory has room for only %d standbys of %d MiB",
             len(sizes),
