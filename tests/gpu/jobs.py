@@ -95,7 +95,7 @@ class Job:
 
     @property
     def was_learner(self) -> bool:
-        return "catching up" in self.agent.stdout_path.read_text()
+        return "stepped as a learner" in self.agent.stdout_path.read_text()
 
     def order(self, group: int, rank: int, order: str) -> None:
         draft = self._folder / "order"

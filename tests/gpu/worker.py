@@ -189,7 +189,7 @@ def main() -> None:
                 }
                 # A group that is catching up has neither the others' weights nor a part in their
                 # steps.
-                line = "catching up" if result.ran_along else json.dumps(report)
+                line = "stepped as a learner" if result.ran_along else json.dumps(report)
                 sys.stdout.write(line + "\n")
                 # A group that starts again needs the cores more than these steps do.
                 if result.participants < GROUPS:

@@ -1,4 +1,4 @@
-"""A group that is catching up ends the broadcast of buffers only if it could not join otherwise."""
+"""A learner ends the broadcast of buffers only if it could not join otherwise."""
 
 import itertools
 import logging

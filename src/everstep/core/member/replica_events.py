@@ -85,8 +85,7 @@ class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
 class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovered"):
     """This rank of a joiner has fetched and verified the state that it needs.
 
-    A group that is catching up needs only enough for its script to begin. Any other needs all of
-    it.
+    A learner needs only enough for its script to begin. Any other group needs all of it.
 
     A group of one rank has applied the state too. A larger group does so later, by the move Apply.
     """
