@@ -73,19 +73,19 @@ def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_
         async with running(LighthouseSettings(), path) as jobs:
             for link, job_id in enumerate(["broken", "sound"], 1):
                 assert jobs.admit(job_id) is None
-                jobs.opened(link, job_id)
-                jobs.message(link, hello("a"))
+                jobs.on_opened(link, job_id)
+                jobs.on_message(link, hello("a"))
             await wait_until_async(lambda: jobs.status()["broken"]["members"])
             # until then nothing rests on the record, and the epoch may be taken again
             if path is not None:
                 await wait_until_async((path / "job-broken.journal").exists)
-            jobs.message(1, Goodbye("x"))
+            jobs.on_message(1, Goodbye("x"))
             assert list(jobs.status()) == ["sound"]
             busy = jobs.admit("broken")
             assert busy is not None
             assert busy.code is RefusalCode.BUSY
             await wait_until_async(lambda: jobs.admit("broken") is None)
-            jobs.message(1, beat(1))  # a straggler on a link of the broken one
+            jobs.on_message(1, beat(1))  # a straggler on a link of the broken one
             assert epoch_of(jobs, "broken") > 1
             assert epoch_of(jobs, "sound") == 1
 
@@ -100,9 +100,9 @@ def test_a_job_that_is_over_makes_room_for_a_new_one_and_a_connected_one_does_no
         async with running(LighthouseSettings(jobs_max=2)) as jobs:
             for link, job_id in enumerate(["stays", "goes"], 1):
                 assert jobs.admit(job_id) is None
-                jobs.opened(link, job_id)
+                jobs.on_opened(link, job_id)
             assert isinstance(jobs.admit("new"), Refused)
-            jobs.closed(2, "gone")
+            jobs.on_closed(2, "gone")
             assert jobs.admit("new") is None
             assert list(jobs.status()) == ["stays", "new"]
 

@@ -53,25 +53,25 @@ def come(jobs, number):
     name = f"host{number}"
     launched = Launched(script="train.py", command=("everstep run train.py",), started_at=1.0)
     node = NodeSpec(node_id=name, nonce=name, launched=launched)
-    jobs.rendezvous.opened(-number, "job")
-    jobs.rendezvous.message(-number, NodeHello(group=name, node=node))
-    jobs.opened(number, "job")
-    jobs.message(number, msgspec.structs.replace(hello(name), expected_replicas=2))
+    jobs.rendezvous.on_opened(-number, "job")
+    jobs.rendezvous.on_message(-number, NodeHello(group=name, node=node))
+    jobs.on_opened(number, "job")
+    jobs.on_message(number, msgspec.structs.replace(hello(name), expected_replicas=2))
 
 
 def adopt_proposal(jobs):
     epoch, seq = jobs.status()["job"]["proposal"].split(".")
-    jobs.message(1, Adopted(QuorumId(int(epoch), int(seq))))
+    jobs.on_message(1, Adopted(QuorumId(int(epoch), int(seq))))
 
 
 def drain_and_replace(jobs, number):
-    jobs.message(1, beat(number))
-    jobs.message(number, beat(number))
-    jobs.message(number, Drain())
+    jobs.on_message(1, beat(number))
+    jobs.on_message(number, beat(number))
+    jobs.on_message(number, Drain())
     adopt_proposal(jobs)
-    jobs.closed(number, "")
-    jobs.rendezvous.message(-number, LeaveRendezvous())
-    jobs.rendezvous.closed(-number, "")
+    jobs.on_closed(number, "")
+    jobs.rendezvous.on_message(-number, LeaveRendezvous())
+    jobs.rendezvous.on_closed(-number, "")
     come(jobs, number + 1)
     adopt_proposal(jobs)
 

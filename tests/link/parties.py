@@ -80,13 +80,13 @@ class Recorder:
     def admit(self, job_id: str) -> Refused | None:
         return self.refusals.get(job_id)
 
-    def opened(self, link: int, job_id: str) -> None:
+    def on_opened(self, link: int, job_id: str) -> None:
         self.events.add("opened", link, job_id)
 
-    def message(self, link: int, message: ToLighthouse) -> None:
+    def on_message(self, link: int, message: ToLighthouse) -> None:
         self.events.add("message", link, message)
 
-    def closed(self, link: int, detail: str) -> None:
+    def on_closed(self, link: int, detail: str) -> None:
         self.events.add("closed", link, detail)
 
 

@@ -16,10 +16,10 @@ def test_what_the_joiner_has_already_is_compared_and_only_the_rest_is_sent() -> 
     plan.appoint(0)
     for chunk in (2, 3):
         assert plan.claim(0, 0.0) == Work(range(chunk, chunk + 1), is_check=False)
-        assert plan.arrived_intact(0, chunk, TRUE, 0.1)
+        assert plan.record_intact(0, chunk, TRUE, 0.1)
     assert plan.claim(0, 0.2) == Work(range(2), is_check=True)
-    assert plan.checked(0, 0, TRUE, TRUE, 0.3)
-    assert not plan.checked(0, 1, OTHER, TRUE, 0.3)
+    assert plan.record_checked(0, 0, TRUE, TRUE, 0.3)
+    assert not plan.record_checked(0, 1, OTHER, TRUE, 0.3)
     assert plan.claim(0, 0.3) == Work(range(1, 2), is_check=False), "it was another one after all"
 
 
@@ -28,13 +28,13 @@ def test_a_chunk_of_another_donor_counts_once_the_primary_says_the_same() -> Non
     plan.appoint(0)
     for chunk in range(2):
         assert plan.claim(1, 0.0) == Work(range(chunk, chunk + 1), is_check=False)
-        assert not plan.arrived_intact(1, chunk, TRUE, 1.0)
+        assert not plan.record_intact(1, chunk, TRUE, 1.0)
     assert plan.claim(0, 1.0) == Work(range(2), is_check=True)
-    assert plan.checked(0, 0, TRUE, TRUE, 1.0)
-    assert not plan.checked(0, 1, TRUE, OTHER, 1.0)
+    assert plan.record_checked(0, 0, TRUE, TRUE, 1.0)
+    assert not plan.record_checked(0, 1, TRUE, OTHER, 1.0)
     assert plan.claim(1, 2.0) is None, "only the primary has it"
     assert plan.claim(0, 2.0) == Work(range(1, 2), is_check=False)
-    assert plan.arrived_intact(0, 1, OTHER, 3.0)
+    assert plan.record_intact(0, 1, OTHER, 3.0)
     assert plan.is_complete
 
 
@@ -45,7 +45,7 @@ def test_a_donor_is_slow_when_one_that_has_nothing_to_do_would_be_much_sooner() 
     now = 0.0
     while (work := plan.claim(0, now)) is not None:
         now += 0.01
-        plan.arrived_intact(0, work.chunks.start, TRUE, now)
+        plan.record_intact(0, work.chunks.start, TRUE, now)
     assert plan.find_slow_donor(0, now) is None, "it is not slow yet"
     assert plan.find_slow_donor(0, now + 2.0) == 1
     plan.give_back(1)
@@ -61,7 +61,7 @@ def test_a_donor_that_owes_many_chunks_is_not_slow_for_pausing_a_moment() -> Non
     while (work := plan.claim(0, now)) is not None:
         for chunk in work.chunks:
             now += 0.001
-            plan.arrived_intact(0, chunk, TRUE, now)
+            plan.record_intact(0, chunk, TRUE, now)
     assert plan.find_slow_donor(0, 0.5) is None
     assert plan.find_slow_donor(0, 1.5) == 1
 
@@ -118,13 +118,13 @@ class _Transfer:
         chunk, truth = work.chunks.start, self.truth[number]
         self.owed[number] = Work(work.chunks[1:], work.is_check)
         if work.is_check:
-            self.plan.checked(number, chunk, self.have[chunk], truth[chunk], now)
+            self.plan.record_checked(number, chunk, self.have[chunk], truth[chunk], now)
         elif self.rng.random() < 0.05:
             self.have[chunk] = b"damaged"
-            self.plan.damaged(number, chunk, now)
+            self.plan.record_damaged(number, chunk, now)
         else:
             self.have[chunk] = truth[chunk]
-            self.plan.arrived_intact(number, chunk, truth[chunk], now)
+            self.plan.record_intact(number, chunk, truth[chunk], now)
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -58,7 +58,7 @@ def test_a_group_peers_chunk_counts_as_done_only_after_its_check():
 def test_a_group_peers_chunk_is_checked_before_the_own_slice_is_complete():
     plan = ChunkPlan(100, donor_count=1, group_peer_of={7: 1})
     plan.appoint(0)
-    plan.arrived_from(1, b"digest", needs_check=True)
+    plan.record_arrival_from(1, b"digest", needs_check=True)
     assert plan.claim(0, now=0.0) == (range(7, 8), True)
 
 

@@ -67,7 +67,7 @@ class Life(LighthouseNode):
         if end.is_agent:
             self.agent_opened(link, end)
         else:
-            self.opened(link, end.owner)
+            self.on_opened(link, end.owner)
             self._links[link] = end
 
     def _write(self, record):
@@ -169,7 +169,7 @@ class Proxies:
 
     # ---- links
 
-    def opened(self, link, process):
+    def on_opened(self, link, process):
         self._open(link, process, process.replica_id)
 
     def agent_opened(self, link, agent):
@@ -184,15 +184,15 @@ class Proxies:
         if end.carries():
             life.attach(link, end)
 
-    def message(self, link, message):
+    def on_message(self, link, message):
         end = self._ends.get(link)
         if end is not None and end.carries():
-            end.life.message(link, message)
+            end.life.on_message(link, message)
 
-    def closed(self, link, detail):
+    def on_closed(self, link, detail):
         end = self._ends.pop(link, None)
         if end is not None and end.carries():
-            end.life.closed(link, detail)
+            end.life.on_closed(link, detail)
 
     def agent(self, event):
         end = self._ends.get(event.link)

@@ -127,14 +127,14 @@ class LighthouseNode:
         """The process is stopped and continued: it notices nothing, its clock keeps running."""
         self._stopped_until = max(self._stopped_until, self._world.now + seconds)
 
-    def opened(self, link: int, process: "Party") -> None:
+    def on_opened(self, link: int, process: "Party") -> None:
         self._links[link] = self._losses.linked[link] = process
 
-    def closed(self, link: int, detail: str) -> None:
+    def on_closed(self, link: int, detail: str) -> None:
         if self._links.pop(link, None) is not None:
             self._feed(LinkClosed(link, detail))
         elif self._former is not None:
-            self._former.closed(link, detail)
+            self._former.on_closed(link, detail)
 
     def agent_opened(self, link: int, agent: "Agent") -> None:
         self._agent_links[link] = agent
@@ -159,13 +159,13 @@ class LighthouseNode:
         """Any request of the operator's."""
         self._feed(request)
 
-    def message(self, link: int, message: ToLighthouse) -> None:
+    def on_message(self, link: int, message: ToLighthouse) -> None:
         if link in self._links:
             self._world.faults.reached(f"lighthouse:{type(message).__name__}", None)
         if link in self._links:
             self._feed(LinkMessage(link, message))
         elif self._former is not None:
-            self._former.message(link, message)
+            self._former.on_message(link, message)
 
     def _feed(self, event: Event) -> None:
         if self.machine is None:
@@ -184,7 +184,7 @@ class LighthouseNode:
         self._perform(self.machine.receive(event, self._world.now))
 
     def _perform(self, effects: list[Effect]) -> None:
-        self._losses.decided(effects)
+        self._losses.record_effects(effects)
         self._queue += effects
         self._drain_queue()
         self._arm()

@@ -78,7 +78,7 @@ class LossWatch:
         has_another = current is not None and current.id != quorum_id
         return has_another and (lighthouse, quorum_id) in self._recorded
 
-    def decided(self, effects: list[Effect]) -> None:
+    def record_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send(Refused(code, _, member), links) if code in TAKE_THE_STATE:

@@ -78,7 +78,7 @@ class Party(abc.ABC):
         self._link = self._world.new_link()
         self._up, self._down = self._world.new_channel(), self._world.new_channel()
         link = self._link
-        lighthouse.opened(link, self)
+        lighthouse.on_opened(link, self)
         self.feed(LinkUp())
 
     def link_lost(
@@ -93,7 +93,7 @@ class Party(abc.ABC):
         self._up.is_open = self._down.is_open = False
         if is_noticed:
             self._world.after_delay(
-                "notice_of_death", lambda: self._world.lighthouse.closed(link, detail)
+                "notice_of_death", lambda: self._world.lighthouse.on_closed(link, detail)
             )
         if self.is_alive:
             self.feed(LinkDown())
@@ -169,7 +169,7 @@ class Party(abc.ABC):
                     self._world.count_message()
                     link, up = self._link, self._up
                     if link is not None and up is not None:
-                        up.send(lambda m=message, k=link: self._world.lighthouse.message(k, m))  # type: ignore[misc]
+                        up.send(lambda m=message, k=link: self._world.lighthouse.on_message(k, m))  # type: ignore[misc]
                 case AbortCollectives(up_to):
                     self._abort_collectives(up_to)
                 case Exit():

@@ -99,7 +99,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._api.note_forward(is_training=True)
 
     def say_overruled(self, what: str) -> None:
-        self._engine.advice.overruled(what)
+        self._engine.advice.warn_of_overruled(what)
 
     def say_undecided(self, passes: int) -> None:
         self._api.warn_once(PASSES_WITHOUT_STEP, passes, by=Voice.EACH_GROUP)

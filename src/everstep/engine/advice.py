@@ -150,7 +150,7 @@ class Advice:
             if self._is_main():
                 self._warn(_PAUSES_FOR_JOINER)
 
-    def overruled(self, what: str) -> None:
+    def warn_of_overruled(self, what: str) -> None:
         """Warn that the loaded state has replaced settings that this script began with.
 
         A group that joins after the job's first step gets no warning, since the settings may well

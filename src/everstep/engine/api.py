@@ -196,7 +196,7 @@ class EngineApi:
         self.rank = engine.participant.numbers.rank
         self.world_size = engine.participant.numbers.world_size
         self.warn_once = engine.advice.warn_once
-        self.warn_of_overruled = engine.advice.overruled
+        self.warn_of_overruled = engine.advice.warn_of_overruled
 
     # ---- the Manager's life
 

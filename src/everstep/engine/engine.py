@@ -583,7 +583,7 @@ class Engine:
         result = step.result
         session = self.participant.session
         self.participant.step_decided(result)
-        self.loop.decided(step.turn, result)
+        self.loop.on_step_decided(step.turn, result)
         self.step_so_far.clear()
         self.stale_gradients.step_decided()
         self.listeners.tell(Listener.step_decided, step)

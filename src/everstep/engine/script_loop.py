@@ -281,11 +281,11 @@ class ScriptLoop:
         if may_commit and is_new_step and machine.takes_part:
             self._tell(Listener.may_save)
 
-    def decided(self, turn: str, result: StepResult) -> None:
+    def on_step_decided(self, turn: str, result: StepResult) -> None:
         machine = self.machine
         if result.is_left_out:
             machine.left_out()
-        machine.decided(
+        machine.on_step_decided(
             turn, is_committed=result.committed, is_entry_vote_due=result.is_entry_vote_due
         )
         self.perform()

@@ -51,7 +51,7 @@ class Feed:
         self.tracker.hear(self.log.append(event, time.time()))
         self.wake()
 
-    async def changed(self, timeout_s: float) -> bool:
+    async def wait_for_change(self, timeout_s: float) -> bool:
         """Wait until `wake` is called, or return False after `timeout_s`."""
         done, _ = await asyncio.wait({self._next_change}, timeout=timeout_s)
         return bool(done)
@@ -197,7 +197,7 @@ class EventStreams:
                     continue
                 if not follow:
                     return
-            if not await feed.changed(KEEPALIVE_S):
+            if not await feed.wait_for_change(KEEPALIVE_S):
                 await write(response, b": alive\n\n")
 
 

@@ -200,7 +200,8 @@ class FailoverNode:
             self._links.start()
             stack.push_async_callback(self._links.close)
             self._begin_cluster(self._config)
-            # The lambda looks the driver up at the end, because `_crashed` may have replaced it.
+            # The lambda looks the driver up at the end, because `_handle_crash` may have replaced
+            # it.
             stack.callback(lambda: self._driver.close())
             stack.push_async_callback(self._endpoint_names.close)
             await self._proxy.open()
@@ -228,7 +229,7 @@ class FailoverNode:
         # `Any` is safe here, since the driver only passes effects on.
         machine: Any = self._cluster
         perform: Any = self._perform
-        self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
+        self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._handle_crash)
         self._driver.attach(self._loop)
 
     def _on_network_event(self, event: Event) -> None:
@@ -258,9 +259,9 @@ class FailoverNode:
             self._driver.run(call)
         except Exception as error:
             # A bug in the cluster must not end this node's workers.
-            self._crashed(error)
+            self._handle_crash(error)
 
-    def _crashed(self, error: Exception) -> None:
+    def _handle_crash(self, error: Exception) -> None:
         """Start over after a bug, as a new agent that remembers only the voters' addresses."""
         log.error("internal error in the failover; this node rejoins it", exc_info=error)
         self._driver.close()

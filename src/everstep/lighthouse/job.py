@@ -125,7 +125,7 @@ class Job(Generic[MachineT]):
         self._executor = executor
         self._on_crash = on_crash
         self._on_event = on_event
-        self._driver: Driver[Any] = Driver(machine, self._enqueue, on_crash=self._crashed)
+        self._driver: Driver[Any] = Driver(machine, self._enqueue, on_crash=self._handle_crash)
         # The effects that are still to be performed. A future comes from `wait_durable`, and is
         # resolved when it reaches the front.
         self._queue: collections.deque[Effect | _PersistMark | asyncio.Future[None]] = (
@@ -154,7 +154,7 @@ class Job(Generic[MachineT]):
             self._driver.receive(event)
         except Exception as error:
             # A bug that one job has met must not end the other jobs.
-            self._crashed(error)
+            self._handle_crash(error)
 
     async def wait_durable(self, timeout_s: float) -> bool:
         """Wait until everything so far is on disk and sent. Return False after `timeout_s`."""
@@ -269,7 +269,7 @@ class Job(Generic[MachineT]):
             self._drain_queue()
         except Exception as error:
             # Nobody reads this task's result, so a bug must be handled here, as in `receive`.
-            self._crashed(error)
+            self._handle_crash(error)
 
     def _report_write_failure(self, journal: AnyJournal, error: OSError) -> None:
         """Tell the log and all members that the journal cannot be written, so the job waits."""
@@ -285,7 +285,7 @@ class Job(Generic[MachineT]):
                 self.open_links,
             )
 
-    def _crashed(self, error: Exception) -> None:
+    def _handle_crash(self, error: Exception) -> None:
         if not self._is_closed:
             self._is_closed = True
             self._driver.close()

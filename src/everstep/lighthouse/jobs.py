@@ -66,8 +66,8 @@ class NotDurable(Exception):
 class Jobs:
     """Passes the events of members' links to their jobs.
 
-    The LinkServer (link/websocket/server.py) calls `admit`, `opened`, `message` and `closed`. The
-    links of agents go to `rendezvous` instead.
+    The LinkServer (link/websocket/server.py) calls `admit`, `on_opened`, `on_message` and
+    `on_closed`. The links of agents go to `rendezvous` instead.
 
     If `journals` is None, the jobs have no journals and are kept in memory only. Under failover,
     `proxies` returns the agents' addresses, beginning with the agent that runs this lighthouse.
@@ -349,7 +349,7 @@ class Jobs:
             return Refused(RefusalCode.BAD_CONFIG, str(error))
         return None
 
-    def opened(self, link: int, job_id: str) -> None:
+    def on_opened(self, link: int, job_id: str) -> None:
         job = self._jobs.get(job_id)
         # The job may have crashed or been dropped since `admit` accepted this client.
         if job is None:
@@ -359,12 +359,12 @@ class Jobs:
         self._job_of[link] = job
         job.open_links.add(link)
 
-    def message(self, link: int, message: ToLighthouse) -> None:
+    def on_message(self, link: int, message: ToLighthouse) -> None:
         job = self._job_of.get(link)
         if job is not None:
             job.receive(LinkMessage(link, message))
 
-    def closed(self, link: int, detail: str) -> None:
+    def on_closed(self, link: int, detail: str) -> None:
         job = self._job_of.pop(link, None)
         if job is not None:
             job.open_links.discard(link)
@@ -388,7 +388,9 @@ class Jobs:
         publish = functools.partial(self._publish, job_id, append_to_event_log)
         if record is not None:
             self.restored_at[job_id] = time.monotonic()
-        job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
+        job = Job(
+            job_id, machine, self._server, self._handle_crash, publish, journal, self._executor
+        )
         self._jobs[job_id] = job
         job.start()
         # After a crash of the job, its agents are still connected, and do not report their workers
@@ -437,7 +439,7 @@ class Jobs:
         self._closing[job.job_id] = task
         task.add_done_callback(lambda _: self._closing.pop(job.job_id, None))
 
-    def _crashed(self, job: LighthouseJob, error: Exception) -> None:
+    def _handle_crash(self, job: LighthouseJob, error: Exception) -> None:
         """Remove a job that has met a bug, and close its links.
 
         When its members connect again, the job starts again from its last record, as it does after

@@ -223,10 +223,10 @@ class RendezvousServer:
         """Return None to accept a new link to this job, or else the refusal to send on it."""
         return self._jobs.admit(job_id)
 
-    def opened(self, link: int, job_id: str) -> None:
+    def on_opened(self, link: int, job_id: str) -> None:
         self._job_of[link] = job_id
 
-    def message(self, link: int, message: FromNode) -> None:
+    def on_message(self, link: int, message: FromNode) -> None:
         """Route a node's message.
 
         The first message on a link must be NodeHello, which names the group and so the rendezvous.
@@ -312,7 +312,7 @@ class RendezvousServer:
             self._worker_reports[link] = message
         self._jobs.on_agent_event(self._job_of[link], LinkMessage(link, message))
 
-    def closed(self, link: int, detail: str) -> None:
+    def on_closed(self, link: int, detail: str) -> None:
         job_id = self._job_of.pop(link, None)
         # A link has a report only after `_register`, which always makes one.
         was_registered = self._worker_reports.pop(link, None) is not None
@@ -362,7 +362,7 @@ class RendezvousServer:
         shared = self._shared.setdefault(job_id, _SharedByGroups(Exclusions(), Vacancies()))
         publish = functools.partial(self._publish, job_id)
         machine = RendezvousMachine(config, shared.exclusions, shared.vacancies)
-        rendezvous = Job(job_id, machine, self._server, self._crashed, publish)
+        rendezvous = Job(job_id, machine, self._server, self._handle_crash, publish)
         self._by_job_and_group[job_id, group] = rendezvous
         self._import_plans[rendezvous] = ImportPlans()
         rendezvous.start()
@@ -396,7 +396,7 @@ class RendezvousServer:
                 return True
         return False
 
-    def _crashed(self, rendezvous: "Rendezvous", error: Exception) -> None:
+    def _handle_crash(self, rendezvous: "Rendezvous", error: Exception) -> None:
         """Drop a rendezvous that has met a bug, and close its links.
 
         It starts again when its nodes connect again and say which round they are in.

@@ -197,7 +197,7 @@ class NodeClient:
             address = open_store()
         finally:
             self._changed.acquire()
-        self._send(self._machine.hosted(round_, address))
+        self._send(self._machine.record_store_address(round_, address))
 
     def _end_of_usual_wait(self) -> float:
         """Return until when a wait that begins now deserves no line in the log.

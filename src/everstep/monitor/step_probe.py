@@ -73,12 +73,12 @@ class StepProbe:
         """The process that counts the steps, or 0. It may be a child of the worker's command."""
         return self._words[page.W_STEP_PID]
 
-    def stepped(self) -> LastStep:
+    def read_last_step(self) -> LastStep:
         return LastStep(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
 
     def counted(self) -> CountedSteps:
-        """Return the steps. Unlike `stepped`, this has their times after the script's exit too."""
-        steps, last_at = self.stepped()
+        """Return the steps. Unlike `read_last_step`, this has their times after an exit too."""
+        steps, last_at = self.read_last_step()
         last_at = last_at or self._words[page.W_FINAL_STEP_AT] / 1e9
         return CountedSteps(steps, self._words[page.W_FIRST_STEP_AT] / 1e9 or last_at, last_at)
 

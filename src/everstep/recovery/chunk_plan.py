@@ -150,7 +150,7 @@ class ChunkPlan:
         self._donors[donor].progress_at = now
         return work
 
-    def arrived_intact(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
+    def record_intact(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
         """Note that the chunk has arrived intact. Return True if it is done, False if unchecked."""
         self._finish_chunk(donor, chunk, now)
         self.digests[chunk] = digest
@@ -160,12 +160,12 @@ class ChunkPlan:
         self._remaining -= 1
         return True
 
-    def damaged(self, donor: int, chunk: int, now: float) -> None:
+    def record_damaged(self, donor: int, chunk: int, now: float) -> None:
         """Note that the chunk has arrived damaged, so that it is fetched again."""
         self._finish_chunk(donor, chunk, now)
         self._free.appendleft(chunk)
 
-    def checked(
+    def record_checked(
         self, donor: int, chunk: int, digest: bytes, primary_digest: bytes, now: float
     ) -> bool:
         """Compare our digest of the chunk with the primary's. Return whether the chunk is done."""
@@ -205,7 +205,7 @@ class ChunkPlan:
         """Return the chunk to ask this group peer for, or None if there is none at the moment."""
         return next(iter(self._due_from[group_peer]), None)
 
-    def arrived_from(self, group_peer: int, digest: bytes, *, needs_check: bool) -> None:
+    def record_arrival_from(self, group_peer: int, digest: bytes, *, needs_check: bool) -> None:
         """Note that the chunk of `next_from` has arrived intact."""
         chunk = self._due_from[group_peer].popleft()
         self.digests[chunk] = digest

@@ -271,14 +271,14 @@ class DonorPool:
             donor.failures = 0
             bytes_from = self._arrival.report.bytes_from
             bytes_from[donor.url] = bytes_from.get(donor.url, 0) + self._arrival.chunks.size(chunk)
-            is_done = self._plan.arrived_intact(donor.number, chunk, digest, time.monotonic())
+            is_done = self._plan.record_intact(donor.number, chunk, digest, time.monotonic())
             self._note_progress(chunk, is_done)
 
     def note_damaged(self, donor: Donor, chunk: int) -> None:
         """Have the chunk fetched again. Raises RecoveryFailed if the donor has no retry left."""
         assert self._plan is not None
         with self._changed:
-            self._plan.damaged(donor.number, chunk, time.monotonic())
+            self._plan.record_damaged(donor.number, chunk, time.monotonic())
             self._arrival.report.digest_errors += 1
             donor.failures += 1
             log.warning(
@@ -303,7 +303,7 @@ class DonorPool:
         assert self._plan is not None
         with self._changed:
             donor.failures = 0
-            is_done = self._plan.checked(
+            is_done = self._plan.record_checked(
                 donor.number, chunk, digest, primary_digest, time.monotonic()
             )
             self._note_progress(chunk, is_done)
@@ -345,7 +345,7 @@ class DonorPool:
         needs_check = self._slices.needs_check
         with self._changed:
             group_peer.failures = 0
-            self._plan.arrived_from(group_peer.number, digest, needs_check=needs_check)
+            self._plan.record_arrival_from(group_peer.number, digest, needs_check=needs_check)
             self._note_progress(chunk, is_done=not needs_check)
 
     def limit_group_peer(self, group_peer: Donor, available: Container[int]) -> None:

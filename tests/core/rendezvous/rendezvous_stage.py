@@ -254,7 +254,10 @@ class RendezvousStage:
             self._told(actor)
             if actor.machine.round_to_host is not None and self._hosts:
                 round_ = actor.machine.round_to_host
-                self._say(actor, actor.machine.hosted(round_, f"{actor.name}:{29500 + round_.n}"))
+                self._say(
+                    actor,
+                    actor.machine.record_store_address(round_, f"{actor.name}:{29500 + round_.n}"),
+                )
 
     def _told(self, actor: NodeActor) -> None:
         refusal = actor.machine.take_refusal()

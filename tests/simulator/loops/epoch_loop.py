@@ -23,7 +23,7 @@ class EpochLoop:
         return self._machine.vote_terms(has_checkpoints=self._script.stops_at_top)
 
     def take_turn(self, step, *, is_boundary):
-        self._machine.decided(self._turn, is_committed=True, is_entry_vote_due=False)
+        self._machine.on_step_decided(self._turn, is_committed=True, is_entry_vote_due=False)
         if self._machine.phase is Phase.AT_BOUNDARY:
             self._machine.boundary_passed()
         if is_boundary:

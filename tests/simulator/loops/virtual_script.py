@@ -249,6 +249,6 @@ class VirtualScript:
             self.effects["trained on"] += self._accumulated
         if turn != ONLY_REDUCTIONS:
             self._drawn = self._accumulated = 0
-        loop.decided(
+        loop.on_step_decided(
             turn, is_committed=commits, is_entry_vote_due=is_waiting and not self._has_let_in
         )

@@ -197,7 +197,7 @@ class SimNode:
                 self.kill()
                 return
             round_ = machine.round_to_host
-            self.send(machine.hosted(round_, f"{self.name}/{round_}"))
+            self.send(machine.record_store_address(round_, f"{self.name}/{round_}"))
         if machine.stage is NodeStage.IDLE or machine.needs_new_round:
             self.send(machine.join())
 

@@ -84,7 +84,9 @@ class ScaleRounds:
             node = self.nodes[link - 1]
             self._from_node(link - 1, node.receive(message))
             if node.round_to_host is not None:
-                self._from_node(link - 1, node.hosted(node.round_to_host, "10.0.0.1:29500"))
+                self._from_node(
+                    link - 1, node.record_store_address(node.round_to_host, "10.0.0.1:29500")
+                )
 
     def describe(self, name: str) -> str:
         messages, size = self.messages / self.count, self.bytes / self.count

@@ -90,7 +90,7 @@ class GivesATreeUp(Replica):
 class WaitsForATreeThatHasEnded(Replica):
     """It has joiners kept although its script has begun a step."""
 
-    def _transfers_ended(self, quorum_id: QuorumId) -> None:
+    def _on_transfers_ended(self, quorum_id: QuorumId) -> None:
         pass
 
 

@@ -247,7 +247,7 @@ def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse
 class WaitsOnAfterTheEnd(Replica):
     """It notes that its state was given up, but stays in its collective."""
 
-    def _job_ended(self, message):
+    def _on_job_ended(self, message):
         self.departure.refusal = message
         return []
 

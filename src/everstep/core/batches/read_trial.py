@@ -45,7 +45,7 @@ class ReadTrial:
     def is_suspect(self) -> bool:
         return self._proofs > 0
 
-    def failed_again(self, now: float, *, has_control_passed: bool, may_pass: bool) -> None:
+    def record_failed_retry(self, now: float, *, has_control_passed: bool, may_pass: bool) -> None:
         self.may_pass = may_pass
         self.pause_s = min(PAUSE_MAX_S, max(FIRST_PAUSE_S, 2 * self.pause_s))
         if not has_control_passed:

@@ -209,7 +209,7 @@ class LighthouseMachine:
                 if isinstance(message, FromAgent):
                     out += self._agents.receive(link, message, now)
                     if isinstance(message, WorkersRunning) and message.nonce:
-                        out += self._incidents.lines.agent_connected(link, message.nonce)
+                        out += self._incidents.lines.on_agent_connected(link, message.nonce)
                     if isinstance(message, WorkersRunning) and message.end is not None:
                         out += self._completion.note_report(link, message.end, now)
                     elif isinstance(message, WorkersFailed):

@@ -417,7 +417,7 @@ class LoopMachine:
         if self.phase is Phase.LOADED:
             self._fire(Event.OFF_COURSE)
 
-    def decided(self, turn: str, *, is_committed: bool, is_entry_vote_due: bool) -> None:
+    def on_step_decided(self, turn: str, *, is_committed: bool, is_entry_vote_due: bool) -> None:
         had_forward = self.since_vote.has_forward
         self.since_vote = SinceVote()
         self.is_entry_vote_due = is_entry_vote_due

@@ -52,7 +52,7 @@ class LinkState:
     def schedule_beat(self, now: float) -> None:
         self.next_beat_at = now + self.beat_interval_s
 
-    def refused_as_stranger(self, message: Refused) -> list[Effect]:
+    def on_refused_as_stranger(self, message: Refused) -> list[Effect]:
         """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
         The lighthouse closes the link. The member keeps its state, and trains on if it can.

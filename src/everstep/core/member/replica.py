@@ -145,23 +145,23 @@ class Replica(ReplicaState):
             case LookForDonor() | DropOut() | Returned():
                 return self._handle_joiner_event(event, now)
             case BarrierEnded():
-                return self._barrier_ended(event, now)
+                return self._on_barrier_ended(event, now)
             case StateRecovered(quorum_id):
-                return self._state_recovered(quorum_id)
+                return self._on_state_recovered(quorum_id)
             case TransfersEnded(quorum_id):
-                self._transfers_ended(quorum_id)
+                self._on_transfers_ended(quorum_id)
                 return []
             case UnitReduced(quorum_id, unit):
-                self._unit_reduced(quorum_id, unit)
+                self._on_unit_reduced(quorum_id, unit)
                 return []
             case VoteEnded():
-                return self._vote_ended(event, now)
+                return self._on_vote_ended(event, now)
             case CollectiveFailed():
-                return self._collective_failed(event, now)
+                return self._on_collective_failed(event, now)
             case Compared():
-                return self._compared(event, now)
+                return self._on_compared(event, now)
             case AskToLeave(grace_s):
-                return self._asked_to_leave(grace_s, now)
+                return self._on_asked_to_leave(grace_s, now)
             case Leave(reason, has_finished):
                 return self._process_ends(reason, now, has_finished=has_finished)
             case TrainAlone(history):
@@ -210,7 +210,7 @@ class Replica(ReplicaState):
         A member that is drained has a grace period, until `departure.deadline`.
         """
         # A member that has left needs no deadline any more. Exception: it may still wait for the
-        # result of a vote (`_job_ended`), and then the deadline ends that wait.
+        # result of a vote (`_on_job_ended`), and then the deadline ends that wait.
         is_completely_out = self.departure.has_left and not self._awaits_vote
         if is_completely_out:
             return None
@@ -287,7 +287,7 @@ class Replica(ReplicaState):
             out += self._link.send(Drain())
         return out
 
-    def _asked_to_leave(self, grace_s: float, now: float) -> list[Effect]:
+    def _on_asked_to_leave(self, grace_s: float, now: float) -> list[Effect]:
         """Ask the lighthouse for a quorum without this member, or leave if it has no quorum."""
         self.departure.ask(grace_s, now)
         if self.quorum is None:
@@ -349,7 +349,7 @@ class Replica(ReplicaState):
             case Probe():
                 return self._link.send(self.heartbeat(now))
             case Refused():
-                return self._begin_reprieve(message, now) + self._refused(message)
+                return self._begin_reprieve(message, now) + self._on_refused(message)
         raise LocalProtocolError(f"unknown message {message!r}")
 
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
@@ -507,7 +507,7 @@ class Replica(ReplicaState):
         fields = {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
         return [*out, Log("switched in", fields)]
 
-    def _refused(self, message: Refused) -> list[Effect]:
+    def _on_refused(self, message: Refused) -> list[Effect]:
         """Handle a refusal. Most refusals end this member's part in the job.
 
         A stranger asks again. An evicted member joins again without its state (L5).
@@ -521,16 +521,16 @@ class Replica(ReplicaState):
             self.departure.others_stay |= message.others_stay
             return []
         if message.code is RefusalCode.JOB_ENDED:
-            return self._job_ended(message)
+            return self._on_job_ended(message)
         if message.code is RefusalCode.JOB_FINISHED:
             self.departure.has_left = True
             self.departure.is_too_late = True
             return [replica_log.nothing_left_to_do(message.detail)]
         if message.code is RefusalCode.STRANGER:
-            return self._link.refused_as_stranger(message)
+            return self._link.on_refused_as_stranger(message)
         if message.code is RefusalCode.EVICTED:
             # The eviction of an earlier incarnation is ignored.
-            return self._evicted(message) if message.member == self.member else []
+            return self._on_evicted(message) if message.member == self.member else []
         self.departure.refusal = message
         return [replica_log.refused(message)]
 
@@ -554,10 +554,10 @@ class Replica(ReplicaState):
         elif reprieve.is_over(beat):
             self.departure.reprieve = None
             why = why_killed(beat.activity_s)
-            return self._refused(Refused(RefusalCode.STUCK, why, self.member))
+            return self._on_refused(Refused(RefusalCode.STUCK, why, self.member))
         return []
 
-    def _job_ended(self, message: Refused) -> list[Effect]:
+    def _on_job_ended(self, message: Refused) -> list[Effect]:
         """End this member, since the job has ended or was given up.
 
         The training thread may be waiting in a collective for a member that ends too. No Notice
@@ -574,7 +574,7 @@ class Replica(ReplicaState):
         self.departure.refusal = message
         return [replica_log.refused(message), *self._abort_collectives()]
 
-    def _evicted(self, message: Refused) -> list[Effect]:
+    def _on_evicted(self, message: Refused) -> list[Effect]:
         """Drop the state and join as a new incarnation (L5), unless this member is leaving."""
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
         if self.departure.wants_to_leave or self.departure.has_left:
@@ -607,10 +607,10 @@ class Replica(ReplicaState):
 
     # ---- the training thread's results (T1 to T6)
 
-    def _barrier_ended(self, event: BarrierEnded, now: float) -> list[Effect]:
+    def _on_barrier_ended(self, event: BarrierEnded, now: float) -> list[Effect]:
         """Plan who recovers from whom, and settle the member if it has a lineage (T1).
 
-        A member that has no lineage must recover first, and settles in `_state_recovered`.
+        A member that has no lineage must recover first, and settles in `_on_state_recovered`.
         """
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
@@ -632,7 +632,7 @@ class Replica(ReplicaState):
         must_recover = self.lineage is None
         return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
 
-    def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
+    def _on_state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
         """Settle a joiner that has received the state, or that begins to catch up (T1)."""
         if self.quorum is None or quorum_id != self.quorum.id:
             return []
@@ -652,12 +652,12 @@ class Replica(ReplicaState):
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
-    def _transfers_ended(self, quorum_id: QuorumId) -> None:
+    def _on_transfers_ended(self, quorum_id: QuorumId) -> None:
         """End the wait for a tree, unless a failure has come first (T1b)."""
         if self.quorum is not None and quorum_id == self.quorum.id and not self.is_frozen:
             self.joining.tree_wait.end()
 
-    def _unit_reduced(self, quorum_id: QuorumId, unit: int) -> None:
+    def _on_unit_reduced(self, quorum_id: QuorumId, unit: int) -> None:
         """Count the unit, unless the member has frozen or has moved on."""
         if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
             # The results are final from now on (T2). The lock keeps a Notice from freezing
@@ -694,7 +694,7 @@ class Replica(ReplicaState):
         # A vote that is cast again after a failure keeps its first value.
         if self.vote is None:
             # A learner always votes ok (P2). If it objects to a step that then commits, it
-            # drops out in `_vote_ended`.
+            # drops out in `_on_vote_ended`.
             self.vote = not ballot.objection or self.is_learner
             self.objection = ballot.objection
         # This entry extends the lineage if the step commits.
@@ -740,12 +740,12 @@ class Replica(ReplicaState):
         )
         return [replica_log.nothing_left_to_do(detail)]
 
-    def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
+    def _on_vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
         if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
             return []
         if not event.are_equal:
-            # The members' digests of their weights differ. The outcome waits for `_compared`.
+            # The members' digests of their weights differ. The outcome waits for `_on_compared`.
             self.deferred_vote = event
             return []
         objection = self.objection
@@ -764,7 +764,7 @@ class Replica(ReplicaState):
             out += self._drop_out(DropOutReason.OBJECTED, why, now)
         return out
 
-    def _compared(self, event: Compared, now: float) -> list[Effect]:
+    def _on_compared(self, event: Compared, now: float) -> list[Effect]:
         """Handle the result of comparing the weights, after a vote has shown that some differ.
 
         That vote's outcome has waited in `deferred_vote`. If this group's weights are right, the
@@ -787,7 +787,7 @@ class Replica(ReplicaState):
         if event.difference is Difference.NONE:
             # This group's weights are right, even if another group's differ. So end the vote as if
             # the digests had been equal.
-            return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
+            return out + self._on_vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
             self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
@@ -833,7 +833,7 @@ class Replica(ReplicaState):
         self.lets_in = lets_in
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
-    def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
+    def _on_collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
         """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []

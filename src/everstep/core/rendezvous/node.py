@@ -284,7 +284,7 @@ class NodeMachine:
         self.health = health
         return [NodeStands(self.last.round, health)]
 
-    def hosted(self, round_: RendezvousRound, address: str) -> list[FromNode]:
+    def record_store_address(self, round_: RendezvousRound, address: str) -> list[FromNode]:
         """Report that the store which the lighthouse has asked for is open."""
         if self.round_to_host != round_:
             return []

@@ -313,7 +313,7 @@ class RendezvousMachine:
                 node.health = health
                 return self._check_round(f"node {node.spec.machine_name} is {health.value}")
             case StoreHosted(round_, address):
-                return self._rounds.hosted(node, round_, address)
+                return self._rounds.record_store_address(node, round_, address)
             case LeaveRendezvous(reason):
                 return self._on_leave(node, reason[:REASON_CHARS_MAX], now)
             case CloseRendezvous():

@@ -160,7 +160,9 @@ class Rounds:
         assert self._round.host is not None
         return send_to(self._roster.nodes[self._round.host], HostStore(self._round.id))
 
-    def hosted(self, node: Node, round_: RendezvousRound, address: str) -> list[Effect]:
+    def record_store_address(
+        self, node: Node, round_: RendezvousRound, address: str
+    ) -> list[Effect]:
         """Complete the round, now that its store is open, and tell all its nodes."""
         is_hosting = self._round.stage is Stage.HOSTING and round_ == self._round.id
         if not is_hosting or self._round.host != node.spec.node_id:

@@ -214,19 +214,19 @@ class GroupTracker:
                 if self._is_history_lost:
                     self.resumed = Resumed(at, event.step or 0)
                 self._is_history_lost = False
-                self._quorum_changed(event)
+                self._on_quorum_changed(event)
             case EventKind.QUORUM_CHANGED:
-                self._quorum_changed(event)
+                self._on_quorum_changed(event)
             case EventKind.HISTORY_LOST:
                 # The event names no quorum if the operator has discarded the weights on purpose.
                 is_discarded = not event.quorum_id
                 self._is_history_lost = not is_discarded
             case EventKind.MEMBER_FAILED:
-                self._member_failed(event)
+                self._on_member_failed(event)
             case EventKind.GROUP_FAILED if event.is_node_lost and event.node:
-                self._node_lost(event)
+                self._on_node_lost(event)
             case EventKind.GROUP_FAILED:
-                self._group_failed(event)
+                self._on_group_failed(event)
             case EventKind.RECOVERY_ENDED:
                 if event.outcome == RecoveryOutcome.DONE.word:
                     self._note_training(event.replica_id, at)
@@ -241,11 +241,11 @@ class GroupTracker:
                 self._note_return(event.replica_id, at)
                 self._returning.pop(event.replica_id, None)
             case EventKind.RENDEZVOUS_COMPLETED:
-                self._rendezvous_completed(event)
+                self._on_rendezvous_completed(event)
             case EventKind.RENDEZVOUS_DISSOLVED if event.group in self.groups:
                 self.groups[event.group].dissolved_at = at
             case EventKind.RENDEZVOUS_CLOSED:
-                self._rendezvous_closed(event)
+                self._on_rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
                     # The groups that were still there have finished. So has a group that left
@@ -319,7 +319,7 @@ class GroupTracker:
             record = self.groups[name] = GroupRecord(name)
         return record
 
-    def _quorum_changed(self, event: JobEvent) -> None:
+    def _on_quorum_changed(self, event: JobEvent) -> None:
         """Mark joined groups as training. Record the step at which failed groups were left out."""
         for member in event.joined:
             self._note_training(_group_of(member), event.at)
@@ -357,7 +357,7 @@ class GroupTracker:
             incident.back_after_s = at - incident.at
             self._returning[name] = incident
 
-    def _member_failed(self, event: JobEvent) -> None:
+    def _on_member_failed(self, event: JobEvent) -> None:
         """Record a failure as the lighthouse sees it, such as a closed connection or silence."""
         if event.cause is Cause.LEFT:
             return
@@ -380,7 +380,7 @@ class GroupTracker:
         self.incidents.append(incident)
         return incident
 
-    def _group_failed(self, event: JobEvent) -> None:
+    def _on_group_failed(self, event: JobEvent) -> None:
         """Add the agent's report of a failure, which knows more than the lighthouse saw."""
         name = event.replica_id
         record = self._record_of(name)
@@ -420,7 +420,7 @@ class GroupTracker:
             # Count from the failure itself, which the lighthouse may have seen before this report.
             record.since = incident.at
 
-    def _node_lost(self, event: JobEvent) -> None:
+    def _on_node_lost(self, event: JobEvent) -> None:
         """Name the node whose loss is the cause of the group's failure."""
         name = event.replica_id
         record = self._record_of(name)
@@ -448,7 +448,7 @@ class GroupTracker:
             incident.is_node_lost = True
             self.node_failures += 1
 
-    def _rendezvous_completed(self, event: JobEvent) -> None:
+    def _on_rendezvous_completed(self, event: JobEvent) -> None:
         """Note that the group's nodes have met, and now start their workers."""
         is_replica_group = event.group != WORLD
         record = self._record_of(event.group)
@@ -462,7 +462,7 @@ class GroupTracker:
             self.resumed = Resumed(event.at, step=None)
             self._note_return(event.group, event.at)
 
-    def _rendezvous_closed(self, event: JobEvent) -> None:
+    def _on_rendezvous_closed(self, event: JobEvent) -> None:
         """Note the end of a group that is no member. For members, the quorum's events tell it."""
         record = self.groups.get(event.group)
         ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)

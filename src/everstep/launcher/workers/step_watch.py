@@ -203,7 +203,7 @@ class StepWatch:
         self._ended.add(name)
         self.collectives.note_exit(rank.number)
         # Report the final step count, since a short script may run entirely between two polls.
-        last = rank.probe.stepped()
+        last = rank.probe.read_last_step()
         if (last.steps or self._timer is not None) and not self._has_connected_manager(rank):
             self._learn_from_end(name, last)
             self._report_steps(last.steps)
@@ -317,7 +317,7 @@ class StepWatch:
             self.end_hung()
 
     def _last_step_of(self, rank: _Rank) -> LastStep:
-        last = rank.probe.stepped()
+        last = rank.probe.read_last_step()
         return last if last.steps else LastStep(0, self._launched_at)
 
     def _report_steps(self, steps: int) -> None:

@@ -230,7 +230,7 @@ class WorkerLogs:
             self._streams.append(stream)
         return self._terminals[terminal_key]
 
-    def started(self) -> None:
+    def close_passed_descriptors(self) -> None:
         """Close the agent's copies of the descriptors, now that the workers have theirs."""
         self._close_write_ends()
 

@@ -145,7 +145,7 @@ class GroupWorkers:
             if worker is not None:
                 started.append(worker)
         # Close the agent's copies of the descriptors that the workers write their output to.
-        self.logs.started()
+        self.logs.close_passed_descriptors()
         self.steps.start([worker.process.pid for worker in started])
         # Watch the workers only once all have started. Otherwise a worker that exits at once would
         # cause the others to be stopped while they are still starting.

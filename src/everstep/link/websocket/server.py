@@ -58,15 +58,15 @@ MessageT = TypeVar("MessageT", contravariant=True)
 class LinkListener(Protocol[MessageT]):
     """The user of the server's links.
 
-    Its methods are called on the loop's thread. Every `opened` is followed by one `closed`.
+    Its methods are called on the loop's thread. Every `on_opened` is followed by one `on_closed`.
     """
 
     def admit(self, job_id: str) -> Refused | None:
         """Return None to accept an authenticated client, or else the refusal to send to it."""
 
-    def opened(self, link: int, job_id: str) -> None: ...
-    def message(self, link: int, message: MessageT) -> None: ...
-    def closed(self, link: int, detail: str) -> None: ...
+    def on_opened(self, link: int, job_id: str) -> None: ...
+    def on_message(self, link: int, message: MessageT) -> None: ...
+    def on_closed(self, link: int, detail: str) -> None: ...
 
 
 class LinkServer:
@@ -278,7 +278,7 @@ class LinkServer:
             return
         self._links[link.number] = link
         link.listener, link.decode = self._roles[answer.role]
-        link.listener.opened(link.number, answer.job_id)
+        link.listener.on_opened(link.number, answer.job_id)
         detail = "the server failed"
         try:
             detail = await self._read(link, websocket)
@@ -301,7 +301,7 @@ class LinkServer:
                     message = link.decode(received.data)
                 except RemoteProtocolError as error:
                     return self._drop(link, str(error))
-                link.listener.message(link.number, message)
+                link.listener.on_message(link.number, message)
             elif received.type is aiohttp.WSMsgType.PING:
                 # We answer pings ourselves. aiohttp would answer even after our close frame, and
                 # would wait for a slow reader.
@@ -338,7 +338,7 @@ class LinkServer:
     def _forget(self, link: "_Link", detail: str) -> None:
         """Remove a link from `_links` and tell its listener, unless that has been done."""
         if self._links.pop(link.number, None) is not None:
-            link.listener.closed(link.number, detail)
+            link.listener.on_closed(link.number, detail)
 
     def _fds(self) -> list[int]:
         """Return the descriptors that a forked child must not keep."""

@@ -165,7 +165,7 @@ class ShardReader:
             trial = self.trouble[1]
             if trial.pause_s == FIRST_PAUSE_S and not has_control_passed:
                 log.warning("no other data can be read either, so %s waits", self._name)
-            trial.failed_again(
+            trial.record_failed_retry(
                 now,
                 has_control_passed=has_control_passed,
                 may_pass=may_pass(failure.error, self._source),

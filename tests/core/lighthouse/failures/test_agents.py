@@ -55,7 +55,7 @@ def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_fences() -> None:
     registry = WorkerRegistry()
     for n in range(KEPT_MAX + 10):
         registry.condemn([f"c{n}"], "h")
-        assert registry.ended(f"w{n}", "SIGKILL")
+        assert registry.record_exit(f"w{n}", "SIGKILL")
     assert registry.why_ended(["w0"]) == ""
     assert registry.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"
     assert registry.to_fence(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]

@@ -45,7 +45,7 @@ def begins_step(machine):
 
 def steps(machine):
     machine.vote_begins(FIRST_OPTIMIZER)
-    machine.decided(FIRST_OPTIMIZER, is_committed=False, is_entry_vote_due=False)
+    machine.on_step_decided(FIRST_OPTIMIZER, is_committed=False, is_entry_vote_due=False)
 
 
 sets_up = LoopMachine.setup_begins

@@ -112,7 +112,7 @@ def test_a_lighthouse_that_forgets_the_failure_when_it_restarts_is_caught():
 
 
 class _TellsTheFailureOnce(IncidentLines):
-    def agent_connected(self, link, nonce):
+    def on_agent_connected(self, link, nonce):
         return []
 
 

@@ -310,7 +310,7 @@ def test_a_stray_node_does_not_break_up_a_world_that_runs():
     world = World(1, 1)
     member = world.start(as_world=True)
     world.wait(TICK_S)
-    world.say(member, member.machine.hosted(member.machine.round_to_host, "host:1"))
+    world.say(member, member.machine.record_store_address(member.machine.round_to_host, "host:1"))
     stray = world.start()
     world.wait(TICK_S)
     assert "same --replica-groups" in stray.machine.refusal.detail

@@ -112,14 +112,14 @@ class Agents:
                     self._registry.group_of[link] = message.end.group[:NAME_CHARS_MAX]
                 return fence_on_reconnect(self._state, self._registry, workers)
             case WorkerEnded():
-                return self._worker_ended(message, now)
+                return self._on_worker_ended(message, now)
             case Vouched(worker, process_state):
                 return self._handle_process_state(worker, process_state, now)
 
     # ---- a worker has ended
 
-    def _worker_ended(self, report: WorkerEnded, now: float) -> list[Effect]:
-        if not self._registry.ended(report.worker, report.detail[:DETAIL_CHARS_MAX]):
+    def _on_worker_ended(self, report: WorkerEnded, now: float) -> list[Effect]:
+        if not self._registry.record_exit(report.worker, report.detail[:DETAIL_CHARS_MAX]):
             # The end of this worker was reported before.
             return []
         peer = self._roster.running_as(report.worker)
@@ -238,7 +238,7 @@ class Agents:
             why = f"it is unresponsive, and its process is stopped (state {process_state})"
             return self._rounds.suspect(peer.member, Cause.SILENT, why, now)
         if process_state in GONE_STATES:
-            return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)
+            return self._on_worker_ended(WorkerEnded(worker, "its process is gone"), now)
         return []
 
     def _check_silent_member(self, peer: Peer, now: float) -> list[Effect]:

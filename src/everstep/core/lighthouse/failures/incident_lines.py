@@ -123,7 +123,7 @@ class IncidentLines:
             out.append(self._state.note_failed_run(FailedRun(why, exit_code, self._sent, agents)))
         return out
 
-    def agent_connected(self, link: int, nonce: str) -> list[Effect]:
+    def on_agent_connected(self, link: int, nonce: str) -> list[Effect]:
         """Repeat the job's failure to an agent that may have missed it. A new agent gets none."""
         failure = self._job_failures.get(nonce)
         self._job_failures[nonce] = failure

@@ -60,7 +60,7 @@ class WorkerRegistry:
             if self.agent_of.get(worker) == link:
                 del self.agent_of[worker]
 
-    def ended(self, worker: str, detail: str) -> bool:
+    def record_exit(self, worker: str, detail: str) -> bool:
         """Note that the worker has ended. Returns False if that was known."""
         self._to_kill.pop(worker, None)
         self._reprieved.pop(worker, None)
