@@ -1,7 +1,7 @@
 """The language model under torch's DDP, with checkpoints as a careful user writes them.
 
-A save is atomic, a failed one does not end the job, and a checkpoint that does not load is passed
-over. The position in the data follows from the step.
+A save is atomic, a failed one does not end the job, and a checkpoint that does not load is skipped.
+The position in the data follows from the step.
 """
 
 import datetime

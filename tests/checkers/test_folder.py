@@ -95,7 +95,7 @@ def test_a_run_without_a_single_step_is_found(tmp_path: Path) -> None:
     assert check(tmp_path)[0] == ["I7 no step was committed at all"]
 
 
-def test_half_a_line_at_the_end_of_a_killed_process_is_passed_over(tmp_path: Path) -> None:
+def test_half_a_line_at_the_end_of_a_killed_process_is_skipped(tmp_path: Path) -> None:
     write(tmp_path, recorded())
     with (tmp_path / "histories" / "1.jsonl").open("a") as file:
         file.write('{"event": "st')

@@ -241,7 +241,7 @@ class Job:
         return path.read_text(errors="replace") if path.exists() else ""
 
     def expect(self, pattern: str, deadline_s: float = 60.0) -> re.Match[str]:
-        """The next place in the log that matches; what is before it is passed over."""
+        """The next place in the log that matches; what is before it is skipped."""
         found: list[re.Match[str]] = []
 
         def look() -> bool:

@@ -24,7 +24,7 @@ class Habits:
     # A validation with collectives comes "never", "within" the epochs or "between" them.
     validates: str = "never"
     reduces_loss: bool = False
-    # The script leaves each epoch early, or passes over one of its batches.
+    # The script leaves each epoch early, or skips one of its batches.
     breaks: bool = False
     continues: bool = False
 

@@ -71,11 +71,11 @@ class Script:
                 for index, batch in enumerate(es.ShardedLoader(manager, shards, list)):
                     self.iterate(index, batch)
             case "only enumerate":
-                self.pass_over_own_loader(0)
+                self.iterate_own_loader(0)
             case "epochs" | "enumerate":
                 for epoch in manager.epochs(EPOCHS):
                     with self.epoch():
-                        self.pass_over_own_loader(epoch)
+                        self.iterate_own_loader(epoch)
             case "sampler" | "exact":
                 self.train_with_sampler()
             case "sampler in range":
@@ -102,7 +102,7 @@ class Script:
             self.scheduler.step()
         self.counts["tails"] += 1
 
-    def pass_over_own_loader(self, epoch):
+    def iterate_own_loader(self, epoch):
         habits = self.habits
         samples = shuffled(DATA, epoch)[self.group :: GROUPS]
         expected = list(make_loader(habits.loader, samples, BATCH_SIZE))

@@ -148,7 +148,7 @@ def round_trips(sock: socket.socket, count: int) -> list[float]:
 
 
 def is_cut(sock: socket.socket, timeout_s: float = 0.0) -> bool:
-    """Whether the other side has ended it; what it said before that is passed over."""
+    """Whether the other side has ended it; what it said before that is skipped."""
     sock.settimeout(timeout_s)
     try:
         while sock.recv(1 << 16):

@@ -99,7 +99,7 @@ def test_the_torn_end_of_a_first_journal_is_ignored_and_damage_before_it_is_not(
     assert "damaged" in doubt
 
 
-def test_a_field_that_a_later_release_has_added_is_passed_over(tmp_path: Path) -> None:
+def test_a_field_that_a_later_release_has_added_is_skipped(tmp_path: Path) -> None:
     fields = msgspec.msgpack.decode(encode_record(WRITTEN["r2-ended"])) | {"later": 1}
     (tmp_path / FILE).write_bytes(encode_file(msgspec.msgpack.encode(fields), 0.0))
     assert loaded(tmp_path / FILE) == (WRITTEN["r2-ended"], "")

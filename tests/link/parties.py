@@ -48,7 +48,7 @@ class Events:
         self._queue.put(Seen(what, link, value))
 
     def expect(self, what: str, fits: Callable[[Seen], bool] = lambda _: True) -> Seen:
-        """The next thing of this kind that fits; what came before it is passed over."""
+        """The next thing of this kind that fits; what came before it is skipped."""
         deadline = time.monotonic() + DEADLINE_S
         passed: list[Seen] = []
         while True:

@@ -93,7 +93,7 @@ def test_a_section_that_is_open_cannot_be_opened_and_one_that_is_not_cannot_be_c
         client.end_section("step")
 
 
-def test_a_state_that_another_client_saved_is_said_and_passed_over(
+def test_a_state_that_another_client_saved_is_said_and_skipped(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     client = RankMonitorClient(beats=Beats())

@@ -46,7 +46,7 @@ class Agents:
     def expect(
         self, name: str, event: str, deadline_s: float = DEADLINE_S, **more: object
     ) -> dict[str, Any]:
-        """The next such event of this node; other events of it before that are passed over."""
+        """The next such event of this node; other events of it before that are skipped."""
         wanted = {"node": name, "event": event, **more}
         while True:
             for index, row in enumerate(self._unread):

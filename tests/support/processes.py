@@ -56,7 +56,7 @@ class Spawned:
     def expect_line(
         self, wanted: str | Callable[[str], object], deadline_s: float = DEADLINE_S
     ) -> str:
-        """The next line that contains (or satisfies) `wanted`; lines before it are passed over."""
+        """The next line that contains (or satisfies) `wanted`; lines before it are skipped."""
         fits = (lambda line: wanted in line) if isinstance(wanted, str) else wanted
         deadline = time.monotonic() + deadline_s
         with self._changed:

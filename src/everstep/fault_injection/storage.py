@@ -56,7 +56,7 @@ class Storage:
         for those with the weights, and ignores small ones such as an index.
         """
         found = {}
-        # The job deletes old checkpoints meanwhile. `os.walk` passes over a folder that has gone.
+        # The job deletes old checkpoints meanwhile. `os.walk` skips a folder that has gone.
         for folder, _, names in os.walk(self._folder):
             for file in (Path(folder, name) for name in names):
                 with contextlib.suppress(FileNotFoundError):

@@ -149,7 +149,7 @@ class ReplicaGroupLoader:
         self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this group's batches of one epoch. An epoch with no batch left is passed over.
+        """Yield this group's batches of one epoch. An epoch with no batch left is skipped.
 
         The first loop begins where the job is, which may be in the middle of an epoch. Each later
         loop begins the next epoch.

@@ -215,9 +215,9 @@ class Checkpointer(Checkpoints):
             self.saved_job = ownership.history
             if is_expected:
                 self._warn_on_rank_0("the job starts from scratch: it has no earlier checkpoint")
-                # The checkpoints that were passed over are this job's, and are pruned in time.
-                passed_over = Checkpoint.at(self._storage, "", lineage.step)
-                self.saved_job = min(passed_over.jobs(), default=self.saved_job)
+                # The checkpoints that were skipped are this job's, and are pruned in time.
+                skipped = Checkpoint.at(self._storage, "", lineage.step)
+                self.saved_job = min(skipped.jobs(), default=self.saved_job)
             else:
                 text = "the job begins at step %d: %s has no checkpoint"
                 self._announce_on_rank_0(text, lineage.step, self._storage.url)

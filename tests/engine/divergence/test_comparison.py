@@ -149,7 +149,7 @@ def test_each_parameter_is_compared_once_and_has_a_name_for_people() -> None:
     ]
 
 
-def test_parameters_without_values_are_passed_over_until_they_have_some() -> None:
+def test_parameters_without_values_are_skipped_until_they_have_some() -> None:
     lazy = nn.LazyLinear(2)
     comparison = comparing(
         nn.Sequential(nn.Linear(2, 2, device="meta"), lazy, nn.ParameterList([torch.ones(0)]))

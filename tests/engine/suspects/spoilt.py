@@ -72,7 +72,7 @@ class Training:
 def train(
     manager, source, steps, spoil=None, *, ranks=1, samples=SAMPLES, after_step=None, **options
 ):
-    """`spoil(batch)` returns a factor for the loss, or None to pass over the batch."""
+    """`spoil(batch)` returns a factor for the loss, or None to skip the batch."""
     net = nn.Embedding(samples, 1, _weight=torch.zeros(samples, 1))
     model, optimizer = wrap(manager, net, **options)
     aborts = 0

@@ -23,7 +23,7 @@ def meets_a_bad_sample(manager, group, kind, how, ranks=1, workers=0):
         tries.append(group)
         if how == "reported":
             manager.report_error(ValueError("a spike"))
-        return {"nan": math.nan, "reported": 1.0, "passed over": None}[how]
+        return {"nan": math.nan, "reported": 1.0, "skipped": None}[how]
 
     source, steps = steps_of(manager, kind, workers=workers)
     return train(manager, source, steps, spoil, ranks=ranks, skip_nonfinite=how == "nan"), tries
@@ -74,8 +74,8 @@ def test_a_batch_that_the_script_reports_twice_is_skipped(kind):
     [
         *((kind, "nan") for kind in SOURCES),
         ("sampler", "reported"),
-        ("sampler", "passed over"),
-        ("shards", "passed over"),
+        ("sampler", "skipped"),
+        ("shards", "skipped"),
     ],
 )
 def test_with_two_ranks_a_group_the_batch_of_the_right_rank_is_skipped(kind, how):

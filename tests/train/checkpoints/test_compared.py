@@ -80,7 +80,7 @@ def test_a_job_does_not_begin_anew_because_its_good_checkpoint_is_missing(tmp_pa
 @pytest.mark.parametrize(
     ("odd", "resumes_at"), [(0, 5), pytest.param(1, 10, marks=pytest.mark.soak)]
 )
-def test_with_a_majority_only_the_odd_groups_checkpoint_is_passed_over(tmp_path, odd, resumes_at):
+def test_with_a_majority_only_the_odd_groups_checkpoint_is_skipped(tmp_path, odd, resumes_at):
     def script(manager, group):
         net = large_net()
         model, optimizer = wrap(manager, net)

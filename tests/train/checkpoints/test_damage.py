@@ -206,7 +206,7 @@ def test_checkpoints_without_digests_open_and_are_replaced_in_time(tmp_path, net
     assert saved(tmp_path) == [3, 4]
 
 
-def test_one_without_digests_that_is_cut_short_is_passed_over(tmp_path, nets):
+def test_one_without_digests_that_is_cut_short_is_skipped(tmp_path, nets):
     save_again_without_digests(tmp_path / "step-2")
     cut_in_half(tmp_path / "step-2" / DATA)
     assert same(Training(tmp_path).run(0), nets[1])

@@ -78,7 +78,7 @@ def test_a_full_disk_does_not_cost_the_last_finite_checkpoint(tmp_path, faulty):
     assert saved(tmp_path) == [2, 8, 10]
 
 
-def test_an_emergency_save_that_is_not_finite_is_passed_over(tmp_path):
+def test_an_emergency_save_that_is_not_finite_is_skipped(tmp_path):
     def train():
         with es.Manager() as manager:
             model, optimizer = wrap(manager, make_net())

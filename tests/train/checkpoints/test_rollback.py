@@ -68,7 +68,7 @@ def test_the_heartbeat_tells_of_a_start_from_the_checkpoint_of_a_rollback(run, r
     assert heartbeat_after_a_start().is_rolled_back
 
 
-def test_a_rollback_to_a_checkpoint_that_was_passed_over_accepts_it(tmp_path, rollback):
+def test_a_rollback_to_a_checkpoint_that_was_skipped_accepts_it(tmp_path, rollback):
     training = Drifting(tmp_path / "run", every_steps=2)
     diverge(training, at=3, steps=6)
     assert rollback(6, "--folder", tmp_path / "run").code == 0
@@ -88,7 +88,7 @@ def test_a_job_that_is_out_of_reach_cannot_undo_the_rollback(run, rollback):
     assert saved(run) == [2]
 
 
-def test_a_save_that_ends_during_the_rollback_is_passed_over(run, rollback, faulty):
+def test_a_save_that_ends_during_the_rollback_is_skipped(run, rollback, faulty):
     def roll_back(call, path):
         if call == "open" and "step-7/.metadata" in path:
             assert rollback(2, "--folder", run).code == 0

@@ -101,7 +101,7 @@ def test_a_file_of_several_parts_comes_back_whole(s3):
 
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-999], lambda data: data[::-1]])
-def test_a_damaged_object_is_passed_over(s3, caplog, damage):
+def test_a_damaged_object_is_skipped(s3, caplog, damage):
     nets = {step: Drifting("s3://bucket/run").run(step) for step in (1, 2)}
     data = "bucket/run/step-2/__0_0.distcp"
     s3.pipe_file(data, damage(s3.cat_file(data)))
@@ -247,7 +247,7 @@ def test_without_the_right_to_abort_uploads_the_job_prunes_and_says_so_once(
     assert caplog.text.count("AbortIncompleteMultipartUpload") == 1
 
 
-def test_a_job_on_s3_passes_over_nan_and_is_rolled_back(s3, rollback):
+def test_a_job_on_s3_skips_nan_and_is_rolled_back(s3, rollback):
     training = Drifting("s3://bucket/run", every_steps=2, keep=1, keep_every=4)
     diverge(training, at=7, steps=10)
     training.run(0)

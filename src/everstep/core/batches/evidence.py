@@ -68,7 +68,7 @@ class Remedy(enum.IntEnum):
     SKIP_BATCH = 2
     # The shard ends at the batch.
     SKIP_REST = 3
-    # The shard's loader passes over a piece of its data, and reads on.
+    # The shard's loader skips a piece of its data, and reads on.
     SKIP_PIECE = 4
 
 

@@ -144,7 +144,7 @@ class HeldState:
             self._state.checkpoints.checkpoint_loaded()
             self.is_torn = False
         elif is_expected:
-            # The job's only checkpoints were passed over.
+            # The job's only checkpoints were skipped.
             self._checkpoint_step = self.scripts_step
         if self.kept is not None and self.kept.read is not None:
             # The Checkpointer has now taken its directory over, but its checkpoint may be older.

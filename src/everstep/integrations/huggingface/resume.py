@@ -90,7 +90,7 @@ class Beginning:
         self._noted: set[tuple[str, str]] = set()
         self._mark_left = ""
         self._unreadable: Exception | None = None
-        # The checkpoints that were passed over, and what is wrong with each.
+        # The checkpoints that were skipped, and what is wrong with each.
         self._damaged: dict[str, str] = {}
 
     def announce(self, wanted: str | bool | None) -> None:

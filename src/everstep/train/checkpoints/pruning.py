@@ -134,7 +134,7 @@ class Pruner:
             self._checked_later_steps.add(step)
             standing = _standing_of(checkpoint)
             if standing is not None and (standing.is_doubted or standing.nonfinite):
-                # The job has passed over this one, and would do so again.
+                # The job has skipped this one, and would do so again.
                 continue
             proof = _proof_of(checkpoint)
             if proof is not None and proof.history == self._ownership.history:

@@ -1,7 +1,7 @@
 """Finds the checkpoint that a job resumes from.
 
 That is the newest one that is undamaged on every rank, finite, and not doubted. Rank 0 proposes one
-after the other, and all ranks read each. A checkpoint that is passed over stays where it is.
+after the other, and all ranks read each. A checkpoint that is skipped stays where it is.
 """
 
 import dataclasses
