@@ -1,7 +1,7 @@
 """The lighthouse under many members: real links, the server in a process on one core, members simulated in this one.
 
     python bench/lighthouse.py [--members 1000] [--failures 10] [--quiet-s 5] [--dashboards 0]
-    [--json]
+                               [--json]
 
 Every failure closes one member's link (it connects again as a fresh process afterwards). Prints milliseconds (min /
 median / max): the last Notice after the first, the last Grant after the last Ready; the server's CPU share for the

@@ -1,4 +1,4 @@
-"""The dashboard in a real browser, beside a real job whose groups fail: what it shows is what happened."""
+"""In a real browser, the dashboard shows what happens to a real job whose groups fail."""
 
 import asyncio
 import base64
