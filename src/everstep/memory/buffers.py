@@ -3,6 +3,7 @@
 import ctypes
 import mmap
 import os
+import time
 from typing import NamedTuple
 
 import torch
@@ -45,11 +46,14 @@ class Buffer:
             ctypes.memset(ctypes.byref(ctypes.c_char.from_buffer(self._mapping)), 0, size)
         self.data = self._mapping[:size]
 
-    def pin(self, gpu: torch.device) -> None:
-        """Prepare for copies from a GPU. This takes long only the first time for each file."""
-        if not self._has_tried_pinning:
-            self._has_tried_pinning = True
-            pinning.pin(self._mapping, gpu)
+    def pin(self, gpu: torch.device) -> float:
+        """Prepare for copies from a GPU, once for each file. Return the seconds that it took."""
+        if self._has_tried_pinning:
+            return 0.0
+        self._has_tried_pinning = True
+        began_at = time.monotonic()
+        pinning.pin(self._mapping, gpu)
+        return time.monotonic() - began_at
 
     def contents(self) -> Contents:
         return Contents(len(self.data), checksum(self.data))

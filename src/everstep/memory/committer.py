@@ -137,6 +137,7 @@ class Committer:
         if fits:
             buffers = self.buffers.next.by_key
             copies = live.copy(buffers[OWN], buffers[SLICE], peers.local_rank, peers.local_size)
+            began_at += live.pinning_s
         compared = live.large_keys() - self._differing
         report = CopyReport(
             place=(request.step, request.steps_in_epoch, request.kind),

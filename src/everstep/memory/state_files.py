@@ -81,6 +81,8 @@ class StateView:
         self._sources = dict(zip(keys, sources, strict=True))
         self.shared = shared.intersection(keys)
         self.gpus = {source.device for source in sources if source.is_cuda}
+        # `copy` has spent this long on pinning, which later saves do not repeat.
+        self.pinning_s = 0.0
         self._description = _Description(
             version=VERSION,
             manifest=encode(manifest),
@@ -109,7 +111,7 @@ class StateView:
                     copies[key] = target
                     continue
                 if source.is_cuda:
-                    files[place.file].pin(source.device)
+                    self.pinning_s += files[place.file].pin(source.device)
                 torch.frombuffer(target, dtype=torch.uint8).copy_(
                     source, non_blocking=source.is_cuda
                 )
