@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.faults_by_line import mends
+from tests.faults_by_line import reverted_fixes
 from tests.faults_by_line.trial import GROUPING, Trial, faults_of
 
 SAMPLE = 2
@@ -95,33 +95,33 @@ def fault_at(text, kind, **more):
 
 
 @pytest.mark.parametrize(
-    ("trial", "without_mend", "finding"),
+    ("trial", "without_fix", "finding"),
     [
         pytest.param(
             # The third call of the state function is for the other group's first copy.
             fault_at("dict(progress)", "kill", visit=3, is_resumed=True, is_slow_to_start=True),
-            mends.any_group_begins_the_history,
+            reverted_fixes.any_group_begins_the_history,
             "'origin': 0.0",
             marks=pytest.mark.soak,
         ),
         (
             fault_at('"export.pt"', "kill"),
-            mends.the_job_is_done_when_any_group_is,
+            reverted_fixes.the_job_is_done_when_any_group_is,
             "a passing fault needs a person",
         ),
         pytest.param(
             fault_at('"pretrained.pt"', "lasting"),
-            mends.the_start_waits_for_a_group_that_is_given_up,
+            reverted_fixes.the_start_waits_for_a_group_that_is_given_up,
             "the job does not end",
             marks=pytest.mark.soak,
         ),
     ],
     ids=["untrained weights", "a failed export", "rank 0 is given up"],
 )
-def test_a_fault_is_found_when_its_mend_is_taken_out(
-    trial, without_mend, finding, undisturbed, tmp_path
+def test_a_bug_is_found_when_its_fix_is_reverted(
+    trial, without_fix, finding, undisturbed, tmp_path
 ):
     first_run, _ = undisturbed(trial.script, 1)
     assert not findings_of([trial], first_run, tmp_path)
-    codes = trial.run(tmp_path, first_run, without_mend, within_s=60.0)
+    codes = trial.run(tmp_path, first_run, without_fix, within_s=60.0)
     assert finding in "\n".join(trial.findings(tmp_path, codes)), log_of(tmp_path)

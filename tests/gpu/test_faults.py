@@ -86,7 +86,7 @@ def test_a_group_whose_gpu_fails_ends_and_returns_as_a_new_process(spawn, tmp_pa
 
 
 @pytest.mark.parametrize("is_restarted", [True, False], ids=["a joiner", "a member"])
-def test_a_group_whose_nccl_cannot_connect_stays_out_until_it_is_mended(
+def test_a_group_whose_nccl_cannot_connect_stays_out_until_it_is_fixed(
     spawn, tmp_path, is_restarted
 ):
     with Job(spawn, tmp_path, "plain", groups=3) as job:

@@ -20,7 +20,7 @@ Rule = Callable[[Source], Iterator[str]]
 
 SRC_RULES: list[Rule] = [
     rules.import_direction,
-    rules.rooms_import_what_the_map_allows,
+    rules.subpackages_import_what_the_map_allows,
     rules.the_members_machine_has_one_door,
     rules.the_session_stays_in_the_engine,
     rules.the_engine_is_seen_through_one_file,
@@ -72,12 +72,14 @@ def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
     assert [source.path for source in ours if "TYPE_CHECKING" in source.text] == []
 
 
-def test_the_manual_has_the_same_map_of_rooms():
+def test_the_manual_has_the_same_map_of_subpackages():
     page = (ROOT / "docs/internals/architecture.md").read_text()
-    for package, rooms in rules.ROOMS.items():
+    for package, subpackages in rules.SUBPACKAGES.items():
         table = page.split(f"| Subpackage of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
         rows = re.findall(r"^\| `(\w+)/` \| .* \| (.*) \|$", table, flags=re.MULTILINE)
-        assert dict(rows) == {room: ", ".join(others) or "none" for room, others in rooms.items()}
+        assert dict(rows) == {
+            subpackage: ", ".join(others) or "none" for subpackage, others in subpackages.items()
+        }
 
 
 def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says(src):
@@ -120,12 +122,16 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "train/a.py", "with runtime.changed: pass"),
     (
-        rules.rooms_import_what_the_map_allows,
+        rules.subpackages_import_what_the_map_allows,
         "engine/member/a.py",
         "import everstep.engine.step.voter",
     ),
-    (rules.rooms_import_what_the_map_allows, "engine/step/a.py", "from ..engine import Engine"),
-    (rules.rooms_import_what_the_map_allows, "engine/attic/a.py", "x = 1"),
+    (
+        rules.subpackages_import_what_the_map_allows,
+        "engine/step/a.py",
+        "from ..engine import Engine",
+    ),
+    (rules.subpackages_import_what_the_map_allows, "engine/attic/a.py", "x = 1"),
     (rules.import_direction, "core/a.py", "from everstep.link.websocket.client import Client"),
     (rules.import_direction, "core/a.py", "from everstep.errors import ConfigError"),
     (rules.import_direction, "core/a.py", "def f():\n    import everstep.link"),
@@ -231,11 +237,15 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),
     (
-        rules.rooms_import_what_the_map_allows,
+        rules.subpackages_import_what_the_map_allows,
         "engine/step/a.py",
         "import everstep.engine.member.phases",
     ),
-    (rules.rooms_import_what_the_map_allows, "engine/a.py", "import everstep.engine.step.voter"),
+    (
+        rules.subpackages_import_what_the_map_allows,
+        "engine/a.py",
+        "import everstep.engine.step.voter",
+    ),
     (
         rules.import_direction,
         "core/a.py",

@@ -22,7 +22,7 @@ def test_a():
 
 def test_b():
     note("b")
-    assert (HERE / "mended").exists()
+    assert (HERE / "fixed").exists()
 """
 
 
@@ -46,7 +46,7 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
     assert "test_two.py:14: AssertionError" in (tmp_path / "first" / "tests.failed").read_text()
     Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
     Record(tmp_path / "first").save(tmp_path / "saved", parts)
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     assert run("tests") == (1, ["passed", "left"], "abb")
     assert run("tests", "other") == (0, ["passed", "passed"], "abb")
 

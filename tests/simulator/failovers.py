@@ -306,7 +306,7 @@ class FailoverWorld(World):
         self.run_for(3.0)
         self.until_step_of(list(self.processes), 30.0)
         self._story(self)
-        self.mend()
+        self.repair()
         self._heal()
         self.after(20.0, self._force_lead_if_needed)
 
@@ -379,9 +379,9 @@ class FailoverWorld(World):
         for one, other in self.fleet.cuts:
             self.collectives_of(0).break_path(one, other, float("inf"))
 
-    def mend(self):
+    def repair(self):
         self.fleet.cuts.clear()
-        self.collectives_of(0).mend_paths()
+        self.collectives_of(0).repair_paths()
         self.lighthouse.reset_hung_links()
 
 
@@ -411,5 +411,5 @@ def drawn_story(world):
         world.at_point(rng.choice(POINTS), strike, within_s=3.0)
         world.run_for(rng.choice((0.5, 1.5, 2.5, 4.0, 8.0)))
         if rng.random() < 0.7:
-            world.mend()
+            world.repair()
             world.run_for(rng.choice((0.0, 1.0, 4.0)))

@@ -74,7 +74,7 @@ class Injector:
 
     def end(self) -> None:
         self._is_calm = True
-        self._world.collectives_of(0).mend_paths()
+        self._world.collectives_of(0).repair_paths()
         self._vetoes = self._differences = 0
         self._waiting.clear()
 

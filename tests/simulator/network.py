@@ -147,7 +147,7 @@ class Collectives:
         now = self._clock.now
         return all(now >= self._broken.get(pair, 0.0) for pair in ((a, b), (b, a)))
 
-    def mend_paths(self) -> None:
+    def repair_paths(self) -> None:
         self._broken.clear()
 
     def issue(

@@ -60,9 +60,9 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "__init__": None,
     "__main__": None,
 }
-# The rooms of a package, each with the other rooms there that it may import. A package's top may
-# import all its rooms, and no room imports the top.
-ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
+# The subpackages of a package, each with the other subpackages there that it may import. A
+# package's top may import all its subpackages, and no subpackage imports the top.
+SUBPACKAGES: dict[str, dict[str, tuple[str, ...]]] = {
     "engine": {
         "suspects": ("step", "state", "loop", "divergence", "reductions", "member"),
         "step": ("joining", "divergence", "reductions", "member"),
@@ -93,8 +93,9 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
     },
     "link": {"api": ("websocket",), "websocket": (), "discovery": ()},
 }
-# These files lie at the top of their packages, but import no room. So any room may import them.
-OPEN_TO_ROOMS = (f"{PACKAGE}.launcher.script", f"{PACKAGE}.train.members_group")
+# These files lie at the top of their packages, but import no subpackage. So any subpackage may
+# import them.
+OPEN_TO_SUBPACKAGES = (f"{PACKAGE}.launcher.script", f"{PACKAGE}.train.members_group")
 # These could reach the member's state machine, but only the files in AT_THE_MACHINE may.
 ABOVE_THE_MACHINE = ("engine", "train", "integrations", "compat")
 AT_THE_MACHINE = (f"src/{PACKAGE}/engine/member/", f"src/{PACKAGE}/engine/step/stepper.py")
@@ -339,25 +340,32 @@ def import_direction(source: Source) -> Iterator[str]:
             )
 
 
-def rooms_import_what_the_map_allows(source: Source) -> Iterator[str]:
-    for package, rooms in ROOMS.items():
+def subpackages_import_what_the_map_allows(source: Source) -> Iterator[str]:
+    for package, subpackages in SUBPACKAGES.items():
         prefix = f"{PACKAGE}.{package}."
         folder = f"src/{prefix.replace('.', '/')}"
-        room, _, within = source.path.removeprefix(folder).partition("/")
+        subpackage, _, within = source.path.removeprefix(folder).partition("/")
         if not source.path.startswith(folder) or not within:
             continue
-        if room not in rooms:
-            yield _at(source, 1, f"`{room}` is not on the map; add it to ROOMS and to the design")
+        if subpackage not in subpackages:
+            yield _at(
+                source,
+                1,
+                f"`{subpackage}` is not on the map; add it to SUBPACKAGES and to the design",
+            )
             continue
         for use in source.imports:
-            if not use.name.startswith(prefix) or use.name.startswith(OPEN_TO_ROOMS):
+            if not use.name.startswith(prefix) or use.name.startswith(OPEN_TO_SUBPACKAGES):
                 continue
-            if use.name.removeprefix(prefix).split(".")[0] not in (room, *rooms[room]):
+            if use.name.removeprefix(prefix).split(".")[0] not in (
+                subpackage,
+                *subpackages[subpackage],
+            ):
                 yield _at(
                     source,
                     use.line,
-                    f"{room} imports {use.name}, but may import only "
-                    f"{', '.join(rooms[room]) or 'no other room'}; hand the object in from above",
+                    f"{subpackage} imports {use.name}, but may import only "
+                    f"{', '.join(subpackages[subpackage]) or 'no other subpackage'}; hand the object in from above",
                 )
 
 

@@ -337,7 +337,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 self.stream = self.gpu.new_stream(self.gpu.device)
                 self.stream.query()
         except RuntimeError as error:
-            # This is no lost peer. An error of CUDA's sticks, so only a new process can mend it.
+            # This is no lost peer. An error of CUDA's sticks, so only a new process can fix it.
             self.condemn(error)
             return
         try:

@@ -106,8 +106,8 @@ def test_an_ill_node_is_left_out_and_named_until_it_is_admitted(
     lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
     address = lighthouse.read_line().rpartition(" ")[2].strip()
     where = ("--lighthouse", address)
-    mended = tmp_path / "mended"
-    check = f"test -e {mended} || {{ echo ECC errors on GPU 3; exit 1; }}"
+    fixed = tmp_path / "fixed"
+    check = f"test -e {fixed} || {{ echo ECC errors on GPU 3; exit 1; }}"
     options = (
         *where,
         "--rdzv-id",
@@ -135,7 +135,7 @@ def test_an_ill_node_is_left_out_and_named_until_it_is_admitted(
     shown = nodes().splitlines()
     assert shown[0] == "gpu07  excluded  (health check: exit code 1: ECC errors on GPU 3)"
     assert shown[1].endswith(f"everstep nodes admit gpu07 {' '.join(where)} --job job")
-    mended.touch()
+    fixed.touch()
     assert run()[0] == 92
     nodes("admit", "gpu07")
     code, said = run()

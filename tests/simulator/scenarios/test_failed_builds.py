@@ -42,13 +42,13 @@ class BrokenNodes(World):
                 self.after(0.2, lambda name=name: self.restart(name))
             else:
                 self.processes[name].report_spurious_error(None)
-        step, mended_at = self._highest(), self.now + BROKEN_FOR_S
+        step, fixed_at = self._highest(), self.now + BROKEN_FOR_S
 
-        def is_mended():
+        def is_fixed():
             self.fewest_holders = min(self.fewest_holders, self._holders())
-            return self.now >= mended_at
+            return self.now >= fixed_at
 
-        self._run_until(is_mended, mended_at)
+        self._run_until(is_fixed, fixed_at)
         self.steps_meanwhile = self._highest() - step
         self.rounds = len(self.lighthouse.rounds_opened())
         self.cannot_build.clear()
@@ -68,7 +68,7 @@ def check_that_it_costs_few_rounds(world, broken):
     ("broken", "are_killed", "ranks"), [(1, True, 1), (2, True, 1), (1, False, 1), (1, True, 2)]
 )
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
-def test_the_others_train_on_and_it_returns_when_it_is_mended(
+def test_the_others_train_on_and_it_returns_when_it_is_fixed(
     broken, are_killed, ranks, allows_catch_up, seed
 ):
     world = BrokenNodes(

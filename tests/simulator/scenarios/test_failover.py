@@ -75,7 +75,7 @@ def leader_comes_back_and_still_believes(world):
     world.cut_off("g0")
     world.run_for(3.6)
     assert [node.leads for node in world.fleet.living()].count(True) == 2
-    world.mend()
+    world.repair()
 
 
 def network_splits_in_halves(world):
@@ -185,7 +185,7 @@ def the_only_voter_returns_and_hears_evicted_groups_first(world):
     world.run_for(10.0)
     assert len(world.fleet.leader().cluster.voters) == 1
     world.lose_power("g0")
-    world.mend()
+    world.repair()
     world.power_on("g0")
     world.processes[newest].hold(8.0)
     world.run_for(15.0)

@@ -34,7 +34,7 @@ def begin_a_second_job(world, new, seconds):
         world.start_process(name)
     world.until_step_of(new, 10.0)
     world.run_for(seconds)
-    world.mend()
+    world.repair()
     return [world.processes[name].replica.lineage.history for name in ("g1", "g0")]
 
 
@@ -104,7 +104,7 @@ def meet_after(world, new, change):
     begin_a_second_job(world, new, 0.0)
     world.fleet.cut(OLD, new)
     change()
-    world.mend()
+    world.repair()
     nobody_yields(world)
     world.lighthouse.life_of("g1").ask(KeepState("g1"))
     all_continue_with(world, world.processes["g1"].replica.lineage.history)

@@ -1,4 +1,4 @@
-"""Takes the mend of a fault out of the agent and its workers, so that the checks have to find it."""
+"""Reverts a bug fix in the agent and its workers, so that the checks have to find the bug."""
 
 import msgspec
 
