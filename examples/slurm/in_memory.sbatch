@@ -25,7 +25,7 @@ export STOP_SECONDS=${STOP_SECONDS:-290}
 export SPARES=${SPARES:-$((SLURM_JOB_NUM_NODES > 1))}
 # The nodes wait this long for each other. Slurm cannot add a node, so a longer wait gains nothing.
 export WAIT_SECONDS=${WAIT_SECONDS:-180}
-# The job gives up after this many runs in a row have lost too many nodes.
+# The job stops restarting after this many runs in a row have lost too many nodes.
 export LOSSES_MAX=${LOSSES_MAX:-10}
 
 if [ $# = 0 ] || ! [[ $SPARES =~ ^[0-9]+$ ]] || ((SPARES >= SLURM_JOB_NUM_NODES)); then

@@ -284,7 +284,7 @@ def _allreduce_unreducible(state: _State) -> None:
 
 
 def _overwrite(state: _State, value: float) -> None:
-    """The tensor of an operation that was given up belongs to its owner again."""
+    """The tensor of an operation that was abandoned belongs to its owner again."""
     state.works[0][1].fill_(value)
 
 

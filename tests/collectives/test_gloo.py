@@ -368,7 +368,7 @@ def test_fifty_reconfigurations_leave_no_descriptor_and_no_thread(store: str) ->
         for seq in range(3, 53):
             outcomes(group, "issue", [1.0])
             if seq % 3 == 0:
-                abort(group, seq - 1)  # the operations under way are given up, never waited for
+                abort(group, seq - 1)  # the operations under way are abandoned, never waited for
                 for member in group:
                     member.do("forget")
             else:

@@ -439,9 +439,9 @@ class Stage:
                     leaving = (
                         f", leaving {' '.join(map(str, record.leaving))}" if record.leaving else ""
                     )
-                    gives_up = ", gives up the state" if record.gives_up else ""
+                    discards = ", discards the state" if record.is_state_discarded else ""
                     self._write(
-                        f"    lighthouse writes: epoch {record.epoch}, {current}{proposals}{leaving}{gives_up}"
+                        f"    lighthouse writes: epoch {record.epoch}, {current}{proposals}{leaving}{discards}"
                     )
                 case Close(link, reason):
                     for actor in self.actors.values():

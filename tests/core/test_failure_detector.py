@@ -39,7 +39,7 @@ def test_a_word_puts_the_deadline_off() -> None:
     assert suspected(watch, 3.5) == [(A, Cause.SILENT)]
 
 
-def test_who_is_heard_after_it_was_given_up_is_watched_again() -> None:
+def test_who_is_heard_after_it_was_declared_dead_is_watched_again() -> None:
     watch = detector()
     watch.watch(A, 0.0)
     assert suspected(watch, 2.0) == [(A, Cause.SILENT)]

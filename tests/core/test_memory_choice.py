@@ -339,7 +339,7 @@ def test_a_job_that_has_only_its_directory_pays_for_each_failure():
     ("events", "start", "is_kept"),
     [("restart raise", 8, True), (thrice("kill"), 0, True), (thrice("kill"), 8, False)],
 )
-def test_a_stage_with_a_directory_decides_for_itself_when_the_first_gives_up(
+def test_a_stage_with_a_directory_decides_for_itself_when_the_first_rejects_its_checkpoints(
     events, start, is_kept
 ):
     cluster = Cluster((2, 2))

@@ -127,7 +127,7 @@ def test_when_a_lost_majority_is_started_again_no_operator_is_needed(spawn, tmp_
         nodes.finish()
 
 
-def test_nodes_with_a_notice_give_up_their_votes_while_their_workers_still_run(spawn, tmp_path):
+def test_nodes_with_a_notice_release_their_votes_while_their_workers_still_run(spawn, tmp_path):
     with Nodes(spawn, tmp_path, 3) as nodes:
         nodes.start_all()
         nodes.until_any_may_fail()

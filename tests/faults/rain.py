@@ -39,11 +39,12 @@ STEPS_MIN = 15  # of a process before it is hurt: one that always dies earlier i
 STOP_S = (0.05, 2.0)
 RETURN_S = (0.05, 1.5)
 OUTAGE_S = (0.0, 1.5)
-# a lighthouse, until it is killed: who finds none calls again within 2 s, and gives up after a minute
+# a lighthouse, until it is killed: who finds none calls again within 2 s, and times out after a
+# minute
 SERVES_S = 4.0
 HEARTBEAT_TIMEOUT_S = 1.0
 PROGRESS_S = 30.0  # within it the job commits another step, whatever rains
-PATIENCE_S = 5.0  # until a kind that is not possible is given up for another
+PATIENCE_S = 5.0  # until a kind that is not possible is abandoned for another
 PACE_S = 0.01
 
 

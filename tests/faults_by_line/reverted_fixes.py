@@ -21,5 +21,5 @@ def the_job_is_done_when_any_group_is():
     Completion.note_report = note_report
 
 
-def the_start_waits_for_a_group_that_is_given_up():
+def the_start_waits_for_a_group_that_is_no_longer_restarted():
     JobClock.check = lambda *_: None

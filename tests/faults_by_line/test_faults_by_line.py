@@ -111,12 +111,12 @@ def fault_at(text, kind, **more):
         ),
         pytest.param(
             fault_at('"pretrained.pt"', "lasting"),
-            reverted_fixes.the_start_waits_for_a_group_that_is_given_up,
+            reverted_fixes.the_start_waits_for_a_group_that_is_no_longer_restarted,
             "the job does not end",
             marks=pytest.mark.soak,
         ),
     ],
-    ids=["untrained weights", "a failed export", "rank 0 is given up"],
+    ids=["untrained weights", "a failed export", "rank 0 is no longer restarted"],
 )
 def test_a_bug_is_found_when_its_fix_is_reverted(
     trial, without_fix, finding, undisturbed, tmp_path

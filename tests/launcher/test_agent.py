@@ -484,7 +484,9 @@ def test_two_agents_meet_lose_one_and_end_together(spawn: Spawner, tmp_path: Pat
 
 
 @pytest.mark.soak
-def test_a_node_that_gives_up_ends_the_others_with_its_code(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_node_that_stops_restarting_ends_the_others_with_its_code(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source, end, never = script(tmp_path, NODE), tmp_path / "end", tmp_path / "never"
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         common = (

@@ -42,7 +42,9 @@ def dashboard_of(lighthouse: Lighthouse) -> str:
         return response.read().decode()
 
 
-def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(everstep) -> None:
+def test_a_missed_group_is_named_everywhere_with_the_command_that_declares_it_dead(
+    everstep,
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         with Member(lighthouse.url, "b", job_id=JOB) as holder:
             wait_until(lambda: holder.replica.lineage, what="b holds the state")

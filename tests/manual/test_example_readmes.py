@@ -166,7 +166,7 @@ def test_a_group_that_dies_costs_the_other_no_step(
 
 
 @pytest.mark.soak
-def test_a_stopped_group_is_given_up_after_the_heartbeat_timeout(
+def test_a_stopped_group_is_evicted_after_the_heartbeat_timeout(
     outputs: dict[str, list[Shell]],
 ) -> None:
     text = outputs["stop-1"][0].wait()

@@ -82,7 +82,7 @@ def test_damage_in_chunk_and_digest_is_fetched_again_and_counted() -> None:
             assert fetch.report.digest_errors == 1
 
 
-def test_a_source_whose_every_chunk_is_damaged_is_given_up() -> None:
+def test_a_source_whose_every_chunk_is_damaged_is_abandoned() -> None:
     snapshot = Snapshot.lend({"model": {"w": torch.zeros(1 << 16)}}, CHUNK_BYTES)
     with serving(snapshot) as (_, url):
         with Proxy(url, lambda _, data: data.replace(b"\0" * 512, b"\0" * 511 + b"\1")) as proxy:

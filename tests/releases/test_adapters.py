@@ -155,7 +155,7 @@ def nodes() -> Iterator[list[NodeClient]]:
 
 
 def test_an_exit_code_that_stands_only_in_the_reason_reaches_the_other_node_as_a_value(nodes):
-    """That is how an agent of 0.2.0 closes the rendezvous of a group that it gives up."""
+    """That is how an agent of 0.2.0 closes the rendezvous of a group that it stops restarting."""
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(lambda node: node.next_round(lambda: "127.0.0.1:1"), nodes))
     assert nodes[0].close(CloseScope.JOB, "exit code 93: local rank 0 failed", DEADLINE_S)

@@ -17,7 +17,7 @@ from tests.releases import (
 )
 from tests.releases.not_kept import NOT_KEPT
 
-# A record is never edited: whoever must give a line up says why in not_kept.py.
+# A record is never edited: whoever must drop a line says why in not_kept.py.
 DIGESTS = {
     "0.1.0": "e516ce6468c3d6b9",
     "0.2.0": "48815516247269d2",

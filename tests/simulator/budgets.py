@@ -154,7 +154,7 @@ class Faults:
     cut_off: int = 0  # a group reaches no lighthouse for long
     # The lighthouse's machine loses power. Each group dies, is cut off, is stopped, or is spared.
     blackout: int = 0
-    new_history: int = 0  # the operator gives the state up, and starts the groups again
+    new_history: int = 0  # the operator discards the state, and starts the groups again
     rerun: int = 0  # the job finishes, and another of its name is started
     # What the lighthouse may find on its disk after a blackout.
     journals: tuple[str, ...] = ("whole",)

@@ -76,7 +76,7 @@ class Checkers:
         self._parents: dict[Lineage, Lineage] = {}
         self.batch_at: dict[tuple[str, Batch], int] = {}
         # by the lineage and the attempt
-        self.given_up: dict[tuple[Lineage, int], tuple[Unit, ...]] = {}
+        self.aborted_units: dict[tuple[Lineage, int], tuple[Unit, ...]] = {}
         # The last step of each history, in the order of their first commits; -1 while it is the newest.
         self._ends: dict[str, int] = {}
         self._members_of: dict[tuple[str, QuorumId], tuple[MemberId, ...]] = {}
@@ -173,7 +173,7 @@ class Checkers:
         self, process: str, lineage: Lineage, attempt: int, units: tuple[Unit, ...]
     ) -> None:
         """Whoever leaves an attempt by an abort was given the same before (F3): a GradScaler may have looked at it."""
-        known = self.given_up.setdefault((lineage, attempt), units)
+        known = self.aborted_units.setdefault((lineage, attempt), units)
         if known != units and not self.may_fork:
             raise Violation(f"F3 {process} was given {units} before the abort, another {known}")
 

@@ -202,7 +202,7 @@ class Proxies:
             end.life.agent(event)
 
     def reset_hung_links(self):
-        """TCP gives up on them at last."""
+        """Their TCP connections time out at last."""
         self._cut([link for link, end in self._ends.items() if end.is_hung])
 
     def _cut(self, links):

@@ -149,9 +149,9 @@ class LighthouseNode:
             self._former.agent(event)
 
     def drain(self, replica_id: str) -> None:
-        """The operator's request. A group that the job misses is given up by it."""
+        """The operator's request. A group that the job misses is thereby declared dead."""
         if self.machine is not None and self.machine.is_missed(replica_id, self._world.now):
-            self._world.operator.gave_up[self._world.processes[replica_id].name] = None
+            self._world.operator.discarded[self._world.processes[replica_id].name] = None
             self._world.checkers.may_fork = True
         self._feed(DrainGroup(replica_id))
 

@@ -1,6 +1,6 @@
 """Watches what a lighthouse decides about state that living processes hold.
 
-I8: a process is ended, or told to give its state up, only if another one holds what became of that
+I8: a process is ended, or told to discard its state, only if another one holds what became of that
 state, or has finished with it, or the operator has said so.
 
 I9: no history is founded while a living process holds trained state, if the lighthouse's record or
@@ -127,7 +127,7 @@ class LossWatch:
         lineage = process.replica.lineage
         others = [q for q in (*self._world.living(), *self.linked.values()) if q is not process]
         if not any(self._carries_on(other, lineage) for other in others):
-            raise Violation(f"I8 {process.name} must give up {lineage}, which nobody carries on")
+            raise Violation(f"I8 {process.name} must discard {lineage}, which nobody carries on")
 
     def _check_fence(self, worker: str) -> None:
         """A stopped process is ended for that: its agent answers, and it does not."""
@@ -165,7 +165,7 @@ class LossWatch:
             or replica.is_learner
         ):
             return False
-        if process.name in self._world.operator.gave_up:
+        if process.name in self._world.operator.discarded:
             return False
         # A group fails as a whole, even before its other ranks have noticed the death.
         if self._world.teams.has_dead_group_peer(process):

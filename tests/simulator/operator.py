@@ -18,8 +18,8 @@ class Operator:
     def __init__(self, world: "World") -> None:
         self._world = world
         self._rng = random.Random(f"operator {world.seed}")
-        # The processes whose state the operator has given up.
-        self.gave_up: dict[str, None] = {}
+        # The processes whose state the operator has discarded.
+        self.discarded: dict[str, None] = {}
         self.kept: Lineage | None = None
         self.did: list[str] = []
 
@@ -28,7 +28,7 @@ class Operator:
 
     def start_new_history(self) -> None:
         self.did.append("new-history")
-        self.gave_up |= {process.name: None for process in self._world.living()}
+        self.discarded |= {process.name: None for process in self._world.living()}
         self._world.checkers.may_fork = True
         self._world.lighthouse.ask(StartNewHistory())
 
@@ -64,5 +64,5 @@ class Operator:
                 continue
             # A rejected state may share all but the last step of the kept one.
             if name in rejected or not checkers.is_ancestor(checkers.parent_of(lineage), held):
-                self.gave_up[process.name] = None
+                self.discarded[process.name] = None
         self._world.lighthouse.ask(KeepState(group))

@@ -8,7 +8,7 @@ C4: when the faults end, all agents follow one leader, with as many voters as th
 C5: no agent is in the cluster of another job.
 C6: of two twins, at most one has accepted a decision that it has not withdrawn.
 
-A forced lead gives C2 up, so the entries that come of each are checked by themselves.
+A forced lead waives C2, so the entries that come of each are checked by themselves.
 """
 
 import dataclasses

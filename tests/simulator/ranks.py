@@ -73,7 +73,7 @@ class RankParty(GroupRank):
             return False
         self._revoke()
         if replica.departure.refusal is not None:
-            self.team.give_up(self)
+            self.team.handle_refusal(self)
             return False
         if self._script_has_ended:
             if replica.have_all_scripts_ended:

@@ -113,7 +113,7 @@ class Team:
             self.to_followers(GroupEnds(detail))
         party.kill()
 
-    def give_up(self, party: RankParty) -> None:
+    def handle_refusal(self, party: RankParty) -> None:
         """The lighthouse turned the group away."""
         refusal = party.replica.departure.refusal
         if refusal is None or refusal.code is not RefusalCode.STUCK:

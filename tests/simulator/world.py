@@ -355,7 +355,7 @@ class World:
         return [p for p in self.processes.values() if p.is_alive]
 
     def _able(self) -> list[Party]:
-        """The living processes, without those that have given up joining."""
+        """The living processes, without those that have stopped trying to join."""
         return [p for p in self.living() if not p.replica.stays_out]
 
     @property

@@ -7,7 +7,7 @@ in which a group ends.
 - A *payload* is the bytes that a member passes to `configure`, to tell the other members.
 - A *vote* is a MIN-reduction of a few integers, by which the members agree on a step.
 - An operation is *stuck* if even a `shutdown()` of its sockets does not wake it, so that it sleeps
-  until its timeout. It is then *given up*: it keeps its tensor, and the member continues without
+  until its timeout. It is then *abandoned*: it keeps its tensor, and the member continues without
   waiting for it.
 """
 

@@ -48,8 +48,8 @@ from everstep.errors import PeerLost
 from everstep.net.interfaces import route_to
 
 # When its sockets are shut down, an operation usually fails within milliseconds. An operation that
-# is still running after this time counts as stuck, and is given up.
-GIVE_UP_AFTER_S = 0.05
+# is still running after this time counts as stuck, and is abandoned.
+ABANDON_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training continues meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
 # Up to this size, a ring is a full mesh.
@@ -272,17 +272,17 @@ class GlooGroup(QuorumGroup[GlooWork]):
             backends.leak_group(self._gloo)
 
     def drain(self, deadline: float) -> bool:
-        """Wait for the pending operations, but at most until GIVE_UP_AFTER_S after the cut."""
+        """Wait for the pending operations, but at most until ABANDON_AFTER_S after the cut."""
         if self._first_cut_at is not None:
-            deadline = min(deadline, self._first_cut_at + GIVE_UP_AFTER_S)
+            deadline = min(deadline, self._first_cut_at + ABANDON_AFTER_S)
         return super().drain(deadline)
 
-    def is_given_up(self) -> bool:
-        """Return whether GIVE_UP_AFTER_S has passed since the cut, so that waits should end."""
+    def is_abandoned(self) -> bool:
+        """Return whether ABANDON_AFTER_S has passed since the cut, so that waits should end."""
         return (
             self.is_condemned
             and self._first_cut_at is not None
-            and time.monotonic() >= self._first_cut_at + GIVE_UP_AFTER_S
+            and time.monotonic() >= self._first_cut_at + ABANDON_AFTER_S
         )
 
     def take_down(self) -> None:
@@ -294,8 +294,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # Cut the group, unless an earlier `cut` has already started the linger timer.
         if self._sockets.linger_timer is None:
             self.cut(is_idle=not self._pending)
-        # Wait for the operations. `self.drain` would give up GIVE_UP_AFTER_S after the cut, so this
-        # calls the base class's method.
+        # Wait for the operations. `self.drain` would time out ABANDON_AFTER_S after the cut, so
+        # this calls the base class's method.
         super().drain(time.monotonic() + TAKE_DOWN_TIMEOUT_S)
         with self._cut_lock:
             linger = self._sockets.linger_timer

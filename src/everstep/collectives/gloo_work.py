@@ -6,7 +6,7 @@ cases (seen in pair.cc of torch 2.13):
 - a send whose bytes Gloo has queued, because the socket was full or had just been reset;
 - a receive whose data has partly arrived.
 
-Such an operation is stuck, and is given up soon after its group is aborted. Its group cannot be
+Such an operation is stuck, and is abandoned soon after its group is aborted. Its group cannot be
 freed meanwhile, and is *parked* instead.
 """
 
@@ -31,7 +31,7 @@ class _Group(Protocol):
 
     def check_connections(self) -> None: ...
 
-    def is_given_up(self) -> bool: ...
+    def is_abandoned(self) -> bool: ...
 
     def failure(self) -> BaseException: ...
 
@@ -43,7 +43,7 @@ class _Group(Protocol):
 
 
 class GlooWork:
-    """An operation of a GlooGroup. It can be given up if Gloo has lost track of it."""
+    """An operation of a GlooGroup. It can be abandoned if Gloo has lost track of it."""
 
     __slots__ = ("_group", "_make_error", "_work")
 
@@ -60,7 +60,7 @@ class GlooWork:
         work = self._work
         if work is not None:
             while not self._wait_for_end(work, WAIT_SLICE):
-                if self._group.is_given_up():
+                if self._group.is_abandoned():
                     raise self._group.failure()
                 meanwhile()
         if self._make_error is not None:

@@ -280,7 +280,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         _log.info("quorum %s: communicator aborted in %.1f ms", quorum_id, took_ms)
 
     def drain(self, deadline: float) -> bool:
-        """Raise LocalProtocolError if an operation is stuck, since a GPU cannot give one up.
+        """Raise LocalProtocolError if an operation is stuck, since a GPU cannot abandon one.
 
         A kernel that never ends blocks the GPU, and with it all of the script's later work.
         """

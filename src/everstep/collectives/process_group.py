@@ -50,7 +50,7 @@ class Work(Protocol):
 
         After an error the tensor's content is undefined. Usually nothing writes to the tensor once
         this has returned or raised. But NCCL needs a while to stop a failed operation, and Gloo may
-        be unable to, which *gives it up*. Then this raises, `is_completed` is False, and the
+        be unable to, which *abandons* it. Then this raises, `is_completed` is False, and the
         backend may still write to the tensor. Use another tensor then.
 
         During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
@@ -90,13 +90,13 @@ class ReconfigurableProcessGroup(ABC):
         member may still be receiving a result over that group. So the previous group stays open
         until `release_previous`, unless it was aborted.
 
-        When this returns, the operations of aborted groups have ended or have been given up (see
+        When this returns, the operations of aborted groups have ended or have been abandoned (see
         `Work.wait`). It raises:
 
         - StepInterrupted if the quorum is aborted before or during the call (see `abort`).
         - PeerLost if the store or a member is gone.
         - LocalProtocolError if the quorum id is not above the previous one, or if an aborted
-          operation can be neither ended nor given up.
+          operation can be neither ended nor abandoned.
         """
 
     def confirm_results(self) -> None:  # noqa: B027

@@ -114,8 +114,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def drain(self, deadline: float) -> bool:
         """Wait until no operation of an aborted group can touch its tensor.
 
-        Return False if some are still running at `deadline`. Those are given up: nobody waits for
-        them any more, and their tensors must not be used again. NCCL cannot give an operation up,
+        Return False if some are still running at `deadline`. Those are abandoned: nobody waits for
+        them any more, and their tensors must not be used again. NCCL cannot abandon an operation,
         and raises LocalProtocolError instead.
         """
         return all(work.wait_until(deadline) for work in tuple(self._pending))

@@ -54,7 +54,7 @@ def stop(args: Namespace) -> None:
 
 @command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
 def restart(args: Namespace) -> None:
-    """Restart a job's workers, or a replica group that hangs or was given up."""
+    """Restart a job's workers, or a replica group that hangs or is no longer restarted."""
     _send_request(args, "restart", group=args.group or "", force=str(int(args.force)))
 
 

@@ -175,7 +175,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     restarts_max: int = 0
     # The group's failed worker wrote to this file on `node`.
     log: str = ""
-    # In RENDEZVOUS_CLOSED: the group was given up, and its agents end with this code.
+    # In RENDEZVOUS_CLOSED: the group is no longer restarted, and its agents end with this code.
     exit_code: int | None = None
     # In GROUP_FAILED: a node is gone, which `node` names if that is known. No agent reports this.
     is_node_lost: bool = False

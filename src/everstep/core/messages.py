@@ -617,7 +617,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     # These members of `current` were asked to leave, and have not left yet.
     leaving: tuple[MemberId, ...] = ()
     # The operator has discarded the members' state, and the new history has not begun yet.
-    gives_up: bool = False
+    is_state_discarded: bool = msgspec.field(default=False, name="gives_up")
     # The groups that may hold training state outside of `current`. The lighthouse's code calls them
     # missed groups, and only the stored field is named `forgotten`. There are three cases:
     # - None: there is no such group.

@@ -132,7 +132,7 @@ class OrderKind(str, enum.Enum):
     KILL = "kill"
     # End the rank that hangs, and treat that as a failure.
     END_HUNG = "end-hung"
-    # Start the workers again, also if the group was given up. This uses up no restart.
+    # Start the workers again, also if the group is no longer restarted. This uses up no restart.
     RESTART = "restart"
     # End the workers, and do not start them again.
     END = "end"
@@ -145,7 +145,7 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
 
     kind: OrderKind
     # The group that the order is for. The order may arrive on another group's link, because an
-    # agent closes the link of a group that it has given up.
+    # agent closes the link of a group that it has stopped restarting.
     group: str
     why: str = ""
     # The time from SIGTERM to SIGKILL. With None, the agent's own timeout applies.

@@ -18,7 +18,7 @@ _LibraryMap: Any = importlib.import_module("datasets.iterable_dataset").MappedEx
 _LOST = "===EVERSTEP LOST==="
 _SHOWN_CHARS_MAX = 100
 
-# This raises unless the job has given the named piece up.
+# This raises unless the job has decided to skip the named piece.
 Fail = Callable[[str, Exception], None]
 
 

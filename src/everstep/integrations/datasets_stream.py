@@ -57,7 +57,7 @@ class Guard:
             self.fail(f"the rest of {name} after {rows} rows" if rows else name, error, file)
 
     def fail(self, piece: str, error: Exception, source: str = "") -> None:
-        """Raise UnreadablePiece, unless the job has given this piece up."""
+        """Raise UnreadablePiece, unless the job has decided to skip this piece."""
         if piece in self._lost_pieces:
             return
         why = why_of(error)[:_TEXT_CHARS_MAX]

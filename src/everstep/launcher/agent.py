@@ -238,7 +238,7 @@ class Agent:
             while self._exit_code is None:
                 event = self._next_event()
                 if self._has_job_yielded:
-                    # The workers get no time to save, since their state is given up.
+                    # The workers get no time to save, since their state is discarded.
                     for workers in self._workers.values():
                         workers.kill_and_wait(self.settings.shutdown_timeout_s)
                     if self._is_drained:

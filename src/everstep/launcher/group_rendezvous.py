@@ -236,8 +236,8 @@ class GroupRendezvous(NodeClient):
     def _wait_for_round(self, restarts: int) -> RoundInfo:
         """Wait for the group's next round, also beyond the join timeout while the job trains.
 
-        The repair of one of the group's nodes may take hours. If the others gave up meanwhile,
-        their scheduler might end the whole job.
+        The repair of one of the group's nodes may take hours. If the others stopped waiting
+        meanwhile, their scheduler might end the whole job.
         """
         while True:
             try:

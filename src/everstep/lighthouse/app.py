@@ -162,8 +162,8 @@ class Lighthouse:
         `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
         """
         self.address = doors()[0]
-        # Under failover, each job's state machine is a Successor. That class gives up on absent
-        # members sooner, since a failover most likely means that a node has died.
+        # Under failover, each job's state machine is a Successor. That class stops waiting for
+        # absent members sooner, since a failover most likely means that a node has died.
         new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
         async with self._exit_stack:
             yield protocol_factory(await self._build_app(state, new_machine, doors))

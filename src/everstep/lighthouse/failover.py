@@ -150,7 +150,7 @@ class FailoverNode:
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
         """Have `on_yield` called if this node's job yields to a twin (core/failover/twins.py).
 
-        The node's workers then hold a state that is given up, under names that the twin uses too.
+        The node's workers then hold a state that is discarded, under names that the twin uses too.
         So the proxy refuses their links until this is called again.
         """
 

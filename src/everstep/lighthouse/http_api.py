@@ -16,7 +16,7 @@ app.py adds these routes to the lighthouse's app. They are called by commands su
     /api/v1/alarms        POST ?job=&ask=: take the notifications that are due, for an agent to send
     /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
-    /api/v1/new-history   POST ?job=: give up the state that the job's members hold
+    /api/v1/new-history   POST ?job=: discard the state that the job's members hold
     /api/v1/rollback      POST ?job=: the same, and have the agents restart all groups for free
     /metrics              the jobs' figures for Prometheus
     /healthz              "ok" to anybody

@@ -241,7 +241,7 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # To drain a missed group is to give it up.
+            # To drain a missed group is to declare it dead.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is removed: the job does not wait for it any more"

@@ -35,7 +35,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     - `admit-node` with `node` lets that node in, although a script has excluded it.
     - `keep` with `group` keeps that group's state, when groups hold states that have diverged.
     - `force-lead` makes the addressed node run the lighthouse, although most voting nodes are gone.
-    - `new-history` gives up the state that the job's members hold.
+    - `new-history` discards the state that the job's members hold.
     - `rollback` does that too, and has the agents restart all groups, which uses up no restart.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,

@@ -243,7 +243,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         try:
             # After the last epoch no step is begun, since the others may have left the job.
             while epoch < count:
-                # If the script has left an epoch by `break`, its other samples are given up.
+                # If the script has left an epoch by `break`, its other samples are skipped.
                 self._skip_to(epoch)
                 engine.iteration_starts(Start(SAMPLER_EPOCHS, epoch, sampler=self._name))
                 # This group may have joined again in that call, in a later epoch.

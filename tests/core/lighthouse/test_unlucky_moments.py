@@ -45,7 +45,7 @@ def test_a_stuck_member_that_moves_on_while_no_other_holder_is_left_is_taken_bac
     assert c.step == 13
 
 
-def test_a_history_is_given_up_though_its_last_holder_was_stuck_before_it_was_killed() -> None:
+def test_a_history_is_abandoned_though_its_last_holder_was_stuck_before_it_was_killed() -> None:
     stage = stuck_c()
     played(
         "wait 7.9\nhold a b\nwait 0.5\nkill a\nkill b\nwait 3\nkill c\nwait 1\nrelease a b", stage

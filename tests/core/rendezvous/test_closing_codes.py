@@ -1,4 +1,4 @@
-"""How the exit code of a group that gives up reaches the group's other nodes."""
+"""How the exit code of a group that is no longer restarted reaches the group's other nodes."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def hello(name):
     return NodeHello(group="", node=spec, is_joining=True)
 
 
-def test_a_group_that_gives_up_closes_its_rendezvous_with_its_exit_code():
+def test_a_group_that_stops_restarting_closes_its_rendezvous_with_its_exit_code():
     machine = agent()
     machine.receive(Joined("", size=2), 0.0)
     actions = machine.receive(WorkerGone(group="", start_number=1, local_rank=0, code=93), 1.0)
@@ -62,7 +62,7 @@ def test_the_lighthouse_tells_the_code_to_the_nodes_that_are_here_and_to_latecom
 @pytest.mark.parametrize(
     ("close", "state"),
     [
-        (CloseRendezvous("given up", exit_code=93), GroupState.FAILED),
+        (CloseRendezvous("no longer restarted", exit_code=93), GroupState.FAILED),
         (CloseRendezvous("all ended with exit code 0"), GroupState.FINISHED),
     ],
 )

@@ -47,7 +47,7 @@ class Starts:
         position = (0, epoch, reached) if steps else ()
         return self.budget.ask(group, FailedStart(ran_s=ran_s, steps=steps, position=position))
 
-    def fail_until_given_up(self, *starts):
+    def fail_until_restarts_stop(self, *starts):
         for start in itertools.islice(itertools.cycle(starts), 1000):
             if isinstance(answer := self.fail(**start), Exhausted):
                 return answer
@@ -71,8 +71,8 @@ def test_while_others_train_a_group_that_cannot_start_waits_longer_each_time_up_
     assert starts.fail(60.0, steps=50, reached=900) == 0.0
 
 
-def test_a_node_never_gives_up_by_itself():
-    assert Starts().fail_until_given_up({"ran_s": 20.0}) is None
+def test_a_node_never_stops_trying_by_itself():
+    assert Starts().fail_until_restarts_stop({"ran_s": 20.0}) is None
 
 
 def test_a_number_of_futile_starts_that_was_given_holds_however_short_they_are():
@@ -101,9 +101,9 @@ def test_a_later_epoch_is_progress_although_the_resumed_job_counts_fewer_steps()
     assert {starts.fail(3600.0, 100, step, epoch) for epoch, step in places} == {0.0}
 
 
-def test_starts_that_end_now_a_little_sooner_and_now_later_are_given_up():
+def test_starts_that_end_now_a_little_sooner_and_now_later_are_no_longer_restarted():
     ends = [{"ran_s": 5.0, "steps": 40, "reached": step} for step in (92, 91)]
-    assert "without passing step 92" in Starts(GIVEN).fail_until_given_up(*ends).why
+    assert "without passing step 92" in Starts(GIVEN).fail_until_restarts_stop(*ends).why
 
 
 @pytest.mark.parametrize("code", [90, 93])

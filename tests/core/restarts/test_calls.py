@@ -98,7 +98,7 @@ def test_one_that_does_not_leave_its_function_in_time_is_late_and_the_others_con
     assert calls.lose(2, 12.0) == _to_all(Begin(1, (0, 1), "bad record", 1), 0, 1)
 
 
-def test_too_few_wait_for_one_to_come_back_and_then_give_up() -> None:
+def test_too_few_wait_for_one_to_come_back_and_then_time_out() -> None:
     calls = _running()
     calls.lose(0, 2.0)
     calls.lose(1, 2.0)

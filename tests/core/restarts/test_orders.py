@@ -37,7 +37,7 @@ def ends(machine, start_number, code=1):
     return machine.receive(gone, 100.0)
 
 
-def test_a_group_that_was_given_up_starts_again_with_its_restarts():
+def test_a_group_that_was_no_longer_restarted_starts_again_with_its_restarts():
     machine = running()
     ends(machine, 1)
     machine.receive(Joined("1", 1), 100.0)

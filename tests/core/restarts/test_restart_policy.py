@@ -202,7 +202,7 @@ def test_quick_failures_are_followed_by_growing_pauses() -> None:
     assert ask(budget, 0.5, 0) == 0.0
 
 
-def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_budget() -> None:
+def test_attempts_that_do_not_pass_the_furthest_step_end_the_restarts_whatever_the_budget() -> None:
     policy = BudgetPolicy(max_restarts=100, no_progress_cycles=3)
     budget = RestartBudget(policy)
     reached = [50, 50, 51, 51, 40]
@@ -213,7 +213,7 @@ def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_b
     assert "3 attempts in a row ended without passing step 51" in answer.why
 
 
-def test_attempts_that_others_ended_before_the_first_step_are_not_given_up_for_that() -> None:
+def test_attempts_that_others_ended_before_the_first_step_are_still_restarted() -> None:
     budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_cycles=3))
     assert all(isinstance(ask(budget, 60.0, 0), float) for _ in range(20))
 

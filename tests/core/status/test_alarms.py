@@ -78,13 +78,13 @@ def test_checkpoints_that_fail_are_told_every_hour_but_not_to_an_agent_that_cann
     assert night.passes(2 * HOUR_S) == []
 
 
-def test_a_group_that_is_given_up_is_told_once_and_the_next_one_when_the_hour_is_over():
+def test_a_group_that_is_no_longer_restarted_is_told_once_and_the_next_one_when_the_hour_is_over():
     night = Night()
     first = [failed("1", night.at)]
-    assert causes(night.passes(600, groups=first)) == [AlarmCause.GIVEN_UP]
+    assert causes(night.passes(600, groups=first)) == [AlarmCause.NO_LONGER_RESTARTED]
     both = [*first, failed("2", night.at)]
     assert night.passes(2900, groups=both) == []
-    assert causes(night.passes(3 * HOUR_S, groups=both)) == [AlarmCause.GIVEN_UP]
+    assert causes(night.passes(3 * HOUR_S, groups=both)) == [AlarmCause.NO_LONGER_RESTARTED]
 
 
 def test_a_job_that_stalls_is_told_after_a_minute_and_then_once_an_hour():

@@ -42,7 +42,7 @@ def registry_of(*groups, one_agent=True):
     return registry
 
 
-def given_up(name):
+def no_longer_restarted(name):
     then = "3 of 3 restarts are used up"
     return died(name), JobEvent(kind=EventKind.GROUP_FAILED, at=98.0, replica_id=name, action=then)
 
@@ -80,12 +80,12 @@ def test_a_job_that_is_well_says_so():
     assert text.endswith("The job is healthy. No action is needed.")
 
 
-def test_a_group_that_is_given_up_gets_the_whole_command_and_a_restart_while_its_agent_lives():
+def test_a_group_that_is_no_longer_restarted_gets_the_whole_command_and_a_restart_while_its_agent_lives():
     for one_agent in (True, False):
         registry = registry_of("0", "1", one_agent=one_agent)
         registry.heard(1, NodeNews(exit_code=93, why="boom"), 0.0)
         text = explanation.of_job(
-            seen(job(member("0"), agents=registry.status(0.0)), *given_up("1")), HERE
+            seen(job(member("0"), agents=registry.status(0.0)), *no_longer_restarted("1")), HERE
         )
         assert f"`everstep run {HERE} train.py --lr 3`" in text
         assert (f"`everstep restart 1 --job night {HERE}`" in text) == one_agent
@@ -155,7 +155,7 @@ def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_
 
 
 @pytest.mark.parametrize("journal", ["whole", "gone", "damaged"])
-def test_a_lighthouse_that_has_just_begun_advises_to_give_nothing_up(journal):
+def test_a_lighthouse_that_has_just_begun_advises_to_discard_nothing(journal):
     def text():
         status = played.status | {"rendezvous": {}, "excluded_nodes": {}}
         return explanation.of_job(seen(status), HERE)

@@ -73,7 +73,7 @@ def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None
     assert tracker.groups["0"].state is GroupState.TRAINING
 
 
-def test_an_agent_that_gives_up_leaves_the_group_failed() -> None:
+def test_an_agent_that_stops_restarting_leaves_the_group_failed() -> None:
     final = JobEvent(
         kind=EventKind.GROUP_FAILED, at=200.5, replica_id="1", action="no restarts (--max-restarts)"
     )

@@ -20,8 +20,10 @@ def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do
 
 def test_why_puts_its_own_way_to_the_lighthouse_into_the_command_and_nowhere_else() -> None:
     then = "its script lacks --lighthouse HOST:PORT"
-    given_up = JobEvent(kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action=then)
-    shown = seen(job(member("0")), died("1"), given_up)
+    no_longer_restarted = JobEvent(
+        kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action=then
+    )
+    shown = seen(job(member("0")), died("1"), no_longer_restarted)
     command = "`everstep run --lighthouse {} --rdzv-id night --replica-group-id 1 SCRIPT`"
     assert shown["groups"][1]["next"].endswith(command.format("HOST:PORT"))
     said = why(shown, "1", target(lighthouse="127.0.0.1:7"))

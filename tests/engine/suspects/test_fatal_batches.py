@@ -55,7 +55,7 @@ def test_a_follower_that_raises_names_its_own_batch():
 def test_the_last_holder_of_the_state_trains_on_without_the_batch(kind):
     (training,) = survivors_of(run_groups(2, cannot_read, kind, on=Processes(may_fail=True)))
     assert training.untrained == BAD_BATCH
-    # The rest of a shard comes only after that batch, so it is given up when nothing else is left.
+    # The rest of a shard comes only after that batch, so it is skipped when nothing else is left.
     assert training.skipped == (BAD_BATCH if "shards" in kind else [])
 
 

@@ -52,7 +52,9 @@ def start_two_groups(spawn, folder, lighthouse, *options):
     return agent
 
 
-def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp_path, lighthouse):
+def test_a_person_is_told_of_a_group_that_is_no_longer_restarted_and_restarts_it(
+    spawn, tmp_path, lighthouse
+):
     with webhook() as hook:
         agent = start_two_groups(spawn, tmp_path, lighthouse, "--notify", hook.url)
         (tmp_path / "break 1").touch()

@@ -154,7 +154,7 @@ def test_a_mistake_that_would_fail_again_ends_the_job_without_restarts(
 
 
 @pytest.mark.soak
-def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_and_a_report_of_it_can_be_had(
+def test_a_group_whose_script_raises_the_same_before_its_first_step_is_no_longer_restarted_and_has_a_report(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     source = script(tmp_path, "open('/no/such/data')")
@@ -442,16 +442,16 @@ import torch
 import everstep as es
 from tests.kit.loop import make_step, wrap
 
-last_restart, is_given_up = sys.argv[1:]
+last_restart, restarts_stopped = sys.argv[1:]
 with es.Manager(min_replicas=1) as manager:
     model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
     while True:
         groups = make_step(model, optimizer, torch.randn(8, 4)).participants
         if os.environ["REPLICA_GROUP_ID"] == "1" and groups == 2:
             if os.environ["TORCHELASTIC_RESTART_COUNT"] == last_restart:
-                open(is_given_up, "w").close()
+                open(restarts_stopped, "w").close()
             os._exit(3)
-        if groups == 1 and os.path.exists(is_given_up):
+        if groups == 1 and os.path.exists(restarts_stopped):
             break
 """
 
@@ -462,7 +462,11 @@ def test_a_group_that_used_up_its_restarts_does_not_spoil_a_training_that_is_com
     spawn: Spawner, tmp_path: Path, restarts: str, code: int
 ) -> None:
     arguments = (*PLAIN, "--replica-groups", "2", "--max-restarts", restarts)
-    command = (script(tmp_path, ONE_GROUP_FINISHES), restarts, str(tmp_path / "given up"))
+    command = (
+        script(tmp_path, ONE_GROUP_FINISHES),
+        restarts,
+        str(tmp_path / "no longer restarted"),
+    )
     agent = start_agent(spawn, tmp_path, *arguments, *command)
     assert agent.wait(2 * START_S) == code, agent.output()
     assert "ERROR group 1: exit code 3" in stderr_of(agent)

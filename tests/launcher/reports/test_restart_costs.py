@@ -89,7 +89,9 @@ def test_a_stop_with_a_directory_is_no_failure(spawn, tmp_path, lighthouse, is_o
 
 
 @pytest.mark.soak
-def test_a_job_that_gives_up_on_a_lost_node_blames_no_healthy_worker(spawn, tmp_path, lighthouse):
+def test_a_job_that_stops_waiting_for_a_lost_node_blames_no_healthy_worker(
+    spawn, tmp_path, lighthouse
+):
     with RestartingJob(spawn, tmp_path, lighthouse, "memory") as job:
         for _ in range(2):
             job.add_node("--nnodes=2", "--rdzv-conf=join_timeout=8")

@@ -165,7 +165,7 @@ sys.exit(3)
 """
 
 
-def test_workers_that_die_at_one_step_again_and_again_are_given_up(
+def test_workers_that_die_at_one_step_again_and_again_are_no_longer_restarted(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     arguments = (*PLAIN, "--max-restarts", "50", "--ft-max-no-progress-cycles", "2")

@@ -13,7 +13,7 @@ from everstep.link.api.notify import NotDelivered, Notification, Sender, deliver
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.webhook import SECRET, webhook
 
-ALARM = Alarm(AlarmCause.GIVEN_UP, "a group is no longer restarted")
+ALARM = Alarm(AlarmCause.NO_LONGER_RESTARTED, "a group is no longer restarted")
 ODD = (
     "ValueError: <!channel> @here ``` $(touch ran) `touch ran`; touch ran {{DATE(x)}} <at>all</at>"
 )

@@ -68,7 +68,7 @@ def test_a_client_that_is_two_releases_away_waits_and_is_told_both_versions(
     assert f"version {PROTOCOL_VERSION}, the client version {other}" in reply.detail
     with serving() as running, Party(running.url, version=other) as party:
         wait_until(lambda: reply.detail in caplog.text)
-        # It would raise the refusal if it had given up.
+        # It would raise the refusal if it had stopped trying.
         assert not party.client.wait_open(0.1)
 
 

@@ -170,7 +170,7 @@ def test_a_handlers_bug_ends_the_link_and_is_handed_on() -> None:
         server.events.expect("closed")
 
 
-def test_a_client_whose_queue_is_full_gives_the_link_up_and_comes_back() -> None:
+def test_a_client_whose_queue_is_full_drops_the_link_and_comes_back() -> None:
     with serving() as server, StuckParty(server.url) as party:
         server.send(Waiting("stop"), server.events.expect("opened").link)
         party.events.expect("open")

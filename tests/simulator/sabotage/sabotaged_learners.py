@@ -60,7 +60,7 @@ class SaysThatNothingCommitted(Replica):
         return msgspec.structs.replace(super().report(), has_dropped=False)
 
 
-class NeverGivesUp(Replica):
+class NeverStopsTrying(Replica):
     @property
     def stays_out(self) -> bool:
         return False

@@ -80,7 +80,7 @@ class RelaysOnlyWhileItFetches(Process):
         super()._has_fetched(quorum)
 
 
-class GivesATreeUp(Replica):
+class AbandonsATree(Replica):
     """It commits a step between an interrupted tree and the next."""
 
     def report(self) -> Report:

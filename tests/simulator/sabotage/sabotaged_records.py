@@ -53,13 +53,13 @@ class _BelievesTheEnd(Strangers):
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
         return (
             self._state.quorums.ended
-            or self._state.quorums.is_state_given_up
+            or self._state.quorums.is_state_discarded
             or super()._is_obsolete(hello, branch)
         )
 
 
 class BelievesTheEnd(SabotagedLighthouse):
-    """G10: a record of a job that had ended, or was given up, ends any later one of that name."""
+    """G10: a record of a job that had ended, or was abandoned, ends any later one of that name."""
 
     strangers_type = _BelievesTheEnd
 

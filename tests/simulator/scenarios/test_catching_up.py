@@ -133,7 +133,7 @@ SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
     "a group that cannot join tries for ever": (
         "STUCK",
         A_RETURN,
-        {"replica_type": sabotaged_learners.NeverGivesUp},
+        {"replica_type": sabotaged_learners.NeverStopsTrying},
     ),
 }
 TROUBLES = {

@@ -204,7 +204,7 @@ class _LeavesLinksOpen(Founding):
 
 
 class LeavesLinksOpen(SabotagedLighthouse):
-    """A member that was given up hears nothing when its history is dropped."""
+    """A member that was declared dead hears nothing when its history is dropped."""
 
     founding_type = _LeavesLinksOpen
 
@@ -212,7 +212,9 @@ class LeavesLinksOpen(SabotagedLighthouse):
 @pytest.mark.parametrize(
     ("lighthouse", "result"), [(LighthouseMachine, "ok"), (LeavesLinksOpen, "STUCK")]
 )
-def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(lighthouse, result):
+def test_a_silent_group_that_the_operator_declared_dead_does_not_wait_without_end(
+    lighthouse, result
+):
     def plot(story):
         story.processes["g0"].stall_link(10.0)
         story.wait(4.0)
@@ -239,13 +241,13 @@ class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):
 @pytest.mark.parametrize(
     ("lighthouse", "result"), [(LighthouseMachine, "ok"), (ForgetsTheStrangerWithTheMember, "I9")]
 )
-def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse, result):
+def test_declaring_a_member_dead_keeps_the_state_of_a_stranger_of_its_name(lighthouse, result):
     outcome = OutageWorld(2157, groups=3, lighthouse_type=lighthouse).run()
     assert result in outcome.result, outcome
 
 
 class WaitsOnAfterTheEnd(Replica):
-    """It notes that its state was given up, but stays in its collective."""
+    """It notes that its state was discarded, but stays in its collective."""
 
     def _on_job_ended(self, message):
         self.departure.refusal = message

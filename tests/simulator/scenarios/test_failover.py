@@ -374,7 +374,7 @@ def test_the_first_node_asks_the_nodes_that_it_remembers_and_founds_nothing():
     assert return_of_the_first_node(remembers=True) == set()
 
 
-def test_a_first_node_without_memory_is_invited_and_gives_its_own_cluster_up():
+def test_a_first_node_without_memory_is_invited_and_abandons_its_own_cluster():
     assert return_of_the_first_node(remembers=False) == {"n0.2"}
     with pytest.raises(Violation, match="C4"):
         return_of_the_first_node(remembers=False, cluster_type=sabotaged.NeverGivesWay)

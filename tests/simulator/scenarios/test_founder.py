@@ -105,7 +105,7 @@ def test_a_history_that_begins_without_the_founder_is_caught(script, sabotage):
         trains(world_whose_founder_dies(0, script, **sabotage))
 
 
-def test_the_operator_may_give_up_the_checkpoint_of_a_founder_that_stays_away():
+def test_the_operator_may_discard_the_checkpoint_of_a_founder_that_stays_away():
     world = world_whose_founder_dies(0, OnlyOneHasACheckpoint, away_s=3600.0)
     assert not trains(world)
     world.lighthouse.ask(StartNewHistory())

@@ -76,8 +76,8 @@ def test_an_interrupted_tree_continues_with_the_same_weights(fault, ranks):
     assert set(steps) == {0}
 
 
-def test_a_member_that_gives_a_tree_up_outdates_what_was_fetched():
-    replica = sabotaged_offers.GivesATreeUp
+def test_a_member_that_abandons_a_tree_outdates_what_was_fetched():
+    replica = sabotaged_offers.AbandonsATree
     assert max(steps_fetched(at("Relayed", "kill", nth=3), replica_type=replica)) > 0
 
 

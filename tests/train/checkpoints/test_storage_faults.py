@@ -294,7 +294,7 @@ def hang_in(faulty):
 
 
 @pytest.mark.soak
-def test_a_save_that_hangs_is_said_to_be_late_and_given_up_and_later_ones_are_written(
+def test_a_save_that_hangs_is_said_to_be_late_and_abandoned_and_later_ones_are_written(
     tmp_path, faulty, hang_in, caplog
 ):
     release = hang_in(1)
@@ -303,7 +303,7 @@ def test_a_save_that_hangs_is_said_to_be_late_and_given_up_and_later_ones_are_wr
     assert "the checkpoint of step 1 is still not finished" in caplog.text
     assert "the checkpoint of step 1 was not written (it timed out after 2 s" in caplog.text
     release()
-    assert saved(tmp_path) == [3, 4], "one that was given up is never completed"
+    assert saved(tmp_path) == [3, 4], "one that was abandoned is never completed"
     assert same(Drifting(tmp_path).run(0), net)
 
 

@@ -1,9 +1,9 @@
-"""A save that was given up is over only when its failure has been recorded."""
+"""A save that was abandoned is over only when its failure has been recorded."""
 
 import queue
 import threading
 
-from everstep.train.checkpoints.storage import GivenUp
+from everstep.train.checkpoints.storage import SaveAbandoned
 from everstep.train.checkpoints.time_limit import Progress, TimedWork
 
 DEADLINE_S = 20.0
@@ -17,7 +17,7 @@ def test_work_that_timed_out_is_not_over_before_the_timeout_is_reported() -> Non
     def stall():
         try:
             progress.pause(DEADLINE_S)
-        except GivenUp:
+        except SaveAbandoned:
             workers.put(threading.current_thread())
 
     def report_after_the_work_has_ended():

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.soak
 
 # A member that is alone sends no buffers, so two groups must stay.
 GROUPS = {"groups": 3, "victims": (2,)}
-GIVEN_UP = "different numbers of forward passes with gradients"
+BROADCASTS_DISABLED = "different numbers of forward passes with gradients"
 
 
 def with_batch_norm():
@@ -39,7 +39,7 @@ def test_the_buffers_are_still_sent_after_a_group_with_an_extra_reduction_stays_
 
     life, _ = with_a_return(script, **GROUPS)
     life.assert_lost_no_step()
-    assert not said(caplog, GIVEN_UP)
+    assert not said(caplog, BROADCASTS_DISABLED)
 
 
 def with_extra_forward_passes(run, counts):
@@ -57,7 +57,7 @@ def test_the_buffers_are_still_sent_after_a_group_has_warmed_up(caplog):
     stayed, _, returned = with_a_return(with_extra_forward_passes, counts, **GROUPS)
     stayed.assert_lost_no_step()
     assert returned.steps[-1] == stayed.steps[-1]
-    assert not said(caplog, GIVEN_UP)
+    assert not said(caplog, BROADCASTS_DISABLED)
 
 
 def test_a_group_that_always_makes_more_forward_passes_joins(caplog):
@@ -65,4 +65,4 @@ def test_a_group_that_always_makes_more_forward_passes_joins(caplog):
     stayed, _, returned = with_a_return(with_extra_forward_passes, counts, **GROUPS)
     stayed.assert_lost_no_step()
     assert returned.steps[-1] == stayed.steps[-1]
-    assert len(said(caplog, GIVEN_UP)) == 1
+    assert len(said(caplog, BROADCASTS_DISABLED)) == 1

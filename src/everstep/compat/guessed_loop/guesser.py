@@ -124,7 +124,7 @@ class Guesser(Listener):
                 if not self._awaits_start:
                     self.iteration_starts.note_forward()
             case Call.REDUCTION:
-                self._give_up_start()
+                self._stop_awaiting_start()
 
     def _at_current_step(self) -> None:
         """This is an iteration start in a loop's condition, as in `while current_step() < 1000`."""
@@ -201,7 +201,7 @@ class Guesser(Listener):
             self._top_of_loop = place
         return self._top_of_loop == place
 
-    def _give_up_start(self) -> None:
+    def _stop_awaiting_start(self) -> None:
         """The script is about to reduce or vote, so an iteration start that is awaited has not come.
 
         A group that has waited to send its state begins the step now, since the other members need

@@ -1,4 +1,4 @@
-"""Decides whether a failure is the batch's or the machine's, and when the job gives up.
+"""Decides whether a failure is the batch's or the machine's, and when the job fails.
 
 Every rank has a SuspectBatches. All hear the same reports, and joiners fetch it with the job's
 state, so it is the same everywhere. The lighthouse has no part in this.
@@ -68,7 +68,7 @@ class Resolution:
     # Why the latest attempt has aborted, or "" if nothing was wrong with it.
     abort: str = ""
     skips: list[Skip] = dataclasses.field(default_factory=list)
-    # What is postponed or given up, of the streams' data that cannot be read.
+    # What is postponed or skipped, of the streams' data that cannot be read.
     unreadable: list[Unreadable] = dataclasses.field(default_factory=list)
     # All samples that nobody may draw for now. Those of earlier resolutions that are missing here
     # return.
@@ -81,7 +81,7 @@ class Resolution:
     stop: str = ""
 
     @property
-    def given_up(self) -> list[Unreadable]:
+    def skipped_unreadable(self) -> list[Unreadable]:
         return [it for it in self.unreadable if it.remedy is not Remedy.POSTPONE]
 
 
@@ -293,7 +293,7 @@ class SuspectBatches(msgspec.Struct):
             )
 
     def _count_skips(self, resolution: Resolution, max_skips: int) -> None:
-        if not (resolution.skips or resolution.given_up) or resolution.stop:
+        if not (resolution.skips or resolution.skipped_unreadable) or resolution.stop:
             return
         if self.skips < max_skips:
             self.skips += 1

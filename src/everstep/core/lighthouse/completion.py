@@ -148,7 +148,7 @@ class Completion:
         is_at_end = awaits_decision or report.is_rerun or report.loop_ended_at is not None
         _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
-            self._registry.given_up.pop(report.group, None)
+            self._registry.no_longer_restarted.pop(report.group, None)
         if report.ending is Ending.NEVER_JOINED and not report.is_busy:
             self._never_joined.setdefault(link, now)
         else:
@@ -274,7 +274,8 @@ class Completion:
         return Ending.FINISHED in endings or self._founding.is_state_gone
 
     def _decide_code_after_loop(self, now: float) -> list[Effect]:
-        # A node that has given up or was drained has left, and its last report still counts.
+        # A node that has stopped restarting or was drained has left, and its last report still
+        # counts.
         reports = [*(self._reports | self._after_training).values()]
         # The step of a group that has failed earlier may be one of another history.
         at_end = [it for it in reports if it.is_after_training or it.is_rerun] or reports
@@ -302,9 +303,9 @@ class Completion:
         reports = self._reports.values()
         needs_group_zero = any(report.needs_group_zero for report in reports)
         needed = [*mains, *[GROUP_ZERO] * needs_group_zero]
-        if given_up := next(filter(None, map(self._registry.given_up.get, needed)), None):
-            why = f"{_UNFINISHED}: {given_up.cause}; {given_up.then}"
-            return self._fail(self._clock.after_first_failure(JobFailure(why, given_up.exit_code)))
+        if failed := next(filter(None, map(self._registry.no_longer_restarted.get, needed)), None):
+            why = f"{_UNFINISHED}: {failed.cause}; {failed.then}"
+            return self._fail(self._clock.after_first_failure(JobFailure(why, failed.exit_code)))
         if not all(report.may_rerun for report in reports):
             return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
         # Each node of a group keeps its own ranks' part.

@@ -59,7 +59,7 @@ class Drains:
             out += self._drain(member, now, successor_wait_s=0.0)
         return out
 
-    def give_up_group(self, group: str, now: float) -> list[Effect]:
+    def declare_group_dead(self, group: str, now: float) -> list[Effect]:
         """Take an absent group for dead, so that the job no longer waits for its state."""
         state = self._state
         if not state.quorums.known_as(group):

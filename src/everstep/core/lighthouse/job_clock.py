@@ -207,12 +207,12 @@ class JobClock:
         if self._of_main.repeats_mistake:
             reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
             return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)
-        has_failures = bool(self._failures or self._registry.given_up)
+        has_failures = bool(self._failures or self._registry.no_longer_restarted)
         if not has_failures or self._state.can_train():
             return None
         if self._stalled_since is None:
             self._stalled_since = now
-        return self._check_given_up() or self._check_failing(now)
+        return self._check_no_longer_restarted() or self._check_failing(now)
 
     def check_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
         """Count a rerun of the code after the loop, which the main rank has not finished."""
@@ -253,13 +253,13 @@ class JobClock:
         )
         return JobFailure(why, CODE_FAILED, culprit)
 
-    def _check_given_up(self) -> JobFailure | None:
+    def _check_no_longer_restarted(self) -> JobFailure | None:
         """End a job whose start needs a group that is no longer restarted (rule G16)."""
-        given_up = self._registry.given_up
-        needed = self._needed_to_begin(given_up) if given_up else []
+        no_longer_restarted = self._registry.no_longer_restarted
+        needed = self._needed_to_begin(no_longer_restarted) if no_longer_restarted else []
         if not needed or self._state.has_holder():
             return None
-        failed = given_up[needed[0]]
+        failed = no_longer_restarted[needed[0]]
         why = f"the job cannot start without group {failed.group}: {failed.cause}; {failed.then}"
         return JobFailure(why, failed.exit_code)
 

@@ -101,17 +101,17 @@ class LinkMessage(msgspec.Struct, frozen=True):
 
 
 class StartNewHistory(msgspec.Struct, frozen=True):
-    """The operator gives up the state that the job has in memory."""
+    """The operator discards the state that the job has in memory."""
 
 
 class DrainGroup(msgspec.Struct, frozen=True):
     """The operator wants this group to leave at a step boundary.
 
-    If the group is missed, it is given up as dead instead.
+    If the group is missed, it is declared dead instead.
     """
 
     replica_id: str
-    # The whole job is to stop. A missed group is then not given up, because that would let the
+    # The whole job is to stop. A missed group is then not declared dead, because that would let the
     # other groups begin a new history.
     is_stop: bool = False
 
@@ -179,8 +179,8 @@ class LighthouseMachine:
         self._recoveries = RecoveryTracker()
         self._ledgers = GroupLedgers()
         # When the job waits for a missing group, the lighthouse tells people why, and adds *advice*
-        # on how to give that group up (operator_advice.py). Just after the lighthouse's start the
-        # group may still connect, so the advice is withheld until this time.
+        # on how to declare that group dead (operator_advice.py). Just after the lighthouse's start
+        # the group may still connect, so the advice is withheld until this time.
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
@@ -248,11 +248,11 @@ class LighthouseMachine:
                 out += self._on_timeout(finding, now)
         round_ = self._state.suspicions.round
         if round_ is not None and now >= round_.deadline:
-            out += self._rounds.give_up_waiting(now)
+            out += self._rounds.time_out_round(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
-            # From now on people may be advised how to give up a missing group. Those who were told
-            # earlier why the job waits are told again, with that advice. In an open round
+            # From now on people may be advised how to declare a missing group dead. Those who were
+            # told earlier why the job waits are told again, with that advice. In an open round
             # `try_grant` tells them. In a job without a quorum, `try_found` below does.
             were_told_without_advice = self._is_advice_withheld
             if were_told_without_advice:
@@ -590,7 +590,7 @@ class LighthouseMachine:
 
     def _on_start_new_history(self) -> list[Effect]:
         former_members = list(self._state.quorums.known_members)
-        self._strangers.give_all_up()
+        self._strangers.discard_all()
         self._clock.begin_anew()
         out = self._founding.start_new_history()
         # That call has made joiners of the connected members that hold no training state. The
@@ -605,7 +605,7 @@ class LighthouseMachine:
         if request.is_stop:
             return self._drains.stop_group(group, now)
         if self.is_missed(group, now):
-            return self._drains.give_up_group(group, now)
+            return self._drains.declare_group_dead(group, now)
         return self._drains.drain_group(group, now)
 
     def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:

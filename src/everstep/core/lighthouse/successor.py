@@ -1,6 +1,7 @@
 """The lighthouse's state machine under failover, where an agent takes over from a dead lighthouse.
 
-It gives up on absent members sooner than the plain LighthouseMachine (rule V8 of docs/internals/protocol.md).
+It stops waiting for absent members sooner than the plain LighthouseMachine (rule V8 of
+docs/internals/protocol.md).
 
 A plain lighthouse that restarts waits long for the members in its journal, since it cannot know
 when they will reconnect. With failover, every living agent connects at once. A long wait would also

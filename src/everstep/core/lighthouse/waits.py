@@ -30,7 +30,7 @@ def waits(
     def advice_for_operator(missed_group: str) -> str:
         if has_just_begun:
             return operator_advice.NOTHING_YET
-        return operator_advice.how_to_give_up(state, missed_group, now)
+        return operator_advice.how_to_declare_dead(state, missed_group, now)
 
     return {
         "has_just_begun": has_just_begun,

@@ -79,7 +79,7 @@ class Transition(NamedTuple):
 
 _RUNS = Transition(Phase.RUNNING)
 _ARRIVES = Transition(Phase.RUNNING, (Action.RESTORE, Action.DROP_COPY))
-_GIVES_UP = Transition(Phase.RUNNING, (Action.DROP_COPY,))
+_ABANDONS_POSITION = Transition(Phase.RUNNING, (Action.DROP_COPY,))
 _LOSES_STATE = Transition(Phase.LEFT_OUT, (Action.DROP_COPY,))
 _REPLAYS = Transition(Phase.REPLAYING, (Action.RESTORE, Action.REWIND))
 
@@ -124,19 +124,19 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
     Phase.SEEKING: {
         Event.AT_START_OF_REPLAY: _REPLAYS,
         Event.ARRIVED: _ARRIVES,
-        Event.OFF_COURSE: _GIVES_UP,
+        Event.OFF_COURSE: _ABANDONS_POSITION,
         Event.LEFT_OUT: _LOSES_STATE,
     },
     Phase.SEEKING_ALONE: {
         Event.BEHIND_CHECKPOINT: Transition(Phase.SEEKING),
         Event.AT_START_OF_REPLAY: _REPLAYS,
         Event.ARRIVED: _ARRIVES,
-        Event.OFF_COURSE: _GIVES_UP,
+        Event.OFF_COURSE: _ABANDONS_POSITION,
     },
     Phase.REPLAYING: {
         Event.PASSED_BY: Transition(Phase.RUNNING, (*_ARRIVES.actions, Action.WARN)),
         Event.ARRIVED: _ARRIVES,
-        Event.OFF_COURSE: _GIVES_UP,
+        Event.OFF_COURSE: _ABANDONS_POSITION,
         Event.LEFT_OUT: _LOSES_STATE,
     },
 }

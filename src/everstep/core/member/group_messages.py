@@ -166,7 +166,7 @@ class AllLeft(msgspec.Struct, frozen=True, array_like=True, tag="all-left"):
 
 
 class GroupEnds(msgspec.Struct, frozen=True, array_like=True, tag="group-ends"):
-    """This process must end, because another rank has died or the leader gives up."""
+    """This process must end, because another rank has died or the leader has failed."""
 
     detail: str
 

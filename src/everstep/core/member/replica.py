@@ -279,7 +279,7 @@ class Replica(ReplicaState):
             return []
         # A member without state first leaves any quorum that it is in. If it stayed, it could
         # receive the state just after its Hello has reported none.
-        out: list[Effect] = [] if self.holds_state else self._give_up_place()
+        out: list[Effect] = [] if self.holds_state else self._release_place()
         if self.departure.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it held no state")
         out += self._link.send(self.hello())
@@ -386,7 +386,7 @@ class Replica(ReplicaState):
             out.append(replica_log.round_opened(message))
         self.round = message.round
         if not self.holds_state:
-            out += self._give_up_place()
+            out += self._release_place()
         else:
             self.is_frozen = True
             if self.quorum is not None and self.config.proactive_recovery:
@@ -558,7 +558,7 @@ class Replica(ReplicaState):
         return []
 
     def _on_job_ended(self, message: Refused) -> list[Effect]:
-        """End this member, since the job has ended or was given up.
+        """End this member, since the job has ended or was abandoned.
 
         The training thread may be waiting in a collective for a member that ends too. No Notice
         would end that wait, so this method aborts the collectives.
@@ -589,7 +589,7 @@ class Replica(ReplicaState):
         return out + self._link.send(self.hello())
 
     def _drop_state(self) -> None:
-        """Give up the state, which no longer counts. The member will fetch the others' state."""
+        """Discard the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
             # In a group of several ranks, a slower rank may not have handed all counted units to
             # its script yet. It must still do so, and needs the count (`ReplicaState.given_in`).
@@ -623,7 +623,7 @@ class Replica(ReplicaState):
         if self.is_learner and self._is_below_minimum(self.quorum):
             # Too few full members are left to commit a step. So this learner drops out,
             # and joins again without catching up (P1).
-            # A group that drops out too often gives up joining (learners.py). Only the reason
+            # A group that drops out too often stops trying to join (learners.py). Only the reason
             # LATE is exempt from that limit. So the member gives that reason, although it is not
             # late.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
@@ -909,7 +909,7 @@ class Replica(ReplicaState):
             *self._link.send(Failed(self.quorum.id, detail=detail, drops_out=True)),
         ]
 
-    def _give_up_place(self) -> list[Effect]:
+    def _release_place(self) -> list[Effect]:
         """Leave the quorum, before telling the lighthouse that this member has no state.
 
         A member that stayed in the quorum could receive the state a moment later. The lighthouse

@@ -212,7 +212,7 @@ class ReplicaState:
 
     @property
     def stays_out(self) -> bool:
-        """Whether this group has given up joining."""
+        """Whether this group has stopped trying to join."""
         return bool(self.joining.drop_outs.stays_out_for)
 
     @property

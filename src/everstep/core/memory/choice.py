@@ -116,9 +116,9 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     history: StageHistory = StageHistory()
     repeats: Repeats = Repeats()
     # The checkpoints of the script's other training stages are rejected too, except for those with
-    # a directory. Each of those decides for itself, given `why_giving_up`.
+    # a directory. Each of those decides for itself, given `why_rejected`.
     rejects_all: bool = False
-    why_giving_up: str = ""
+    why_rejected: str = msgspec.field(default="", name="why_giving_up")
     # The checkpoints in the directory are rejected only once the loop's start shows that the script
     # has resumed by itself. Otherwise the attempt fails, and the next one uses the directory again.
     needs_own_resume: bool = False
@@ -177,9 +177,9 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         return _rejecting(choice, DISCARDED)
     if attempt.is_failure_counted and attempt.repeats.count >= attempt.repeats.limit:
         choice = replace(
-            choice, why_giving_up=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
+            choice, why_rejected=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
         )
-    if why := max(choice.why_giving_up, *(node.why_giving_up for node in holdings)):
+    if why := max(choice.why_rejected, *(node.why_rejected for node in holdings)):
         if not situation.directory:
             return _rejecting(choice, why, in_all_stages=True)
         if may_have_resumed:

@@ -159,4 +159,4 @@ class Holdings(msgspec.Struct, frozen=True, kw_only=True):
     # The current attempt has begun a training of this name already.
     is_in_use: bool = False
     # This is from the choice of the attempt's first stage.
-    why_giving_up: str = ""
+    why_rejected: str = msgspec.field(default="", name="why_giving_up")

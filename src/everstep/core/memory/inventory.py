@@ -117,7 +117,7 @@ class Inventory:
             attempt=self._attempt,
             reached=reached,
             is_in_use=stage.is_in_use,
-            why_giving_up=first_choice.why_giving_up if first_choice else "",
+            why_rejected=first_choice.why_rejected if first_choice else "",
         )
 
     def apply(self, name: str, update: Update) -> None:

@@ -452,7 +452,7 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     step: int = 0
     # The job has this many groups, or 0 if the agent does not know.
     groups: int = 0
-    # If the group is given up, its nodes exit with this code.
+    # If the group is no longer restarted, its nodes exit with this code.
     exit_code: int = 0
     # This is None if the node's options replace the job's clock, or the agent is older than 0.6.
     attempt: FailedAttempt | None = None
@@ -589,7 +589,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
 class Seated(msgspec.Struct, frozen=True, tag="seated"):
     """The lighthouse answers a SeatWish: it assigns the node a group, or denies it its old one.
 
-    A node that was given up for dead may get another assignment than it had.
+    A node that was declared dead may get another assignment than it had.
     """
 
     # This is None if the group in the wish is taken. The node then waits for a free group.

@@ -114,7 +114,7 @@ class Rounds:
             self._round.ranks.setdefault(node_id, rank)
 
     def form(self, now: float) -> list[Effect]:
-        """Choose the nodes of the next round if enough are here, or give up if too few came."""
+        """Choose the nodes of the next round if enough are here, or time out if too few came."""
         if self._round.stage is not Stage.FORMING:
             return []
         if not self._roster.nodes:
@@ -132,7 +132,7 @@ class Rounds:
         return self.barrier.next_deadline() if self._round.stage is Stage.FORMING else None
 
     def fails_in_s(self, now: float) -> float | None:
-        """Return when the waiting nodes give up for lack of others, or None if they are enough."""
+        """Return when the waiting nodes time out for lack of others, or None if they are enough."""
         deadline = self.next_forming_deadline()
         if deadline is None or self.barrier.last_call_ends_at is not None:
             return None

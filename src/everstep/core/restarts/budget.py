@@ -36,8 +36,8 @@ class BudgetPolicy:
     quick_s: float = 10.0
     # A start that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
-    # If the user gives this number, it replaces the job's clock: a group is given up after so many
-    # starts in a row without progress, and with 0 never.
+    # If the user gives this number, it replaces the job's clock: a group is no longer restarted
+    # after so many starts in a row without progress, and with 0 never.
     no_progress_cycles: int | None = None
     # The job's clock ends a job that has been stalled for this long. None sets no limit.
     no_progress_s: float | None = 1800.0

@@ -159,7 +159,7 @@ class Calls:
         return late
 
     def tick(self, now: float) -> list[Send]:
-        """Give up if the ranks that a call needs have not come in time."""
+        """Time out if the ranks that a call needs have not come in time."""
         if self._join_deadline is None or now < self._join_deadline:
             return []
         self._join_deadline = None

@@ -29,8 +29,8 @@ The lighthouse ends a job that gets nowhere (core/lighthouse/job_clock.py). And 
 group whose workers have exited with 0, or have failed after their loop, is done or starts again.
 Until then the group is WAITING (after_loop_state.py).
 
-A node that gives up a group closes the group's rendezvous with an exit code. The group's other
-nodes then end with the same code.
+A node that stops restarting a group closes the group's rendezvous with an exit code. The group's
+other nodes then end with the same code.
 """
 
 from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, FailedAttempt, NodeHealth
@@ -364,10 +364,12 @@ class RestartMachine:
         is_decisive = after_loop.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
         if gone.note.is_refused_at_start and is_decisive:
             attempt = FailedAttempt(is_refused_at_start=True)
-            return self._give_up(group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt)
+            return self._stop_restarting(
+                group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt
+            )
         if gone.code in NO_RESTART_CODES and is_decisive:
             assert gone.code is not None
-            return self._give_up(group, gone.code, why, "it asked not to be restarted", now)
+            return self._stop_restarting(group, gone.code, why, "it asked not to be restarted", now)
         if is_after_loop:
             after_loop.is_held = True
             return self._ask_budget(group, why, gone, now)
@@ -381,7 +383,7 @@ class RestartMachine:
             allows_restarts = self._config.budget.allows_restarts
             then = "no restart: it would fail again" if allows_restarts else "no restart"
             code = CODE_DO_NOT_RESTART if allows_restarts else CODE_FAILED
-            return self._give_up(group, code, why, then, now)
+            return self._stop_restarting(group, code, why, then, now)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
             is_reported_already = group.failures > 1
@@ -394,7 +396,9 @@ class RestartMachine:
             ]
         if is_after_training(gone) and group.name and not after_loop.lighthouse_decides:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
-            return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
+            return self._stop_restarting(
+                group, CODE_FAILED, why, "no restart: the training is over", now
+            )
         return self._ask_budget(group, why, gone, now)
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
@@ -552,23 +556,25 @@ class RestartMachine:
             group.set_kill_deadline(request.within_s, self._config, now)
         return actions
 
-    # ---- starting again, and giving up
+    # ---- starting again, or ending the group
 
     def _ask_budget(
         self, group: GroupState, why: str, gone: WorkerGone, now: float
     ) -> list[RestartAction]:
-        """Restart the workers after a failure if the budget allows it, and give up otherwise."""
+        """Restart the workers after a failure if the budget allows it, or end the group."""
         if group.is_closed:
-            return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
+            return self._stop_restarting(group, CODE_FAILED, why, "its rendezvous is closed", now)
         if group.is_job_stopped:
-            return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
+            return self._stop_restarting(
+                group, CODE_FAILED, why, "no restart: the job is stopped", now
+            )
         if now < group.excused_until or any(note.waits_for_epoch for note in gone.notes):
             return self._restart_for_free(group, why, now)
         start = describe_start(group, gone, now)
         attempt = attempt_for_clock(start, gone, self._config.budget)
         answer = self._budget.ask(group.name, start)
         if isinstance(answer, Exhausted):
-            return self._give_up(group, answer.code, why, answer.why, now, attempt)
+            return self._stop_restarting(group, answer.code, why, answer.why, now, attempt)
         return self._restart_after_failure(group, why, pause_s=answer, now=now, attempt=attempt)
 
     def _restart_after_failure(
@@ -632,7 +638,7 @@ class RestartMachine:
         group.stage = GroupStage.JOINING
         return [JoinNext(group.name, self._budget.restarts(group.name))]
 
-    def _give_up(
+    def _stop_restarting(
         self,
         group: GroupState,
         code: int,

@@ -58,7 +58,7 @@ Summary = Mapping[str, Any]
 class AlarmCause(str, enum.Enum):
     """What a notification is about."""
 
-    GIVEN_UP = "group-given-up"
+    NO_LONGER_RESTARTED = "group-given-up"
     KEEPS_FAILING = "group-keeps-failing"
     NODE_LOST = "node-lost"
     NO_SPARE = "no-spare-left"
@@ -240,15 +240,15 @@ class Alarms:
             end_of_this_run = _Occurrence(AlarmCause.ENDED, summary["started_at"] or 0.0)
             return [(Alarm(AlarmCause.ENDED, f"the job {verb}"), [end_of_this_run])]
         raised = []
-        if given_up := _given_up_groups(summary):
+        if no_longer_restarted := _groups_no_longer_restarted(summary):
             title = (
                 "a group is no longer restarted"
-                if len(given_up) == 1
+                if len(no_longer_restarted) == 1
                 else "groups are no longer restarted"
             )
-            raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
+            raised.append((Alarm(AlarmCause.NO_LONGER_RESTARTED, title), no_longer_restarted))
         if stranded := _groups_that_cannot_rejoin(summary):
-            alarm = Alarm(AlarmCause.GIVEN_UP, "a group cannot rejoin in the last epoch")
+            alarm = Alarm(AlarmCause.NO_LONGER_RESTARTED, "a group cannot rejoin in the last epoch")
             raised.append((alarm, stranded))
         if ask.knows_failing_groups and (failing := _failing_groups(summary)):
             title = "a group keeps failing" if len(failing) == 1 else "groups keep failing"
@@ -332,16 +332,16 @@ class Alarms:
         return ""
 
 
-def _given_up_groups(summary: Summary) -> list[_Occurrence]:
+def _groups_no_longer_restarted(summary: Summary) -> list[_Occurrence]:
     """Return the failures of the groups that will not come back by themselves.
 
-    Either the group's agent has given it up, or nobody has restarted it for STALL_S.
+    Either the group's agent has stopped restarting it, or nobody has restarted it for STALL_S.
     """
     # If no group is left, the job stalls or ends, which raises another alarm.
     if summary["state"] not in STEPPING_STATES:
         return []
     return [
-        _Occurrence(AlarmCause.GIVEN_UP, row["failed_at"], row["name"])
+        _Occurrence(AlarmCause.NO_LONGER_RESTARTED, row["failed_at"], row["name"])
         for row in summary["groups"]
         if row["state"] == GroupState.FAILED
         and (row["is_given_up"] or summary["at"] >= row["since"] + STALL_S)
@@ -350,7 +350,7 @@ def _given_up_groups(summary: Summary) -> list[_Occurrence]:
 
 def _groups_that_cannot_rejoin(summary: Summary) -> list[_Occurrence]:
     return [
-        _Occurrence(AlarmCause.GIVEN_UP, row["since"], row["name"])
+        _Occurrence(AlarmCause.NO_LONGER_RESTARTED, row["since"], row["name"])
         for row in summary["groups"]
         if row.get("cannot_rejoin")
     ]

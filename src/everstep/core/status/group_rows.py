@@ -106,6 +106,7 @@ def _default_row(
         "has_last_words": bool(record.last_words),
         "has_agent": _has_agent(record, job),
         "can_restart": bool(report.get("can_restart")),
+        # This key says that the group is no longer restarted.
         "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
         "cannot_rejoin": member is not None and bool(member.get("cannot_rejoin")),
         "why": _why(record, job),
@@ -202,17 +203,18 @@ def _why(record: GroupRecord, job: Job) -> str:
 
 
 def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
-    """Return advice on how to start a failed group, if it is given up or its agent is gone."""
+    """Return advice on how to start a failed group that no agent will restart."""
     report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
     if record.name == WORLD and not _has_agent(record, job):
         return (how_to_start_again(report.get("node_command", "")),)
-    # `agent_action` is the agent's text about what it does after the failure: it either restarts
-    # the group or gives it up. The text is "" until the agent has decided.
+    # `agent_action` is the agent's text about what it does after the failure: whether or not it
+    # restarts the group. The text is "" until the agent has decided.
     if record.agent_action:
-        # A group that is restarted has the state RESTARTING. This one is FAILED, so it is given up.
-        return _how_to_start_given_up(record, job_id, report)
+        # A group that is restarted has the state RESTARTING. This one is FAILED, so it is no longer
+        # restarted.
+        return _how_to_restart_manually(record, job_id, report)
     if _has_agent(record, job):
         # The agent may still restart the group.
         return None
@@ -223,8 +225,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     return advice(gone, " on its node or on another: `", report["command"], "`")
 
 
-def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Row) -> Advice:
-    """Return advice on how to start a group that its agent has given up. It reads like this:
+def _how_to_restart_manually(record: GroupRecord, job_id: str, report: Row) -> Advice:
+    """Return advice on how to start a group that is no longer restarted. It reads like this:
 
     `everstep run` does not start it again (REASON). Fix the cause. Then run `everstep restart ...`.
     Or, at least a minute after the failure, run this on its node or on another: `everstep run ...`

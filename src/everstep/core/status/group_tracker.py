@@ -467,7 +467,7 @@ class GroupTracker:
         record = self.groups.get(event.group)
         ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_closing:
-            # The event has an exit code only if the group was given up.
+            # The event has an exit code only if the group is no longer restarted.
             state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
 

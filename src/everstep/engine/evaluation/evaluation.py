@@ -99,7 +99,7 @@ class Evaluation:
         - `name` is unique to this evaluation, and the same on all members.
         - `settle` makes this member enter the new quorum after a failure.
         - `group_peers_with_copies` connects the ranks of this group, if each holds the whole model.
-        - `times_dropped_out` counts the earlier evaluations that this process gave up as a
+        - `times_dropped_out` counts the earlier evaluations that this process abandoned as a
           learner, because the others did not begin in time.
         """
         self.times_dropped_out = times_dropped_out

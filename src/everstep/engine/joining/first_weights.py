@@ -196,8 +196,8 @@ class FirstWeights:
         fetch.start()
         try:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
-                # Give up if the lighthouse no longer names this donor. If it does not answer at
-                # all, the fetch continues.
+                # Abandon the fetch if the lighthouse no longer names this donor. If it does not
+                # answer at all, the fetch continues.
                 if self._ask_for_donor(current=donor) != donor:
                     break
         finally:

@@ -14,7 +14,7 @@ from everstep.recovery.pieces import Pieces
 # chunk, but less than this fraction of what the one before it fetched. After the last sweep, the
 # members wait while the joiner fetches what still differs (state_check.py).
 SWEEP_SHRINK_FACTOR = 0.75
-# A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
+# A sweep is abandoned if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
 
 

@@ -184,7 +184,8 @@ class GroupPeers:
         """Raise if the group has failed, or if it leaves the job and a group peer has ended."""
         self._own_rank.check()
         # Leaving the job is not enough. The scripts may still evaluate after their last step,
-        # and a rank that gave up here would leave the others waiting in their next collective.
+        # and a rank that stopped waiting here would leave the others waiting in their next
+        # collective.
         if self._own_rank.leaves_without_group_peer():
             raise GroupDrained
 

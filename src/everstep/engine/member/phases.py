@@ -35,7 +35,7 @@ class Phases:
     def __init__(self) -> None:
         self._open_section = NO_SECTION
         # With `has_own_timeout`, the monitor times neither the section nor the script around it.
-        # The lighthouse finds a group that keeps the others waiting, and a fetch gives up a donor
+        # The lighthouse finds a group that keeps the others waiting, and a fetch drops a donor
         # that sends nothing.
         for name in (WAITING, REDUCTION, VOTE):
             here.describe(name, waits=True, has_own_timeout=True)

@@ -37,7 +37,7 @@ class RankExchange:
     In general, gathering on the way into a quorum can deadlock (group_peers.py): rank 0 could wait
     here for rank 1, while rank 1 waits for rank 0 to enter the quorum. But it is safe while the job
     resumes from a checkpoint, since no rank enters the quorum before all ranks have read their
-    checkpoint. If the group is evicted meanwhile, a rank that waits here gives up.
+    checkpoint. If the group is evicted meanwhile, a rank that waits here stops waiting.
     """
 
     def __init__(self, runtime: MemberRuntime) -> None:
@@ -61,7 +61,7 @@ class RankExchange:
         has_warned = False
 
         def check_wait() -> None:
-            """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
+            """Raise or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_warned
             with runtime.changed:
                 if runtime.replica.departure.has_left:

@@ -27,7 +27,7 @@ _HOW_TO_KEEP_SCRIPTS_ALIKE = (
 )
 
 
-def agree_to_give_up_optional(
+def agree_to_disable_optional(
     runtime: MemberRuntime,
     catch_up_hooks: NoLearners,
     quorum: Quorum,

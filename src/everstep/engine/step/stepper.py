@@ -51,7 +51,7 @@ from everstep.engine.reductions.header import Contribution, Contributions, StepH
 from everstep.engine.reductions.reduction_log import Reduction, ReductionLog
 from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.reductions.weight_changes import ChangeReduction
-from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
+from everstep.engine.step.differing_scripts import agree_to_disable_optional, blame_odd_script
 from everstep.engine.step.no_learners import NoLearners
 from everstep.engine.step.skipped_batches import SkippedBatches
 from everstep.engine.step.unequal_digests import UnequalDigests
@@ -510,11 +510,11 @@ class Stepper:
             with self._runtime.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # The members have issued different operations. Turning optional reductions off
-                    # may solve that, and `_give_up_optional` raises StepInterrupted if it does so.
+                    # may solve that, and `_disable_optional` raises StepInterrupted if it does so.
                     # Only groups of one rank try this, since several ranks could learn of the
                     # mismatch at different times.
                     if self._runtime.group_size == 1:
-                        self._give_up_optional(quorum)
+                        self._disable_optional(quorum)
                     # The mismatch remains, so find the group whose script differs from the others.
                     blame_odd_script(
                         self._runtime,
@@ -526,7 +526,7 @@ class Stepper:
                     )
                 raise
 
-    def _give_up_optional(self, quorum: Quorum) -> None:
+    def _disable_optional(self, quorum: Quorum) -> None:
         """Turn optional reductions off if they are why the members' operations differ.
 
         For example, one member makes an extra forward pass. That member broadcasts its buffers,
@@ -538,7 +538,7 @@ class Stepper:
         """
         # This member's operation in the mismatch is either optional, or required by the step.
         is_own_operation_required = not self._reduction_log.awaits_optional
-        if not agree_to_give_up_optional(
+        if not agree_to_disable_optional(
             self._runtime,
             self.catch_up_hooks,
             quorum,

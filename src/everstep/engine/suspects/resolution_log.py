@@ -37,7 +37,9 @@ class ResolutionLog:
                 f"skipped at step {step}: {self._describe(it.samples)}, which {it.why}"
                 for it in resolution.skips
             ]
-            skipped += [f"skipped at step {step}: {self._loss(it)}" for it in resolution.given_up]
+            skipped += [
+                f"skipped at step {step}: {self._loss(it)}" for it in resolution.skipped_unreadable
+            ]
             self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
             lines += skipped
             postponed = [it for it in resolution.unreadable if it.remedy is Remedy.POSTPONE]
@@ -67,7 +69,7 @@ class ResolutionLog:
             f". The batch: {self._describe(it.samples)}, which {it.why}"
             for it in resolution.skips[:1]
         ]
-        named += [f". The data: {self._loss(it)}" for it in resolution.given_up[:1]]
+        named += [f". The data: {self._loss(it)}" for it in resolution.skipped_unreadable[:1]]
         return f"the job cannot complete step {step}: {resolution.stop}{''.join(named)}"
 
     def script_ends(self, runtime: MemberRuntime) -> None:

@@ -131,7 +131,7 @@ class Access:
             self._join(has_failover=True)
 
     def resign(self) -> None:
-        """Give up this node's vote and lighthouse, since its machine may soon be switched off."""
+        """Release this node's vote and lighthouse, since its machine may soon be switched off."""
         if isinstance(self.hosted, FailoverNode):
             self.hosted.resign()
 

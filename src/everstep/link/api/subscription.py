@@ -183,7 +183,7 @@ class Subscription:
 
     def _read_and_reconnect(self) -> None:
         """Deliver the events of one connection after the other, until the subscription ends."""
-        give_up_at: float | None = time.monotonic() + self._target.connect_timeout_s
+        timeout_at: float | None = time.monotonic() + self._target.connect_timeout_s
         backoff_s = RETRY_FIRST_S
         cursor = self._cursor
         last_reason = ""
@@ -191,7 +191,7 @@ class Subscription:
             try:
                 for event in self._read_stream(cursor):
                     # Once an event has arrived, the subscription reconnects without a time limit.
-                    give_up_at = None
+                    timeout_at = None
                     backoff_s = RETRY_FIRST_S
                     last_reason = ""
                     cursor = event.cursor
@@ -205,7 +205,7 @@ class Subscription:
             if reason != last_reason and not self._closed.is_set():
                 log.info("no events lighthouse=%s reason=%s", self._target.url, reason)
             last_reason = reason
-            if give_up_at is not None and time.monotonic() >= give_up_at:
+            if timeout_at is not None and time.monotonic() >= timeout_at:
                 raise LighthouseUnreachable(f"no events from {self._target.url}: {reason}")
             self._urls.rotate(-1)
             self._closed.wait(backoff_s * random.uniform(0.5, 1.0))

@@ -69,7 +69,7 @@ class LinkHandler(Protocol[MessageT]):
     def on_failed(self, error: Exception) -> None:
         """The link and its thread have ended for good.
 
-        The client gives up only before its first connection, with LighthouseRefused,
+        The client stops trying only before its first connection, with LighthouseRefused,
         LighthouseUnreachable or ConfigError. Later it logs a refusal and tries again. Any other
         error is a bug, and may come at any time.
         """
@@ -99,7 +99,7 @@ class LinkClient(Generic[MessageT]):
         # The lighthouse may close a link after it has sent a refusal. The handler reports the
         # refusal, so we do not log that disconnect as well.
         self._last_message_was_refusal = False
-        self._opened_or_gave_up = threading.Event()
+        self._opened_or_failed = threading.Event()
         self._error: Exception | None = None
         self._thread: threading.Thread | None = None
         self._selector: selectors.BaseSelector | None = None
@@ -137,8 +137,8 @@ class LinkClient(Generic[MessageT]):
         self._thread = thread
 
     def wait_open(self, timeout_s: float) -> bool:
-        """Return whether a link opened within `timeout_s`. Raises if the client has given up."""
-        self._opened_or_gave_up.wait(timeout_s)
+        """Return whether a link opened within `timeout_s`. Raises if the client has failed."""
+        self._opened_or_failed.wait(timeout_s)
         if self._error is not None:
             raise self._error
         return self._has_ever_opened
@@ -189,7 +189,7 @@ class LinkClient(Generic[MessageT]):
             self._fail(error)
         finally:
             unguard()
-            self._opened_or_gave_up.set()
+            self._opened_or_failed.set()
 
     def _thread_main(self) -> None:
         assert self._loop is not None
@@ -208,7 +208,7 @@ class LinkClient(Generic[MessageT]):
 
     def _fail(self, error: Exception) -> None:
         self._error = error
-        self._opened_or_gave_up.set()
+        self._opened_or_failed.set()
         self._handler.on_failed(error)
 
     async def _keep_connected(self) -> None:
@@ -231,13 +231,13 @@ class LinkClient(Generic[MessageT]):
                         backoff.reset()
                     await asyncio.sleep(backoff.next_pause_s(self._target))
                 else:
-                    self._warn_or_give_up(first_wait, now)
+                    self._warn_or_time_out(first_wait, now)
                     pause_s = backoff.next_pause_s(self._target)
                     await asyncio.sleep(min(pause_s, first_wait.next_deadline - now))
 
     async def _try_link(self, session: aiohttp.ClientSession, first_wait: FirstLinkWait) -> None:
         """Try to open and serve one link, and log a failure. Raises if it is futile to retry."""
-        # A try at the first link is cut short when it is time to warn or to give up.
+        # A try at the first link is cut short when it is time to warn or to stop trying.
         soft_deadline = None if self._has_ever_opened else first_wait.next_deadline
         try:
             await self._connect_once(session, soft_deadline)
@@ -247,8 +247,8 @@ class LinkClient(Generic[MessageT]):
                 # Any other refusal of the first link is final. Later links are always tried again.
                 raise
             if error.code is RefusalCode.BAD_VERSION:
-                # Assume that an upgrade is under way, and restart the timeout. If we gave up, each
-                # failed start of this process would use up one restart of the job.
+                # Assume that an upgrade is under way, and restart the timeout. If we stopped
+                # trying, each failed start of this process would use up one restart of the job.
                 self.waits_for_upgrade = True
                 first_wait.restart()
             is_busy_at_start = error.code is RefusalCode.BUSY and not self._has_ever_opened
@@ -265,9 +265,9 @@ class LinkClient(Generic[MessageT]):
                 # Under failover, the next tries also dial the proxies that we know of.
                 self._target = with_proxies(self._target, self._proxies)
 
-    def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:
-        """Warn or give up if the wait for the first link has lasted too long."""
-        if now >= first_wait.give_up_at:
+    def _warn_or_time_out(self, first_wait: FirstLinkWait, now: float) -> None:
+        """Warn or stop trying if the wait for the first link has lasted too long."""
+        if now >= first_wait.timeout_at:
             how_long = f"within {self._target.connect_timeout_s:g} s"
             raise LighthouseUnreachable(
                 self._outage_log.unreachable_message(self._target, how_long)
@@ -276,7 +276,7 @@ class LinkClient(Generic[MessageT]):
             log.warning(
                 "%s; retrying for another %.0f s",
                 self._outage_log.unreachable_message(self._target, "yet"),
-                first_wait.give_up_at - now,
+                first_wait.timeout_at - now,
             )
 
     @property
@@ -324,7 +324,7 @@ class LinkClient(Generic[MessageT]):
         # The handler must know before `wait_open` returns, or it would drop what is sent next.
         self._handler.on_open()
         self._has_ever_opened = True
-        self._opened_or_gave_up.set()
+        self._opened_or_failed.set()
         return outbox
 
     def _on_message(self, message: MessageT) -> None:

@@ -24,23 +24,23 @@ URLS_MAX = 16
 
 
 class FirstLinkWait:
-    """The two deadlines of the wait for the first link: one to warn, and one to give up."""
+    """The two deadlines of the wait for the first link: one to warn, and one to time out."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self.give_up_at = time.monotonic() + timeout_s
+        self.timeout_at = time.monotonic() + timeout_s
         # The deadline that comes next. Tries and pauses are cut short at it.
-        self.next_deadline = min(self.give_up_at, time.monotonic() + WARN_AFTER_S)
+        self.next_deadline = min(self.timeout_at, time.monotonic() + WARN_AFTER_S)
 
     def restart(self) -> None:
         """Wait for the whole timeout again, from now on and without a warning."""
-        self.give_up_at = self.next_deadline = time.monotonic() + self._timeout_s
+        self.timeout_at = self.next_deadline = time.monotonic() + self._timeout_s
 
     def take_due_warning(self, now: float) -> bool:
-        """Return True, once, when it is time to warn. Call this only before `give_up_at`."""
+        """Return True, once, when it is time to warn. Call this only before `timeout_at`."""
         if now < self.next_deadline:
             return False
-        self.next_deadline = self.give_up_at
+        self.next_deadline = self.timeout_at
         return True
 
 

@@ -47,7 +47,7 @@ class Traffic(Generic[MessageT]):
         if outbox is None:
             return "the connection is down"
         if len(outbox) >= QUEUE_MESSAGES_MAX:
-            # Give up this link with its queue. The client then connects again.
+            # Drop this link with its queue. The client then connects again.
             self._outbox = None
             reason = (
                 f"{QUEUE_MESSAGES_MAX} messages are already queued: the lighthouse is not reading"

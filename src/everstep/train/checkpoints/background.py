@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from everstep.errors import EverstepError
 from everstep.train.checkpoints.saving import NotReadable, Saving, Writer
-from everstep.train.checkpoints.storage import GivenUp
+from everstep.train.checkpoints.storage import SaveAbandoned
 from everstep.train.checkpoints.time_limit import Progress, TimedWork
 from everstep.train.checkpoints.tree import StateCopy
 
@@ -98,7 +98,7 @@ class BackgroundSave:
                 # When the job ends, it waits only for the latest save. So this save must not finish
                 # before the previous save.
                 self._wait_for_previous()
-        except GivenUp:
+        except SaveAbandoned:
             # The save was cancelled, or it has timed out and `_on_timeout` reports that.
             pass
         except NotReadable as error:

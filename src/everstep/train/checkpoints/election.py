@@ -29,7 +29,7 @@ STAGGER_S = 0.2
 # If a folder has not changed for this long, the groups that have applied in it count as dead. An
 # object store shows a file only once it is complete, so this must cover a large upload.
 ABANDONED_S = 300.0
-# The training thread waits during an election, so one on a storage that hangs is given up.
+# The training thread waits during an election, so one on a storage that hangs is abandoned.
 TIMEOUT_S = 15.0
 
 log = logging.getLogger("everstep")

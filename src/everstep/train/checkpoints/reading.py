@@ -22,7 +22,7 @@ from everstep.errors import ConfigError
 from everstep.recovery.manifest import Manifest
 from everstep.train.checkpoints import dcp_format, files, tree
 from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof, Rollback
-from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
+from everstep.train.checkpoints.storage import SaveAbandoned, Storage, StorageFailed
 
 # Parts that lie side by side are read in one request, up to this size.
 _REQUEST_BYTES = 32 << 20
@@ -315,7 +315,7 @@ class Checkpoint:
             is_verified = self.proof is not None
         try:
             yield
-        except (ConfigError, GivenUp, MemoryError):
+        except (ConfigError, SaveAbandoned, MemoryError):
             raise
         except Exception as error:
             # A pickle can raise anything.

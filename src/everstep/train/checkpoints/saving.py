@@ -80,7 +80,7 @@ class Saving:
         self._step = step
         self._copy = copy
         # The save calls `progress.record()` whenever it advances. A save that stalls for too
-        # long is given up, and its next such call raises GivenUp.
+        # long is abandoned, and its next such call raises SaveAbandoned.
         self._progress = progress
         # The subfolder that this job saves into, or "" for the folder itself (ownership.py).
         self._subfolder = ""
@@ -299,8 +299,8 @@ class Saving:
         name = self._unused_data_name()
         self._written.append(name)
         entries = self._storage.write(f"{self._folder}/{name}", self._fill, self._make_room)
-        # This raises GivenUp if the save was given up meanwhile. Giving up frees the tensors, so
-        # the file may be incomplete.
+        # This raises SaveAbandoned if the save was abandoned meanwhile. Abandoning it frees the
+        # tensors, so the file may be incomplete.
         self._progress.record()
         return Receipt(files.VERSION, name, entries, nonfinite=tuple(self._copy.nonfinite))
 

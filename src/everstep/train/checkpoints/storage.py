@@ -44,7 +44,7 @@ class StorageFailed(ConfigError):
     """A call to the storage has failed on every try. A restart of the group may still succeed."""
 
 
-class GivenUp(Exception):
+class SaveAbandoned(Exception):
     """The save has timed out or was cancelled. The call that raises this is not retried."""
 
 
@@ -351,7 +351,7 @@ class Storage:
         while True:
             try:
                 return call()
-            except (GivenUp, ConfigError):
+            except (SaveAbandoned, ConfigError):
                 raise
             except Exception as error:
                 # Catch everything, since each fsspec backend has its own exception classes.

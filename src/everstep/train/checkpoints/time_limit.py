@@ -1,9 +1,9 @@
-"""Runs a save in the background, and gives it up when it makes no progress for too long.
+"""Runs a save in the background, and abandons it when it makes no progress for too long.
 
 A call to a storage may never return, and nothing can interrupt it. So the work runs on a daemon
 thread, which is abandoned if it hangs. A second thread, the *watchdog*, enforces the timeout.
 
-The watchdog is not a daemon, and runs until the work ends or is given up. Python waits for it
+The watchdog is not a daemon, and runs until the work ends or is abandoned. Python waits for it
 before it exits. So a script that ends by an error still finishes the checkpoint that it has begun.
 """
 
@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from everstep.train.checkpoints.storage import GivenUp
+from everstep.train.checkpoints.storage import SaveAbandoned
 
 
 class Progress:
@@ -22,24 +22,24 @@ class Progress:
 
     def __init__(self) -> None:
         self._recorded_at = time.monotonic()
-        self._is_given_up = threading.Event()
+        self._is_abandoned = threading.Event()
 
     @property
     def stalled_s(self) -> float:
         return time.monotonic() - self._recorded_at
 
     def record(self) -> None:
-        """Record progress. Raise GivenUp if the save was given up."""
+        """Record progress. Raise SaveAbandoned if the save was abandoned."""
         self._recorded_at = time.monotonic()
         self.pause(0.0)
 
     def pause(self, seconds: float) -> None:
-        """Sleep, which does not count as progress. Raise GivenUp if the save was given up."""
-        if self._is_given_up.wait(seconds):
-            raise GivenUp
+        """Sleep, which does not count as progress. Raise SaveAbandoned after `abandon`."""
+        if self._is_abandoned.wait(seconds):
+            raise SaveAbandoned
 
-    def give_up(self) -> None:
-        self._is_given_up.set()
+    def abandon(self) -> None:
+        self._is_abandoned.set()
 
 
 class TimedWork:
@@ -67,7 +67,7 @@ class TimedWork:
         self._on_timeout = on_timeout
         # This is set when the work ends or is cancelled.
         self._stop_watchdog = threading.Event()
-        # This is set when there is nothing to wait for: the work has ended, or was given up. The
+        # This is set when there is nothing to wait for: the work has ended, or was abandoned. The
         # watchdog sets it, so that a timeout has been reported by then.
         self.is_over = threading.Event()
 
@@ -86,8 +86,8 @@ class TimedWork:
             watchdog.start()
 
     def cancel(self) -> None:
-        """Give the work up, without calling `on_late` or `on_timeout`."""
-        self._progress.give_up()
+        """Abandon the work, without calling `on_late` or `on_timeout`."""
+        self._progress.abandon()
         self._stop_watchdog.set()
 
     def _run(self) -> None:
@@ -101,7 +101,7 @@ class TimedWork:
             if self._wait_for_stall(self._LATE_FRACTION * self._timeout_s):
                 self._on_late()
             if self._wait_for_stall(self._timeout_s):
-                self._progress.give_up()
+                self._progress.abandon()
                 self._on_timeout()
         finally:
             self.is_over.set()

@@ -48,7 +48,7 @@ from everstep.train.checkpoints.files import Intent, Shard, newer_version
 from everstep.train.checkpoints.finite import is_finite, weights_among
 from everstep.train.checkpoints.host_copies import HostValues, copy_later, copy_now
 from everstep.train.checkpoints.slices import Division, Exchange, divide
-from everstep.train.checkpoints.storage import GivenUp
+from everstep.train.checkpoints.storage import SaveAbandoned
 
 # The version of the trees on disk. Raise it only together with code that reads the older versions.
 # It is independent of the version of the manifests that groups send each other.
@@ -211,7 +211,7 @@ class StateCopy:
     def _held_values(self, path: str) -> torch.Tensor:
         read = self._values.get(path)
         if read is None and not self._tensors[path].is_sharded:
-            raise GivenUp
+            raise SaveAbandoned
         # A shard that this rank does not write has no values here.
         return torch.empty(0, device="cpu") if read is None else read()
 

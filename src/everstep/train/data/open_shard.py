@@ -41,7 +41,7 @@ class Start(NamedTuple):
     # A state of the loader from that batch or an earlier one.
     state: LoaderState | None
     skipped: frozenset[int]
-    # The job has given up the shard from this batch on.
+    # The job has skipped the shard from this batch on.
     end: int | None
 
 

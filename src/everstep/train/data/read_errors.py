@@ -9,7 +9,7 @@ from everstep.damaged_files import is_readable_file
 class UnreadablePiece(Exception):
     """A loader cannot read a *piece* of its shard, such as the rest of one of several files.
 
-    Once the job has given the piece up, the loader must skip it, and read on.
+    Once the job has decided to drop the piece, the loader must skip it, and read on.
     """
 
     def __init__(self, piece: str, why: str, *, may_pass: bool) -> None:

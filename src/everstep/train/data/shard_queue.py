@@ -41,9 +41,9 @@ class ShardQueue:
         # The shards that could not be read, each with the steps that it has yet to wait. An entry
         # stays until its shard has given a batch again.
         self.postponed: dict[int, int] = {}
-        # The batch at which a shard in progress ends, because the job has given up its rest.
+        # The batch at which a shard in progress ends, because the job has skipped its rest.
         self.ends: dict[int, int] = {}
-        # The pieces of shards that the job has given up (read_errors.py).
+        # The pieces of shards that the job has skipped (read_errors.py).
         self.lost_pieces: list[str] = []
 
     @property

@@ -78,7 +78,7 @@ class ShardReader:
         self._thread.start()
 
     def try_again(self) -> None:
-        """Give up the open shard, whose next batch cannot be read, and open it anew."""
+        """Close the open shard, whose next batch cannot be read, and open it anew."""
         assert self.opened is not None
         assert self.opened.failure is not None
         self._start = self.opened.start

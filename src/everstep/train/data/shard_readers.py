@@ -180,7 +180,7 @@ class ShardReaders:
             failure, trial = reader.trouble or (None, None)
             if failure is None or trial is None or failure.piece in self._queue.lost_pieces:
                 continue
-            # Nothing is given up at its first trial while there is other work, and an error that
+            # Nothing is skipped at its first trial while there is other work, and an error that
             # may pass only when there is none.
             deserves_time = trial.may_pass or shard not in self._queue.postponed
             if trial.is_suspect and deserves_time and self._queue.can_postpone:
@@ -190,7 +190,7 @@ class ShardReaders:
         return found
 
     def _loss_of(self, failure: Failure) -> Remedy | None:
-        """Return the least that must be given up, or None if that would be more than one file."""
+        """Return the least that must be skipped, or None if that would be more than one file."""
         if failure.piece:
             return Remedy.SKIP_PIECE
         if failure.can_be_passed:

@@ -87,7 +87,7 @@ def test_the_record_of_an_earlier_jobs_end_does_not_end_a_healthy_job(end: tuple
     job = Job("a")
     job.do(*end, "kill a")
     restored = job.record
-    assert restored.ended or restored.gives_up
+    assert restored.ended or restored.is_state_discarded
     job.do("groups 2", "start a' b")
     job.train("a'", "b", steps=3)
     job.blackout(restored)
@@ -222,7 +222,7 @@ def test_a_death_that_an_agent_reports_ends_the_wait() -> None:
     assert job.is_let_in("a'")
 
 
-def test_the_operator_gives_a_missed_group_up_by_drain_and_not_by_stop() -> None:
+def test_the_operator_declares_a_missed_group_dead_by_drain_and_not_by_stop() -> None:
     job = Job("a", "b")
     job.blackout(dead="a b")
     job.do("start a'", "wait 60")
@@ -244,7 +244,7 @@ def test_after_a_damaged_journal_a_history_begins_only_when_all_groups_have_star
     assert job.is_let_in("a'")
 
 
-def test_people_are_told_who_is_missed_since_when_and_the_command_that_gives_it_up() -> None:
+def test_people_are_told_who_is_missed_since_when_and_the_command_that_declares_it_dead() -> None:
     job = Job("a", "b")
     job.do("wait 65")
     job.blackout(dead="a")
@@ -256,7 +256,7 @@ def test_people_are_told_who_is_missed_since_when_and_the_command_that_gives_it_
     assert [(missed["group"], missed["for_s"]) for missed in job.status["missed"]] == [("b", 30.0)]
 
 
-def test_a_joiner_is_not_advised_to_give_state_up_while_groups_may_still_connect() -> None:
+def test_a_joiner_is_not_advised_to_discard_state_while_groups_may_still_connect() -> None:
     job = Job("a", "b")
     job.blackout(DAMAGED, dead="a")
     job.do("start a'", "wait 9")
@@ -265,7 +265,7 @@ def test_a_joiner_is_not_advised_to_give_state_up_while_groups_may_still_connect
     assert "`everstep new-history" in job.actors["a'"].replica.waiting_for
 
 
-def test_a_stranger_is_not_advised_to_give_up_peers_that_may_still_connect() -> None:
+def test_a_stranger_is_not_advised_to_abandon_peers_that_may_still_connect() -> None:
     job = Job("a", "b")
     job.blackout(GONE)
     job.ask("a")
@@ -280,7 +280,7 @@ def test_a_member_without_state_is_advised_only_once_the_holder_has_had_its_time
     job.do("start b")
     job.train("a")
     job.blackout()
-    # A successor gives up on a member this soon, unless its agent reports it as running.
+    # A successor stops waiting for a member this soon, unless its agent reports it as running.
     job.lighthouse._state.expect_back(job.actors["a"].replica.member, job.now + 3)
     job.do("connect b", "wait 9")
     assert "`everstep" not in job.actors["b"].replica.waiting_for
@@ -391,7 +391,7 @@ def refusal_of(job: Job, hello: Hello) -> RefusalCode | None:
 
 
 def after_a_new_history(journal: str) -> Job:
-    """The operator has given up whatever b holds, and a' trains."""
+    """The operator has discarded whatever b holds, and a' trains."""
     job = Job("a", "b")
     job._clock = 1000
     job.blackout(journal, dead="a b")
@@ -476,7 +476,7 @@ def test_a_leaver_that_adopts_a_lost_proposal_does_not_cost_the_other_group_its_
     assert job.record.current == job.actors["b"].replica.quorum
 
 
-def test_a_group_that_was_given_up_while_its_link_stayed_open_is_heard_when_it_wakes():
+def test_a_group_that_was_declared_dead_while_its_link_stayed_open_is_heard_when_it_wakes():
     job = Job("a")
     trained = job.held("a")
     job.do("hold a", "wait 3", "start b")
@@ -487,7 +487,7 @@ def test_a_group_that_was_given_up_while_its_link_stayed_open_is_heard_when_it_w
     assert [rival["groups"] for rival in job.status["rivals"]] == [["b"], ["a"]]
 
 
-def test_a_group_that_was_given_up_learns_when_it_wakes_that_the_job_has_ended():
+def test_a_group_that_was_declared_dead_learns_when_it_wakes_that_the_job_has_ended():
     job = Job("a", "b")
     job.do("hold a", "leave b", "kill b", "wait 3")
     job.operator(DrainGroup("a"))
@@ -509,7 +509,7 @@ def test_the_job_ends_when_its_last_member_adopts_a_lost_proposal_without_member
     assert job.record.ended
 
 
-def test_a_hung_member_that_the_operator_gave_up_does_not_block_the_restart():
+def test_a_hung_member_that_the_operator_declared_dead_does_not_block_the_restart():
     job = Job("a", "b")
     job.do("doing a computing", "doing b waiting", "wait 19")
     # b gets no Notice, and dies in the round that a's hang has opened.

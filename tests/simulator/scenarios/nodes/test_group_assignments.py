@@ -34,7 +34,7 @@ class Node:
     link: int = 0
     connects_at: float = 0.0
     # It was away for so long that the lighthouse may have given its group to another.
-    was_given_up: bool = False
+    was_declared_dead: bool = False
     first_assignment: Seat | None = None
 
     @property
@@ -71,7 +71,7 @@ class World:
 
     def cut(self, node, for_s):
         link, node.link, node.connects_at = node.link, 0, self.now + for_s
-        node.was_given_up = True
+        node.was_declared_dead = True
         node.machine.link_down()
         if link:
             self._perform(self._lighthouse.receive(LinkClosed(link), self.now))
@@ -127,7 +127,7 @@ class World:
                     self.cut(node, TICK_S)
 
     def _check(self):
-        sure = [node for node in self.nodes if node.assignment and not node.was_given_up]
+        sure = [node for node in self.nodes if node.assignment and not node.was_declared_dead]
         numbers = [node.assignment.number for node in sure]
         assert len(set(numbers)) == len(numbers), "two living nodes are one group"
         for node in sure:
@@ -157,8 +157,8 @@ def run(seed, lighthouse=RendezvousMachine):
             world.cut(victim, world.random.choice([TICK_S, 10.0]))
         world.wait(12.0)
         assert world.assigned() == list(range(most)), "a group has no node, and a node waits"
-        if victim.was_given_up:
-            victim.was_given_up, victim.first_assignment = False, None
+        if victim.was_declared_dead:
+            victim.was_declared_dead, victim.first_assignment = False, None
 
 
 def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs():

@@ -146,17 +146,17 @@ class WaitsForNobody(GroupNumbers):
         return self._give_free_numbers()
 
 
-class NeverGivesUp(GroupNumbers):
+class NeverDeclaresDead(GroupNumbers):
     def _is_silent(self, link):
         return False
 
 
-class GivesAllUp(GroupNumbers):
+class DeclaresAllDead(GroupNumbers):
     def _is_silent(self, link):
         return True
 
 
-@pytest.mark.parametrize("sabotaged", [WaitsForNobody, NeverGivesUp, GivesAllUp])
+@pytest.mark.parametrize("sabotaged", [WaitsForNobody, NeverDeclaresDead, DeclaresAllDead])
 def test_a_sabotaged_lighthouse_is_caught(sabotaged):
     with pytest.raises(AssertionError, match="wrong numbers"):
         list(map(replace_hosts, range(40), itertools.repeat(sabotaged)))

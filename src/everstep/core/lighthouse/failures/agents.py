@@ -89,7 +89,7 @@ class Agents:
         if isinstance(message, WorkersFailed):
             self._incidents.note_failure(message)
             if message.exit_code:
-                self._registry.given_up[message.group[:NAME_CHARS_MAX]] = message
+                self._registry.no_longer_restarted[message.group[:NAME_CHARS_MAX]] = message
             # The group may have failed before it said Hello.
             self._state.ending.note_failure(message.group)
             return []

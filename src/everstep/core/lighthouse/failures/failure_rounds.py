@@ -242,7 +242,7 @@ class FailureRounds:
             out += self._await_missing_answers()
         return out
 
-    def give_up_waiting(self, now: float) -> list[Effect]:
+    def time_out_round(self, now: float) -> list[Effect]:
         """Suspect the members that have not answered, now that the round's deadline has passed."""
         state = self._state
         round_ = state.suspicions.round
@@ -333,8 +333,8 @@ class FailureRounds:
             case Lost(is_unused=True):
                 return abandon_founding(state)
             case Lost():
-                # The text names the missed groups, and advises the operator how to give them up. It
-                # is "" if no group is missed.
+                # The text names the missed groups, and advises the operator how to declare them
+                # dead. It is "" if no group is missed.
                 if about_missed := operator_advice.describe_missed(state, now):
                     # Just after the lighthouse's start, the groups may yet connect. The text then
                     # says only that the lighthouse waits for them, and gives no advice.

@@ -89,9 +89,9 @@ class IncidentLines:
 
     def _may_wait(self, line: Line) -> bool:
         """Return whether the line lacks a pause that a survivor is about to report."""
-        # An agent that gives its group up may end at once, and would never log the line.
-        is_given_up = bool(line.failed.then) and not line.failed.is_restarted
-        if line.round is None or line.round in self.pauses or is_given_up:
+        # An agent that stops restarting its group may end at once, and would never log the line.
+        is_last_failure = bool(line.failed.then) and not line.failed.is_restarted
+        if line.round is None or line.round in self.pauses or is_last_failure:
             return False
         return self._is_pause_expected()
 

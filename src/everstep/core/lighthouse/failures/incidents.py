@@ -193,7 +193,7 @@ class Incidents:
         ]
         self._pending_failures.clear()
         self._aftermaths.clear()
-        self._registry.given_up.clear()
+        self._registry.no_longer_restarted.clear()
         out: list[Effect] = []
         for failed in others:
             then = "no restart: the job ends" if failed.is_restarted else failed.then

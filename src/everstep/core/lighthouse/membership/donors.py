@@ -1,7 +1,7 @@
 """Picks a donor, from which a group can fetch the state before it joins the quorum.
 
 The answer is only advice, and the journal does not store it (rule P7 of docs/internals/protocol.md). Such a
-group is a *reader*. It keeps asking during the transfer, and gives the transfer up if the answer
+group is a *reader*. It keeps asking during the transfer, and abandons the transfer if the answer
 changes. So it does not wait for a donor that has stopped training.
 
 A donor has FAN_OUT readers at most. Further groups are told that all donors are busy.

@@ -1,7 +1,7 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
 No history is founded while some group may still hold the job's state in memory. So this file also
-decides when the old history is given up: when all its holders are dead, or when the operator says
+decides when the old history is abandoned: when all its holders are dead, or when the operator says
 so. This is rule G8 of docs/internals/protocol.md.
 
 All members of a new history copy the state of one, the *founder*. No history begins unless that
@@ -39,7 +39,9 @@ _FOUNDER_IS_AWAY = (
     "group {group} is down, and it is the only group that found the state of step {step}. To "
     "start without that state, run `everstep new-history`"
 )
-GIVEN_UP = "the operator discarded the state that this group holds: restart it from its checkpoint"
+STATE_DISCARDED = (
+    "the operator discarded the state that this group holds: restart it from its checkpoint"
+)
 # A Cause says why a member is suspected of having failed. These four point to a dead process,
 # rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT count as proof of the death. The
 # operator's word that a member is dead is recorded as PROCESS_EXITED, too. LINK_CLOSED and
@@ -216,13 +218,13 @@ class Founding:
         )
 
     def abandon_lost_history(self) -> list[Effect]:
-        """Give up a history if all members with its state are dead and a group waits (rule G8).
+        """Abandon a history if all members with its state are dead and a group waits (rule G8).
 
         A silent member does not count as dead, because it may still be training.
         """
         state = self._state
         # Decide only when a failure round is open and has all its answers. There must also be a
-        # quorum with members to give up.
+        # quorum with members to abandon.
         if (
             state.suspicions.round is None
             or state.suspicions.round.unanswered
@@ -289,7 +291,7 @@ class Founding:
         return member in self._joiners or (report is not None and not report.has_state)
 
     def start_new_history(self) -> list[Effect]:
-        """Give up the state in memory, as the operator has asked.
+        """Discard the state in memory, as the operator has asked.
 
         The members with state are told to exit, and those without state start a new history.
         """
@@ -297,11 +299,13 @@ class Founding:
         stateless = self._stateless_members()
         lost = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
         out: list[Effect] = [Publish(lost)]
-        given_up = [m for m in state.quorums.known_members if m not in stateless]
-        state.quorums.give_state_up()
+        holders = [m for m in state.quorums.known_members if m not in stateless]
+        state.quorums.discard_state()
         out += self.forget_history(keep=stateless)
-        for member in given_up:
-            out += self._roster.send(Refused(RefusalCode.JOB_ENDED, GIVEN_UP, member), [member])
+        for member in holders:
+            out += self._roster.send(
+                Refused(RefusalCode.JOB_ENDED, STATE_DISCARDED, member), [member]
+            )
         return out
 
     def forget_history(self, keep: Sequence[MemberId] = ()) -> list[Effect]:

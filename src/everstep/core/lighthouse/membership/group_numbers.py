@@ -143,7 +143,7 @@ class GroupNumbers:
         return ""
 
     def _is_silent(self, link: int) -> bool:
-        """Return whether the failure detector has given up on the process, as after a power cut."""
+        """Return whether the failure detector considers the process dead, as after a power cut."""
         peer = self._state.roster.on(link)
         return peer is not None and not self._state.detector.is_watched(peer.member)
 

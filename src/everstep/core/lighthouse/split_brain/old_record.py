@@ -92,10 +92,10 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     This is called only for a process without weights. `hello.peers` names some members of the
     newest quorum that the process has heard of. Those members may still hold weights.
 
-    Nobody is marked if the operator has given the job's weights up, or if a connected member holds
+    Nobody is marked if the operator has discarded the job's weights, or if a connected member holds
     the current quorum's weights (`has_holder`).
     """
-    if not _brings_news(state, hello) or state.quorums.is_state_given_up or state.has_holder():
+    if not _brings_news(state, hello) or state.quorums.is_state_discarded or state.has_holder():
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
     are_newly_missed = [state.holders.note_missed(name, now, branch=None) for name in others]

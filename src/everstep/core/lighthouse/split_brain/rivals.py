@@ -119,6 +119,6 @@ class Rivals:
         job.holders.keep_only(kept)
         if chosen_stranger is None:
             return [job.persist(), *out]
-        # The served state is given up. `issued` is its branch, including the proposed quorums.
+        # The served state is discarded. `issued` is its branch, including the proposed quorums.
         job.holders.mark_obsolete(job.quorums.issued)
         return out + strangers_quorum.adopt_branch(job, kept, now)

@@ -8,7 +8,7 @@ rule G10 of docs/internals/protocol.md.
 A process outside the quorum drops its state only in these cases:
 
 - A connected member has the same state, or a later step of it.
-- The state is *obsolete*: the job has finished with it, the operator has given it up, or the job
+- The state is *obsolete*: the job has finished with it, the operator has discarded it, or the job
   resumes from a checkpoint that has all its steps.
 
 Otherwise the process is a stranger. The lighthouse refuses its Hello, but the stranger keeps its
@@ -25,7 +25,7 @@ import msgspec
 
 from everstep.core.branches import Branch
 from everstep.core.events import EventKind, of_member
-from everstep.core.lighthouse.membership.founding import GIVEN_UP
+from everstep.core.lighthouse.membership.founding import STATE_DISCARDED
 from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.state.lighthouse_state import JobState
@@ -39,22 +39,22 @@ HelloResult = tuple[Refused | None, list[Effect]]
 
 
 class _UnseenState(msgspec.Struct):
-    """The groups that were absent when the operator gave up the job's state.
+    """The groups that were absent when the operator discarded the job's state.
 
     Suppose that group B is unreachable, and the operator starts a new history. If B connects later,
     it must drop its state. But the lighthouse may never have learned that state's branch, and so
     cannot mark it as obsolete. It recognises the state by the group's name instead.
     """
 
-    # The groups that were missed when the operator gave the state up. None stands for all groups,
+    # The groups that were missed when the operator discarded the state. None stands for all groups,
     # and is used if the lighthouse did not know which groups might hold state.
     missed: frozenset[str] | None
-    # These groups have connected without state, so they no longer hold the state that was given up.
-    # If they bring state later, it is new, and is checked as usual.
+    # These groups have connected without state, so they no longer hold the state that was
+    # discarded. If they bring state later, it is new, and is checked as usual.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
-        """Return whether the state that this group brings counts as given up."""
+        """Return whether the state that this group brings counts as discarded."""
         was_missed = self.missed is None or group in self.missed
         return was_missed and group not in self.started_anew
 
@@ -67,10 +67,10 @@ class Strangers:
         self._roster = state.roster
         self._rivals = rivals
         # This is set if the operator started a new history while absent groups might still have
-        # held state. That state stays given up until the job ends.
-        self._given_up_unseen: _UnseenState | None = None
+        # held state. That state stays discarded until the job ends.
+        self._discarded_unseen: _UnseenState | None = None
         # Whether the operator has told this very lighthouse process to start a new history.
-        self._was_told_to_give_up = False
+        self._was_told_to_discard = False
         # The quorum for which `stop_awaiting_outdated_state` has last run.
         self._last_checked_quorum: QuorumId | None = None
 
@@ -82,8 +82,8 @@ class Strangers:
         branch = _branch_of(hello)
         if branch is None:
             # The process has no training state, and is never refused here.
-            if self._given_up_unseen is not None:
-                self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
+            if self._discarded_unseen is not None:
+                self._discarded_unseen.started_anew.add(hello.report.member.replica_id)
             # The process may still have heard of a quorum that the record lacks. The record may
             # then be outdated, and the members of that quorum may hold training state.
             out = self._drop_record_if_outdated(hello, branch=None, now=now)
@@ -164,13 +164,13 @@ class Strangers:
         # The process's quorum is *known* if it was issued under this lighthouse's record.
         is_quorum_known = state.quorums.has_issued(hello.lighthouse, branch.newest)
         if is_quorum_known:
-            # `is_state_given_up` is true from the operator's order `everstep new-history` until the
-            # new history begins.
-            return state.quorums.is_state_given_up or self._is_in_checkpoint(hello, branch)
-        return self._is_unknown_state_given_up(hello.report.member.replica_id)
+            # `is_state_discarded` is true from the operator's order `everstep new-history` until
+            # the new history begins.
+            return state.quorums.is_state_discarded or self._is_in_checkpoint(hello, branch)
+        return self._is_unknown_state_discarded(hello.report.member.replica_id)
 
-    def _is_unknown_state_given_up(self, group: str) -> bool:
-        """Return whether the operator has given up a state whose quorum the record never issued.
+    def _is_unknown_state_discarded(self, group: str) -> bool:
+        """Return whether the operator has discarded a state whose quorum the record never issued.
 
         Such a state may be newer than all that the record knows, so only the operator can make it
         obsolete.
@@ -178,11 +178,11 @@ class Strangers:
         # Until the new history begins, the operator's order covers every group. But the order must
         # have been given to this very lighthouse process. An order that was only read from the
         # journal may be older than the group's training state.
-        if self._state.quorums.is_state_given_up and self._was_told_to_give_up:
+        if self._state.quorums.is_state_discarded and self._was_told_to_discard:
             return True
         # Once the new history has begun, the order covers only the groups that were absent when the
         # operator gave it.
-        unseen = self._given_up_unseen
+        unseen = self._discarded_unseen
         return unseen is not None and unseen.has(group)
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
@@ -210,8 +210,8 @@ class Strangers:
         """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member
-        if state.quorums.is_state_given_up:
-            return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
+        if state.quorums.is_state_discarded:
+            return Refused(RefusalCode.JOB_ENDED, STATE_DISCARDED), []
         # An evicted process joins again, and needs another group's state. That state comes from the
         # current quorum, or else from joiners that are about to found a new history.
         is_history_about_to_begin = bool(state.joiners) and not state.quorums.ended
@@ -256,8 +256,8 @@ class Strangers:
             return
         self._last_checked_quorum = quorum_id
         if state.quorums.ended:
-            # The operator's order to give up unseen state expires with the job.
-            self._given_up_unseen = None
+            # The operator's order to discard unseen state expires with the job.
+            self._discarded_unseen = None
         # A missed group's training state is no longer needed if its branch is part of one of these:
         # - An obsolete branch.
         # - The served branch, provided that a connected member holds the served state.
@@ -268,16 +268,16 @@ class Strangers:
             if missed.branch is not None and any(b.continues(missed.branch) for b in covering):
                 state.holders.stop_missing(name)
 
-    def give_all_up(self) -> None:
+    def discard_all(self) -> None:
         """Mark all existing state as obsolete, since the operator starts a new history."""
         state = self._state
-        self._was_told_to_give_up = True
+        self._was_told_to_discard = True
         if state.holders.are_unknown or state.holders.missed:
-            self._given_up_unseen = _UnseenState(
+            self._discarded_unseen = _UnseenState(
                 missed=None if state.holders.are_unknown else frozenset(state.holders.missed),
                 started_anew={joiner.replica_id for joiner in state.joiners},
             )
-        state.holders.give_all_up(state.quorums.issued)
+        state.holders.discard_all(state.quorums.issued)
 
 
 def _branch_of(hello: Hello) -> Branch | None:

@@ -16,7 +16,7 @@ import msgspec
 from everstep.core.lighthouse.state.broken_paths import KEPT_MAX, PAUSE_MAX_S
 from everstep.core.types import BoundedDict, MemberId, Report
 
-# A joiner loses nothing by staying out. A member must give up its state.
+# A joiner loses nothing by staying out. A member must discard its state.
 JOINER_FAILURES = 2
 MEMBER_FAILURES = 3
 # A group is trusted again after this long without a failed build. A joiner tries again only at the

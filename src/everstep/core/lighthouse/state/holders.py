@@ -36,7 +36,7 @@ class Holders:
     """Knows by its replica_id whether a group may hold state. Only its own methods change it."""
 
     def __init__(self, record: JournalRecord, *, is_journal_damaged: bool) -> None:
-        # No new history begins until each of these is known to hold no state, or is given up.
+        # No new history begins until each of these is known to hold no state, or is declared dead.
         self.missed: dict[str, Missed] = {}
         # After a damaged journal, any group may hold state, and the lighthouse knows no names to
         # put into `missed`. `are_unknown` then prevents a new history. The record's field
@@ -45,10 +45,10 @@ class Holders:
         self.are_unknown = is_journal_damaged or were_holders_unknown
         # These have said Hello with state, and were told to wait (strangers.py).
         self.strangers: dict[str, Stranger] = {}
-        # These certainly hold no state: their process has died or left, or was given up. A
+        # These certainly hold no state: their process has died or left, or was declared dead. A
         # restarted group that waits as a joiner is also gone.
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
-        # The job has finished with the state on these branches, or has given it up.
+        # The job has finished with the state on these branches, or has discarded it.
         self.obsolete_branches = record.closed
 
     # ---- one group
@@ -99,7 +99,7 @@ class Holders:
         self.are_unknown = False
 
     def mark_obsolete(self, branch: Branch) -> None:
-        """Note that the job has finished with the state on this branch, or has given it up."""
+        """Note that the job has finished with the state on this branch, or has discarded it."""
         if not branch.history:
             # Without a history there is no state to mark.
             return
@@ -123,7 +123,7 @@ class Holders:
         self.strangers = {n: s for n, s in self.strangers.items() if kept.continues(s.branch)}
         self.missed.clear()
 
-    def give_all_up(self, issued: Branch) -> None:
+    def discard_all(self, issued: Branch) -> None:
         """Mark the record's own branch and every other known one as obsolete, and miss nobody."""
         branches = [issued, *(missed.branch for missed in self.missed.values())]
         branches += [stranger.branch for stranger in self.strangers.values()]

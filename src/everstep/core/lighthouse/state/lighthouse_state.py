@@ -356,7 +356,7 @@ class JobState:
             is_founding=self.quorums.is_founding,
             ended=self.quorums.ended,
             leaving=tuple(self.leaving),
-            gives_up=self.quorums.is_state_given_up,
+            is_state_discarded=self.quorums.is_state_discarded,
             # `forgotten` has the names of the missed groups. If no group is missed, it is an empty
             # tuple when `holders.are_unknown` is set, and None otherwise.
             forgotten=tuple(self.holders.missed)

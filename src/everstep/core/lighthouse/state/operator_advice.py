@@ -95,7 +95,7 @@ def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
 def has_just_begun(state: JobState, now: float) -> bool:
     """Return whether the job waits for groups that still have time to find this lighthouse.
 
-    Their silence proves nothing yet, so the operator must not be advised to give them up.
+    Their silence proves nothing yet, so the operator must not be advised to declare them dead.
     """
     if state.quorums.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
@@ -138,7 +138,7 @@ def describe_missed(state: JobState, now: float) -> str:
     if len(names) == 1:
         return (
             f"group {names[0]} may hold the job's state, and has been unreachable since {since}. "
-            f"{how_to_give_up(state, names[0], now)}"
+            f"{how_to_declare_dead(state, names[0], now)}"
         )
     return (
         f"groups {_listed(names)} may hold the job's state, and have been unreachable since "
@@ -149,7 +149,7 @@ def describe_missed(state: JobState, now: float) -> str:
     )
 
 
-def how_to_give_up(state: JobState, group: str, now: float) -> str:
+def how_to_declare_dead(state: JobState, group: str, now: float) -> str:
     return (
         "Restore the connection to its process if it may still be alive: restarting the group "
         "discards the state that it holds. If it is permanently lost, "

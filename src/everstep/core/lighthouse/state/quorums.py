@@ -35,8 +35,8 @@ class Quorums:
         # Whether the current quorum is the first of its history.
         self.is_founding = record.is_founding
         self.ended = record.ended  # every member has left on purpose
-        # Whether the operator has given up the members' state, and no new history has begun yet.
-        self.is_state_given_up = record.gives_up
+        # Whether the operator has discarded the members' state, and no new history has begun yet.
+        self.is_state_discarded = record.is_state_discarded
         # The cache of `known_members`. Its key is the ids of the current quorum and the proposals.
         self._cache_key: tuple[QuorumId | None, ...] = (None,)
         self._cached_members: dict[MemberId, Member] = {}
@@ -104,7 +104,7 @@ class Quorums:
         self.most_groups = len(members)
         self.is_founding = True
         self.ended = False
-        self.is_state_given_up = False
+        self.is_state_discarded = False
         return self.current
 
     def propose(self, members: dict[MemberId, Member], store: str) -> Quorum:
@@ -161,9 +161,9 @@ class Quorums:
         self.history = history
         self.ended = True
 
-    def give_state_up(self) -> None:
+    def discard_state(self) -> None:
         """Note the operator's order to begin anew. It holds until there is a quorum again."""
-        self.is_state_given_up = True
+        self.is_state_discarded = True
         self.note_rollback()
 
     def note_rollback(self) -> None:
@@ -171,7 +171,7 @@ class Quorums:
 
     def adopt_branch(self, quorum: Quorum, branch: Branch, ids_above: int) -> None:
         """Continue this branch, which ends with `quorum`. Call `forget_history` first."""
-        self.is_state_given_up = False
+        self.is_state_discarded = False
         self.start_step = 0
         self.most_groups = 0
         self.record_id = branch.lighthouse

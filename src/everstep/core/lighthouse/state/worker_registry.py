@@ -37,14 +37,15 @@ class WorkerRegistry:
         self.late_restarts = LateRestarts()
         # A step has committed in this run, which lasts as long as any agent is connected.
         self.has_run_trained = False
-        # The groups that their agents have given up in this run, each with the agent's last report.
-        self.given_up: dict[str, WorkersFailed] = BoundedDict(KEPT_MAX)
+        # The groups that their agents have stopped restarting in this run, each with the agent's
+        # last report.
+        self.no_longer_restarted: dict[str, WorkersFailed] = BoundedDict(KEPT_MAX)
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
         if not self.workers_of:
             self.has_run_trained = False
-            self.given_up.clear()
+            self.no_longer_restarted.clear()
         self.late_restarts.note_agent(link, connected=self.workers_of.keys())
         self._forget_workers_of(link)
         self.workers_of[link] = workers

@@ -67,22 +67,22 @@ def gradient_of(parameter: torch.nn.Parameter) -> list[float]:
     return [float(number) for number in parameter.grad]
 
 
-def test_a_bucket_is_reduced_again_out_of_reach_of_an_operation_that_was_given_up(
+def test_a_bucket_is_reduced_again_out_of_reach_of_an_operation_that_was_abandoned(
     parameter: torch.nn.Parameter,
 ) -> None:
     reduction, group = reduction_of(Bucket([parameter]), 2.0), TransportOfOne()
     with pytest.raises(StepInterrupted):
         reduction.issue(group, ALONE).wait()
     reduction.issue(group, ALONE)
-    given_up, again = group.operations
-    given_up.write()
+    abandoned, again = group.operations
+    abandoned.write()
     again.has_ended = True
     reduction.hand_over()
-    given_up.write()
+    abandoned.write()
     assert gradient_of(parameter) == [2.0] * 3
 
 
-def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(
+def test_an_operation_that_is_abandoned_keeps_its_buffer_in_later_steps(
     parameter: torch.nn.Parameter,
 ) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
@@ -91,9 +91,9 @@ def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(
     aborted.release()
     committed = reduction_of(bucket, 3.0)
     committed.issue(group, ALONE)
-    given_up, later = group.operations
+    abandoned, later = group.operations
     later.has_ended = True
-    given_up.write()
+    abandoned.write()
     committed.hand_over()
     assert gradient_of(parameter) == [3.0] * 3
 
@@ -147,24 +147,26 @@ def test_a_second_pass_into_a_view_is_reduced_again_from_what_the_script_has_lef
     for addend in (0.0, 3.0):
         parameter.grad += addend
         reduction = GradientReduction(bucket, gives_views=True)
-        given_up = reduction.issue(group, ALONE)
-        given_up.write()
+        abandoned = reduction.issue(group, ALONE)
+        abandoned.write()
         reduction.issue(group, ALONE).has_ended = True
         reduction.hand_over()
         reduction.release()
-        given_up.write()
+        abandoned.write()
     assert gradient_of(parameter) == [5.0] * 3
 
 
-def test_a_scripts_tensor_is_reduced_again_out_of_reach_of_an_operation_that_was_given_up() -> None:
+def test_a_scripts_tensor_is_reduced_again_out_of_reach_of_an_operation_that_was_abandoned() -> (
+    None
+):
     tensor, group = torch.tensor([5.0, 7.0]), TransportOfOne()
     reduction = TensorReduction(tensor, ReduceOp.SUM, is_average=False)
     reduction.issue(group, ALONE)
     reduction.issue(group, ALONE)
-    given_up, again = group.operations
-    given_up.write()
+    abandoned, again = group.operations
+    abandoned.write()
     assert tensor.tolist() == [5.0, 7.0]
     again.has_ended = True
     reduction.hand_over()
-    given_up.write()
+    abandoned.write()
     assert tensor.tolist() == [5.0, 7.0]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from everstep.collectives.gloo import GIVE_UP_AFTER_S
+from everstep.collectives.gloo import ABANDON_AFTER_S
 from everstep.collectives.store import HostedStore
 from tests.collectives.members import Member, configure, members
 from tests.support.waiting import wait_until
@@ -65,7 +65,7 @@ def test_a_member_continues_without_an_operation_that_does_not_end() -> None:
                 member.do("abort", 1)
             result = stuck.outcome(waiting)
             assert result.error == "StepInterrupted"
-            assert result.ended_at - aborted_at < GIVE_UP_AFTER_S + 1.0
+            assert result.ended_at - aborted_at < ABANDON_AFTER_S + 1.0
             built = configure(group, 2, store)
             assert max(outcome.took_s for outcome in built) < 2.0  # it has been waited for already
             sums = [member.begin("allreduce", [1.0]) for member in group]
