@@ -10,7 +10,7 @@ from everstep import cli
 from everstep.commands.status import jobs_table, view
 from everstep.core.messages import Heartbeat, LoopProgress
 from everstep.core.status import explanation
-from everstep.core.status.pace import Pace
+from everstep.core.status.training_stats import TrainingStats
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
@@ -29,11 +29,11 @@ def printed_status(running, capsys, *options):
 
 def summary_after(*beats, rows=None, silence_s=0.0):
     """Return the summary of a job of two groups that has sent these heartbeats, one a minute."""
-    pace = Pace()
+    stats = TrainingStats()
     for minute, beat in enumerate(beats):
-        pace.heard(beat, minute * MINUTE_S)
+        stats.heard(beat, minute * MINUTE_S)
     rows = rows or [member(name) | {"last_step": beats[-1].last_step} for name in "01"]
-    return seen(job(*rows, pace=pace.status((len(beats) - 1) * MINUTE_S + silence_s)))
+    return seen(job(*rows, pace=stats.status((len(beats) - 1) * MINUTE_S + silence_s)))
 
 
 def replaying(steps):

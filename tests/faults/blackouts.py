@@ -29,7 +29,7 @@ from tests.kit.outage import OutageJob
 from tests.support.processes import Spawner
 
 GROUPS = 3
-PACE_S = 0.25
+FORWARD_S = 0.25
 JOURNALS = ("whole", "whole", "touched", "old", "old", "gone", "gone", "damaged")
 # Shorter and longer than the ten seconds after which the lighthouse begins to decide.
 AWAY_S = (1.0, 5.0, 18.0, 25.0)
@@ -128,7 +128,7 @@ class Blackouts:
 
     def _start(self, group: int) -> None:
         """Each process begins with other random weights."""
-        self._job.start(group, seed=len(self._job.all), pace_s=PACE_S)
+        self._job.start(group, seed=len(self._job.all), forward_s=FORWARD_S)
 
     def _pass(self, seconds: float) -> None:
         until = time.monotonic() + seconds

@@ -45,7 +45,7 @@ SERVES_S = 4.0
 HEARTBEAT_TIMEOUT_S = 1.0
 PROGRESS_S = 30.0  # within it the job commits another step, whatever rains
 PATIENCE_S = 5.0  # until a kind that is not possible is abandoned for another
-PACE_S = 0.01
+FORWARD_S = 0.01
 
 
 @dataclasses.dataclass
@@ -145,7 +145,7 @@ class Rain(Job):
             group,
             seed=10 * number,
             history=str(self._folder / "histories" / f"{number:04}-group{group}.jsonl"),
-            pace_s=PACE_S,
+            forward_s=FORWARD_S,
             is_rich=True,
             options={"connect_timeout_s": 60.0},
         )

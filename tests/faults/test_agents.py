@@ -68,7 +68,12 @@ def test_a_call_that_holds_the_gil_past_the_timeout_evicts_nobody_whom_an_agent_
     with Job(3, heartbeat_timeout_s=timeout_s) as job, StandInAgent(job.address) as agent:
         # Not in its first steps, where others would continue without it: a heartbeat has said so by
         # then.
-        stalls = {"pace_s": 0.05, "stall_at_step": 32, "stall_s": stall_s, "stall_holds_gil": True}
+        stalls = {
+            "forward_s": 0.05,
+            "stall_at_step": 32,
+            "stall_s": stall_s,
+            "stall_holds_gil": True,
+        }
         everyone = start_with_tokens(job, {1: stalls})
         agent.watch(*everyone)
         job.until_steps(everyone, 40)

@@ -235,7 +235,7 @@ def test_the_only_holder_is_heard_late_after_a_return_and_the_trained_weights_st
         elif journal == "gone":
             file.unlink()
         job.start_lighthouse()
-        fresh = job.start(0, seed=99, pace_s=0.01)
+        fresh = job.start(0, seed=99, forward_s=0.01)
         if journal == "gone":
             job.until_steps([fresh], 5)
             os.kill(holder.process.pid, signal.SIGCONT)

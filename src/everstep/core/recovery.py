@@ -61,7 +61,7 @@ class Claim(msgspec.Struct, frozen=True):
     min_replicas: int = 1
     # The longest time that its script has lately computed between two collectives, or 0. A joiner
     # that catches up compares its own first steps with this, to see if it slows the others down.
-    pace_s: float = 0.0
+    longest_compute_s: float = msgspec.field(default=0.0, name="pace_s")
     # Its transport can serve a state that is still arriving. A script's own transport cannot.
     can_relay: bool = False
 
@@ -82,8 +82,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     # `source_of` too, since it fetches a part of the state before its first step. A rank that was a
     # learner in the previous quorum has done that already, and is only here.
     learners: dict[int, int] = {}
-    # The highest `pace_s` of the holders.
-    pace_s: float = 0.0
+    # The highest `longest_compute_s` of the holders.
+    longest_compute_s: float = msgspec.field(default=0.0, name="pace_s")
     # Some of the sources are relays.
     is_tree: bool = False
 
@@ -151,7 +151,7 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
         holders=tuple(holders),
         units=units,
         learners=learners,
-        pace_s=max(claims[rank].pace_s for rank in holders),
+        longest_compute_s=max(claims[rank].longest_compute_s for rank in holders),
         is_tree=is_tree,
     )
 

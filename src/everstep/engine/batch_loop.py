@@ -35,7 +35,8 @@ from everstep.monitor.script_line import script_line
 SLOW_AFTER_S = 5.0
 # A loader's state is shared after this many batches. A resume reads about as many again.
 STATE_EVERY_BATCHES = 50
-# A group that prepares asks the lighthouse this often where the job is. That is a heartbeat's pace.
+# A group that prepares asks the lighthouse this often where the job is. That is the heartbeat
+# interval.
 ASK_EVERY_S = 1.0
 
 _OUTSIDE_EPOCHS = (

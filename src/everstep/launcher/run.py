@@ -52,7 +52,8 @@ log = logging.getLogger("everstep.launcher")
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     """Run this node's share of the job to its end, and return the exit code.
 
-    `budget` sets the pace of restarts, and `settings` their maximum number. Raises ConfigError.
+    `budget` sets the delay between restarts, and `settings` their maximum number. Raises
+    ConfigError.
 
     When called on the main thread, this handles shutdown signals such as SIGTERM. Such a signal
     drains the node.

@@ -279,7 +279,7 @@ class Optimizer(torch.optim.Optimizer):
             "schedulers": self._scheduler_states.required_states(),
             **self._scheduler_states.further_state(),
             # Whether the script steps its schedulers after every step.
-            "scheduler_pace": self._script_schedulers.pace_state(),
+            "scheduler_pace": self._script_schedulers.interval_state(),
             "optimizer": state_of(self._optimizer),
             # The settings that the job began with, to find those that the user has edited since.
             "began_with": self._edited_settings.state_dict(),
@@ -320,7 +320,7 @@ class Optimizer(torch.optim.Optimizer):
         # them now, since loading overwrites the script's values.
         differing = _differences(self.param_groups, job_state["optimizer"].get("param_groups", []))
         self._scheduler_states.load(job_state, lambda: self._load_optimizer(job_state))
-        self._script_schedulers.load_pace_state(
+        self._script_schedulers.load_interval_state(
             job_state.get("scheduler_pace", {}), is_from_checkpoint=is_from_checkpoint
         )
 

@@ -8,7 +8,7 @@ from everstep.core.status.summary import summary
 from everstep.core.types import Cause
 
 TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}
-PACE = {
+STATS = {
     "step": 7,
     "step_s_ago": 0.1,
     "steps_per_s": 4.0,
@@ -31,7 +31,7 @@ def member(name: str, activity: str = "computing", section: str = "") -> dict[st
 
 
 def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
-    pace = PACE
+    stats = STATS
     base = {
         "members": members,
         "excluded_nodes": {},
@@ -40,7 +40,7 @@ def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
         "missed": [],
         "strangers": [],
         "choice": "",
-        "pace": pace,
+        "pace": stats,
         "waits": "",
     }
     return {**base, "ended": False, "expected_groups": 2, **fields}

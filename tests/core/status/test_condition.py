@@ -23,13 +23,13 @@ from tests.core.status.statuses import died, member, seen
 LAUNCHED = Launched(
     script="train.py --lr 3", command=("everstep run ", " train.py --lr 3"), started_at=40.0
 )
-PACE = statuses.PACE | {"loss": None, "saved_s_ago": None}
-NO_PACE = PACE | {"step": 0, "step_s_ago": None, "steps_per_s": None, "usual_steps_per_s": None}
+STATS = statuses.STATS | {"loss": None, "saved_s_ago": None}
+NO_STATS = STATS | {"step": 0, "step_s_ago": None, "steps_per_s": None, "usual_steps_per_s": None}
 WORLD_RUNS = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0)
 HERE = "--lighthouse here:1"
 
 
-def job(*members, pace=PACE, **fields):
+def job(*members, pace=STATS, **fields):
     return statuses.job(*members, pace=pace, **fields)
 
 
@@ -48,9 +48,9 @@ def no_longer_restarted(name):
 
 
 def test_a_job_with_half_its_groups_and_a_third_of_its_speed_is_degraded():
-    pace = PACE | {"steps_per_s": 1.2}
+    stats = STATS | {"steps_per_s": 1.2}
     rows = [member(name) | {"last_step": 7207} for name in "01"]
-    shown = seen(job(*rows, pace=pace, expected_groups=4), died("2"), died("3"))
+    shown = seen(job(*rows, pace=stats, expected_groups=4), died("2"), died("3"))
     assert shown["state"] == "training"
     assert explanation.headline(shown).splitlines()[0] == (
         "DEGRADED: 2 of 4 groups, 30 % of the usual speed  step 7 of 7,207  "
@@ -59,7 +59,7 @@ def test_a_job_with_half_its_groups_and_a_third_of_its_speed_is_degraded():
 
 
 def test_a_job_whose_saves_fail_is_degraded_and_says_why():
-    shown = seen(job(member("0"), member("1"), pace=PACE | {"save_failure": "the disk is full"}))
+    shown = seen(job(member("0"), member("1"), pace=STATS | {"save_failure": "the disk is full"}))
     text = explanation.of_job(shown, HERE)
     assert "DEGRADED: checkpoints are failing  2 of 2 groups" in text
     assert "\nthe latest checkpoint was not written: the disk is full" in text
@@ -113,7 +113,7 @@ def test_of_several_nodes_that_stall_the_one_with_the_odd_rank_is_named_and_ende
     odd = Stall(for_s=70.0, where="rank 9 hangs", line="train.py:17", ranks=1, is_overdue=True)
     registry.heard(0, NodeNews(steps=50, stall=common), 1.0)
     registry.heard(1, NodeNews(steps=50, stall=odd), 1.0)
-    shown = seen(job(pace=NO_PACE, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
+    shown = seen(job(pace=NO_STATS, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
     assert (shown["state"], shown["step"]) == ("stalled", 50)
     assert shown["why"] == "no step for 70 s: on gpu01, rank 9 hangs"
     assert registry.link_of_hung(0, 1.0) == ("", 1)
@@ -133,7 +133,7 @@ def test_a_node_that_waits_for_a_busy_one_ends_nobody():
     registry.heard(0, NodeNews(steps=50, stall=busy), 1.0)
     registry.heard(1, NodeNews(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0)
     assert registry.link_of_hung(1, 1.0) is None
-    shown = seen(job(pace=NO_PACE, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
+    shown = seen(job(pace=NO_STATS, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
     assert (shown["state"], shown["why"]) == (
         "running",
         "no step for 70 s: on gpu00, rank 0 is busy",
@@ -208,7 +208,7 @@ def test_a_stop_keeps_the_line_at_which_a_member_hung():
     orders = Orders(lambda order, links: None)
     orders.registry = registry_of("0", "1")
     members = member("0") | {"activity": "waiting"}, member("1") | {"place": "train.py:23"}
-    status = job(*members, pace=PACE | {"step_s_ago": 40.0}, agents=orders.registry.status(0.0))
+    status = job(*members, pace=STATS | {"step_s_ago": 40.0}, agents=orders.registry.status(0.0))
 
     async def stop():
         orders.stop(["0", "1"], status, 1.0)
@@ -306,9 +306,9 @@ def ended_with(code, saved_s_ago):
     """The job has trained for 40 s without a loss, and its last group has died 7 s later."""
     registry = registry_of("0")
     registry.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
-    pace = PACE | {"step_s_ago": 10.0, "saved_s_ago": saved_s_ago}
-    pace["time"] = pace["time"] | {"missing_s": 0.0}
-    return seen(job(agents=registry.status(0.0), pace=pace), died("0"))
+    stats = STATS | {"step_s_ago": 10.0, "saved_s_ago": saved_s_ago}
+    stats["time"] = stats["time"] | {"missing_s": 0.0}
+    return seen(job(agents=registry.status(0.0), pace=stats), died("0"))
 
 
 @pytest.mark.parametrize(("saved_s_ago", "lost_s"), [(40.0, 37.0), (5.0, 7.0)])
@@ -337,13 +337,13 @@ def test_a_failed_job_without_a_known_checkpoint_claims_no_goodput():
 )
 def test_all_is_well_only_while_the_steps_come_on_time(silence_s, usual_s, says):
     speed = usual_s and 1 / usual_s
-    pace = PACE | {"step_s_ago": silence_s, "steps_per_s": speed, "usual_steps_per_s": speed}
-    text = explanation.of_job(seen(job(member("0"), member("1"), pace=pace)), HERE)
+    stats = STATS | {"step_s_ago": silence_s, "steps_per_s": speed, "usual_steps_per_s": speed}
+    text = explanation.of_job(seen(job(member("0"), member("1"), pace=stats)), HERE)
     assert says in text.splitlines()[-1]
 
 
 def plain_job(registry, *events, now=1.0):
-    return seen(job(pace=NO_PACE, expected_groups=0, agents=registry.status(now)), *events)
+    return seen(job(pace=NO_STATS, expected_groups=0, agents=registry.status(now)), *events)
 
 
 def test_the_steps_of_an_earlier_attempt_are_no_evidence():
@@ -384,7 +384,7 @@ def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
     ]
     events = [event for part in [[peer], lost][::order] for event in part]
     forming = {"": {"stage": "forming", "closed": None, "here": 1, "nodes": 1}}
-    status = job(pace=NO_PACE, agents=registry_of("").status(1.0), rendezvous=forming)
+    status = job(pace=NO_STATS, agents=registry_of("").status(1.0), rendezvous=forming)
     shown = seen(status, WORLD_RUNS, *events)
     assert (shown["state"], shown["failures"], shown["node_failures"]) == ("waiting", 1, 1)
     assert shown["incidents"][0]["text"] == "node birch was lost, and 1 more; waits"

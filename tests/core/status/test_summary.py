@@ -7,7 +7,7 @@ from everstep.core.events import EventKind, JobEvent
 from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
 from everstep.link.subscribe import target
-from tests.core.status.statuses import PACE, died, job, joined, member, seen
+from tests.core.status.statuses import STATS, died, job, joined, member, seen
 
 
 def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do() -> None:
@@ -46,7 +46,7 @@ def test_a_group_that_never_came_is_missing_as_well() -> None:
 
 def test_the_goodput_falls_while_nobody_trains_and_no_more_once_the_job_has_ended() -> None:
     assert seen(job(member("0")))["goodput"] == 1.0
-    assert seen(job(pace=PACE | {"step_s_ago": 10.0}), died("0"))["goodput"] == 0.8
+    assert seen(job(pace=STATS | {"step_s_ago": 10.0}), died("0"))["goodput"] == 0.8
     assert seen(job(ended=True))["goodput"] == 1.0
 
 
@@ -62,8 +62,8 @@ def test_commands_can_be_pasted_whatever_the_jobs_name() -> None:
 
 
 def test_a_job_without_steps_is_stalled_and_names_whom_the_others_wait_for() -> None:
-    pace = PACE | {"step_s_ago": 40.0, "steps_per_s": 0.0}
-    shown = seen(job(member("0", "waiting"), member("1", section="checkpoint"), pace=pace))
+    stats = STATS | {"step_s_ago": 40.0, "steps_per_s": 0.0}
+    shown = seen(job(member("0", "waiting"), member("1", section="checkpoint"), pace=stats))
     assert (shown["state"], shown["why"]) == (
         "stalled",
         "no step for 40 s: the others wait for group 1 (in checkpoint)",
@@ -71,8 +71,8 @@ def test_a_job_without_steps_is_stalled_and_names_whom_the_others_wait_for() -> 
 
 
 def test_a_job_with_slow_steps_is_not_stalled() -> None:
-    pace = PACE | {"step_s_ago": 40.0, "steps_per_s": 0.03, "usual_steps_per_s": 0.03}
-    assert seen(job(member("0"), pace=pace))["state"] == "training"
+    stats = STATS | {"step_s_ago": 40.0, "steps_per_s": 0.03, "usual_steps_per_s": 0.03}
+    assert seen(job(member("0"), pace=stats))["state"] == "training"
 
 
 def test_where_not_all_groups_have_room_those_in_trouble_are_shown() -> None:
@@ -146,7 +146,7 @@ def test_a_job_is_starting_while_its_groups_copy_the_initial_state() -> None:
     copying = member("1", "waiting") | {
         "recovery": {"outcome": "fetching", "donors": ["0#2"], **sizes}
     }
-    shown = seen(job(member("0"), copying, pace=PACE | {"step": 0}))
+    shown = seen(job(member("0"), copying, pace=STATS | {"step": 0}))
     assert shown["headline"] == "STARTING"
     assert shown["groups"][1]["next"] == "asking group 0 for the state"
     assert seen(job(member("0"), copying))["headline"] == "DEGRADED: 1 of 2 groups"

@@ -57,7 +57,7 @@ def test_the_others_wait_for_a_slow_copy(function):
             for _ in sampler.epochs(1):
                 for _ in sampler.batches(loader):
                     result = run.note(make_step(model, optimizer, run.batch(2, 4)))
-                    # The lighthouse checks newcomers only once it knows the others' pace.
+                    # The lighthouse checks newcomers only once it knows the others' step time.
                     if result.step > STEPS_ENOUGH:
                         has_stepped.set()
                     if result.step >= run.end:

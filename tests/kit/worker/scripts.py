@@ -84,7 +84,7 @@ class Plan:
     options: dict[str, Any] = dataclasses.field(default_factory=dict)  # of the Manager
     number: int = 0  # of this start, over the whole job
     history: str = ""  # file that gets everything that is reported
-    pace_s: float = 0.0  # that a forward pass takes at least
+    forward_s: float = 0.0  # that a forward pass takes at least
     agent_token: str = ""  # EVERSTEP_WORKER
     state_bytes: int = 0  # of live state beside the model, each group's its own to begin with
     # where the ranks of this start meet for a collective in every forward pass
@@ -407,8 +407,8 @@ class Worker:
                     optimizer.zero_grad()
                     self._before_forward()
                     bulk.advance()
-                    if self.plan.pace_s:  # stands for an accelerator that is busy
-                        time.sleep(self.plan.pace_s)
+                    if self.plan.forward_s:  # stands for an accelerator that is busy
+                        time.sleep(self.plan.forward_s)
                     loss = loss_of(model, x, y)
                     loss.backward()  # type: ignore[no-untyped-call]
                     mean = loss.detach().clone()

@@ -387,7 +387,7 @@ class SpareWorld(RendezvousWorld):
     """A job with spares loses one node after another, each perhaps together with the lighthouse.
 
     Every loss must be told once, by the node's name. And all nodes of the next round must know what
-    any node had learned of the script's pace, if anybody who knew it is left.
+    any node had learned of the script's step times, if anybody who knew it is left.
     """
 
     def __init__(self, seed: int, machine_type: type[RendezvousMachine] = RendezvousMachine):

@@ -147,7 +147,7 @@ def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
 
 
 def all_die_while_a_newcomer_is_left_out(story):
-    # The members first learn their pace.
+    # The members first learn their step time.
     story.wait(8.0)
     story.die_and_return("g1")
     until_logged(story, "member failed", cause=Cause.WARMING_UP)

@@ -1,4 +1,4 @@
-"""With the users' limits, a stuck group is left behind long before it is killed, at any pace."""
+"""With the users' limits, a stuck group is left behind long before it is killed, at any speed."""
 
 import dataclasses
 
@@ -16,7 +16,7 @@ from tests.simulator.world import World
 
 QUICK = Climate(name="quick", delays=Delays(compute=(0.3, 0.3)), has_default_limits=True)
 SLOW = dataclasses.replace(MINUTES, delays=Delays(compute=(300, 300), transfer=(1800, 1800)))
-PACES = pytest.mark.parametrize(
+SPEEDS = pytest.mark.parametrize(
     ("climate", "limit_s", "ranks"),
     [(QUICK, 10, 1), (QUICK, 10, 2), (SLOW, 3000, 1)],
     ids=["short steps", "two ranks", "five minutes"],
@@ -25,7 +25,7 @@ RANKS = pytest.mark.parametrize("ranks", [1, 2])
 
 
 class Job(World):
-    """Three groups that have learned their pace. The victim is the last rank of g2."""
+    """Three groups that have learned their step time. The victim is the last rank of g2."""
 
     def __init__(self, climate=QUICK, **more):
         super().__init__(
@@ -80,7 +80,7 @@ class BlamesWhoWaits(LighthouseMachine):
         return super().start(now)
 
 
-@PACES
+@SPEEDS
 def test_a_hung_group_is_left_behind_at_its_limit_and_killed_at_six_times_that(
     climate, limit_s, ranks
 ):
@@ -93,7 +93,7 @@ def test_a_hung_group_is_left_behind_at_its_limit_and_killed_at_six_times_that(
     job.all_train()
 
 
-@PACES
+@SPEEDS
 def test_a_group_that_wakes_up_catches_up_and_its_hang_raises_no_limit(climate, limit_s, ranks):
     job = Job(climate, ranks=ranks)
     for _ in range(2):

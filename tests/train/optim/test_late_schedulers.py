@@ -147,7 +147,7 @@ def test_an_aborted_step_does_not_advance_a_scheduler_that_was_made_after_joinin
     assert scheduler.last_epoch == 2
 
 
-def test_a_warm_up_that_has_ended_leaves_the_other_scheduler_its_pace_of_epochs():
+def test_a_warm_up_that_has_ended_leaves_the_other_scheduler_its_interval_of_an_epoch():
     with es.Manager() as manager:
         training = Training(manager)
         per_epoch = lr_scheduler.StepLR(training.optimizer, 1)

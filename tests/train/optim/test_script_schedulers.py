@@ -85,7 +85,7 @@ def test_a_script_may_step_its_scheduler_more_often_after_a_resume(tmp_path):
         ([[True, True], [True, False], [True, True]], 3, False),
     ],
 )
-def test_a_pace_that_proves_wrong_after_an_abort_is_named(
+def test_an_interval_that_proves_wrong_after_an_abort_is_named(
     epochs, count, is_wrong, tmp_path, caplog
 ):
     assert train(tmp_path, epochs, is_per_step=False) == count

@@ -84,8 +84,8 @@ from everstep.core.messages import (
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.node_messages import FromAgent, WorkersFailed, WorkersRunning
 from everstep.core.status.group_ledgers import GroupLedgers
-from everstep.core.status.pace import Pace
 from everstep.core.status.stragglers import Stragglers
+from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import Cause, MemberId, QuorumId
 
 # A process that is gone stays in the roster for at least this long after its last message, since
@@ -174,7 +174,7 @@ class LighthouseMachine:
         self._preemption = Preemption(self._state)
         self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
-        self._pace = Pace()
+        self._stats = TrainingStats()
         self._stragglers = Stragglers()
         self._recoveries = RecoveryTracker()
         self._ledgers = GroupLedgers()
@@ -273,7 +273,7 @@ class LighthouseMachine:
         out += fence_left_out(self._state, self._workers, self._incidents, now)
         # If a failure ends the job, the line on that failure must not promise a restart.
         out += self._completion.check_failures(now)
-        out += self._incidents.announce_failures(self._pace, now)
+        out += self._incidents.announce_failures(self._stats, now)
         out += self._completion.tick(now)
         out += self._numbers.tick(now)
         self._forget_the_gone(now)
@@ -413,23 +413,23 @@ class LighthouseMachine:
         is_leaver_held = begins_to_hold and peer.member in state.leaving
         if is_leaver_held or (has_become_ready and peer.member in self._joiners):
             out += self._proposer.propose(now)
-        # The step of a member that is recovering says nothing about the job's pace.
-        shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_learner
+        # The step of a member that is recovering says nothing about the job's speed.
+        shows_progress = beat.activity is not Activity.RECOVERING and not beat.is_learner
         if (
-            shows_pace
+            shows_progress
             and state.quorums.current is not None
             and state.quorums.is_current(peer.member)
         ):
-            self._current_pace().heard(beat, now, groups=len(state.quorums.current.members))
-            self._pace.troubles.heard(peer.member, beat.troubles)
+            self._current_stats().heard(beat, now, groups=len(state.quorums.current.members))
+            self._stats.troubles.heard(peer.member, beat.troubles)
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
                 out += self._clock.note_step(beat.step)
                 out += self._completion.note_training(beat)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
-        elif shows_pace and peer.left_history == state.quorums.history:
-            self._current_pace().heard_from_leaver(beat, now)
-        if shows_pace and beat.step:
+        elif shows_progress and peer.left_history == state.quorums.history:
+            self._current_stats().heard_from_leaver(beat, now)
+        if shows_progress and beat.step:
             self._ledgers.note_step(peer.member.replica_id, beat.step)
         out += self._incidents.lines.heard(beat.pause, now)
         is_in_quorum = peer.member in state.quorums.known_members
@@ -437,11 +437,11 @@ class LighthouseMachine:
         out += self._stuck.check(peer, beat, now)
         return out + self._preemption.heard(peer.member, beat)
 
-    def _current_pace(self) -> Pace:
-        """Return the Pace of the current history. Each history is measured afresh."""
-        if self._pace.history != self._state.quorums.history:
-            self._pace = Pace(self._state.quorums.history)
-        return self._pace
+    def _current_stats(self) -> TrainingStats:
+        """Return the TrainingStats of the current history. Each history is measured afresh."""
+        if self._stats.history != self._state.quorums.history:
+            self._stats = TrainingStats(self._state.quorums.history)
+        return self._stats
 
     def _on_adopted(self, message: Adopted, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
@@ -701,7 +701,7 @@ class LighthouseMachine:
         rivals = self._rivals.states(now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),
-            "pace": self._pace.status(now),
+            "pace": self._stats.status(now),
             "slow": self._stragglers.status(),
             "ledger": self._ledgers.status(),
             "group_steps": self._ledgers.steps(),

@@ -95,13 +95,15 @@ class DropOutCounts:
         """
         return self._counts[DropOutReason.UNSETTLED] > 0
 
-    def patience_s(self, pace_s: float, reentry_s: float) -> float:
+    def patience_s(self, longest_compute_s: float, reentry_s: float) -> float:
         """Return how long this member may compute between two collectives of a cold step.
 
-        `pace_s` is how long the full members compute. The margin and the floor double with each
-        LATE drop-out, so that a group that never gets faster still joins in the end. With a
-        `pace_s` of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others also rather
-        wait than spend `reentry_s` on this member's leaving and entering again.
+        `longest_compute_s` is how long the full members compute. The margin and the floor double
+        with each LATE drop-out, so that a group that never gets faster still joins in the end. With
+        a `longest_compute_s` of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others
+        also rather wait than spend `reentry_s` on this member's leaving and entering again.
         """
         factor = 2.0 ** self._counts[DropOutReason.LATE]
-        return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor) + reentry_s
+        return (
+            max(longest_compute_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor) + reentry_s
+        )

@@ -934,16 +934,19 @@ class Replica(ReplicaState):
             or self.patience_s > 0
         ):
             return False
-        # `pace_s` is how long the full members compute between two collectives, or 0 if unknown.
-        knows_pace = self.plan is not None and self.plan.pace_s > 0
-        return knows_pace and self.stopwatch.steps < COLD_STEPS
+        # `longest_compute_s` is how long the full members compute between two collectives, or 0 if
+        # unknown.
+        knows_compute_time = self.plan is not None and self.plan.longest_compute_s > 0
+        return knows_compute_time and self.stopwatch.steps < COLD_STEPS
 
     def _drop_out_if_late(self, now: float) -> list[Effect]:
         assert self.plan is not None
         self._check_lateness_at = now + max(
-            LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.pace_s
+            LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.longest_compute_s
         )
-        patience_s = self.joining.drop_outs.patience_s(self.plan.pace_s, self.config.reentry_s)
+        patience_s = self.joining.drop_outs.patience_s(
+            self.plan.longest_compute_s, self.config.reentry_s
+        )
         if self._computing_s(now) <= patience_s:
             return []
         why = "its first steps are slow: the others continue, and it will join them afterwards"

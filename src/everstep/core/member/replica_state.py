@@ -406,7 +406,7 @@ class ReplicaState:
             is_learner=self.is_learner,
             has_older_state=self.joining.has_older_state,
             min_replicas=self.min_replicas,
-            pace_s=self.stopwatch.pace_s,
+            longest_compute_s=self.stopwatch.longest_compute_s,
         )
 
     @property
@@ -487,7 +487,7 @@ class ReplicaState:
             spent=stopwatch.ledger.spent(now),
             recovery=self._fetch_reports.for_heartbeat(now, holds_state=self.holds_state),
             job_time=stopwatch.job_time,
-            full_pace=stopwatch.full_pace,
+            full_speed=stopwatch.full_speed,
             pause=stopwatch.pause,
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.

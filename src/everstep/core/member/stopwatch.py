@@ -15,7 +15,7 @@ values that belong together are kept in a tuple, which is replaced in one assign
 
 import dataclasses
 
-from everstep.core.full_pace import FullPace
+from everstep.core.full_speed import FullPace
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.ledger import Account, JobTime, Ledger
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
@@ -49,7 +49,7 @@ class Stopwatch:
     # The time of the whole job, for the heartbeats. engine/member/job_time.py keeps it up to date.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
     # The job's speed with all its groups. engine/member/job_time.py keeps it up to date too.
-    full_pace: FullPace = dataclasses.field(default_factory=FullPace)
+    full_speed: FullPace = dataclasses.field(default_factory=FullPace)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False
     # How long the latest failure has held this member up. It is set once the member trains again.
@@ -223,7 +223,7 @@ class Stopwatch:
         return activity, max(0.0, now - since)
 
     @property
-    def pace_s(self) -> float:
+    def longest_compute_s(self) -> float:
         """The script's longest recent stretch of computing, or 0 before its first step.
 
         Joiners compare their own first steps with this, to see if they are too slow (learners.py).

@@ -49,7 +49,8 @@ class CurrentRound:
         self._config = config
         self._roster = roster
         self.stage = Stage.FORMING
-        # What the nodes have learned of the script's pace. Each round passes it to all its nodes.
+        # What the nodes have learned of the script's step times. Each round passes it to all its
+        # nodes.
         self.step_times = StepTimes()
 
         # The other fields describe the round that is HOSTING or COMPLETE.

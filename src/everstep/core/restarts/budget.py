@@ -1,4 +1,4 @@
-"""Paces the restarts of one node's groups, and keeps the limits that the user has given in numbers.
+"""Delays the restarts of a node's groups, and keeps the limits that the user has given in numbers.
 
 Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. Without them a node never stops
 restarting by itself: the lighthouse decides when the whole job ends (core/lighthouse/job_clock.py).

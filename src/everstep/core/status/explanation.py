@@ -25,7 +25,7 @@ Summary = Mapping[str, Any]
 
 
 def headline(summary: Summary) -> str:
-    """Return the first lines: the job's state, its pace, its goodput, and its stragglers."""
+    """Return the first lines: the job's state, its speed, its goodput, and its stragglers."""
     ending = summary.get("ending")
     reason = ending["why"] if ending else summary["why"]
     slow = [
@@ -67,10 +67,10 @@ def _progress(summary: Summary) -> list[str]:
     if summary["step_s_ago"] is not None:
         words.append(step_of_script(summary))
     if summary["state"] in STEPPING_STATES and summary["steps_per_s"] is not None:
-        pace = f"{speed(summary['steps_per_s'])} steps/s"
+        speed_text = f"{speed(summary['steps_per_s'])} steps/s"
         if summary["usual_steps_per_s"]:
-            pace += f" (usual {speed(summary['usual_steps_per_s'])})"
-        words.append(pace)
+            speed_text += f" (usual {speed(summary['usual_steps_per_s'])})"
+        words.append(speed_text)
     if summary.get("done_in_s") is not None:
         words.append(f"done in {exact_span(summary['done_in_s'])}")
     if summary.get("has_had_spares") and not summary.get("ending"):

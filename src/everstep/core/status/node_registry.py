@@ -23,7 +23,7 @@ from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.attempts import Attempts
 from everstep.core.status.memory_status import MemoryStatus
-from everstep.core.status.pace import Pace
+from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 
 GROUPS_MAX = 10_000
@@ -79,10 +79,10 @@ class NodeRegistry:
         # A text about the stall that a group was in when it ended or was stopped, or "".
         self.last_stall = ""
 
-        # The pace (the job's speed) is measured on one group. Its agents count steps from 0 in each
+        # The job's speed is measured on one group. Its agents count steps from 0 in each
         # rendezvous round. `_steps` is the count in the round `_round`, and `_earlier_steps` is the
         # sum over the rounds before it.
-        self._pace = Pace()
+        self._stats = TrainingStats()
         self._measured_group: str | None = None
         self._round = ""
         self._steps = 0
@@ -140,7 +140,7 @@ class NodeRegistry:
         self._ended_last = None
         self.is_stopped = False
         self.last_stall = ""
-        self._pace = Pace()
+        self._stats = TrainingStats()
         self._measured_group = None
         self._steps = 0
         self._earlier_steps = 0
@@ -224,10 +224,11 @@ class NodeRegistry:
             self._earlier_steps += self._steps
             self._steps = 0
         if not self._steps:
-            self._pace.note_restart()
+            self._stats.note_restart()
         self._steps = max(self._steps, steps)
-        # Pace takes heartbeats, which a script without a Manager does not send. So one is made up.
-        self._pace.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
+        # TrainingStats takes heartbeats, which a script without a Manager does not send. So one is
+        # made up.
+        self._stats.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
 
     def gone(self, link: int, now: float) -> None:
         node = self._nodes.pop(link, None)
@@ -304,14 +305,14 @@ class NodeRegistry:
     def status(self, now: float) -> dict[str, object]:
         """Return what the agents have reported, as plain JSON values."""
         alive = {node.spec.node_id for node in self._nodes.values()}
-        pace = None
+        stats = None
         if self._measured_group is not None:
-            # Pace has the sum over all rounds, because it ignores a count that falls. The step
-            # that is shown counts from this round's start, as in the groups' rows.
-            pace = self._pace.status(now) | {"step": self._shown_step(self._round, self._steps)}
+            # TrainingStats has the sum over all rounds, because it ignores a count that falls. The
+            # step that is shown counts from this round's start, as in the groups' rows.
+            stats = self._stats.status(now) | {"step": self._shown_step(self._round, self._steps)}
         attempts = self._attempts.status(now, until=now if self._nodes else self._last_gone_at)
-        if pace is not None and attempts is not None:
-            pace |= {"step": attempts["step"], "step_s_ago": attempts["step_s_ago"]}
+        if stats is not None and attempts is not None:
+            stats |= {"step": attempts["step"], "step_s_ago": attempts["step_s_ago"]}
         return {
             "script": self._first_launch.script if self._first_launch is not None else "",
             "started_at": self._first_launch.started_at if self._first_launch is not None else None,
@@ -319,7 +320,7 @@ class NodeRegistry:
             "is_stopped": self.is_stopped,
             "last_stall": self.last_stall,
             "ended_last": self._ended_last if self._is_over else None,
-            "pace": pace,
+            "pace": stats,
             "attempts": attempts,
             "memory": self._memory.status(now),
             "groups": {name: self._row(group, alive, now) for name, group in self._groups.items()},

@@ -9,7 +9,7 @@ now. Its less obvious entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
     agents    what the agents have reported (node_registry.py)
-    pace      the job's step, speed, loss and checkpoints (core/status/pace.py)
+    pace      the job's step, speed, loss and checkpoints (core/status/training_stats.py)
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
     choice    if groups hold rival weights, a text that asks the operator which to keep; else ""
@@ -79,19 +79,19 @@ def summary(
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
     state, why = _job_state(job, mode, records, training, tracker.groups.get(WORLD))
     is_finished = state is OverallState.FINISHED
-    pace = dict(_pace_of(job))
+    stats = dict(_stats_of(job))
     # The summary leaves out the points of the graph. Readers get them from `history()` below.
-    del pace["history"]
-    job_time = JobTime(**pace.pop("time"))
+    del stats["history"]
+    job_time = JobTime(**stats.pop("time"))
     memory = job.get("agents", {}).get("memory")
     if memory is not None:
-        pace["saved_s_ago"] = memory["stored_s_ago"]
+        stats["saved_s_ago"] = memory["stored_s_ago"]
     if attempts is not None and state is not OverallState.RUNNING:
-        pace["steps_per_s"] = 0.0
+        stats["steps_per_s"] = 0.0
     if not training:
         # The last groups may have died some steps after their last heartbeats.
         died_at = [r.step for r in records if r.step and r.failed_at > tracker.founded_at]
-        pace["step"] = max([pace["step"], *died_at])
+        stats["step"] = max([stats["step"], *died_at])
     tracker.note_pauses(job.get("pauses", {}))
     entries = {
         "job": job_id,
@@ -111,8 +111,8 @@ def summary(
         "is_busy": stall_descriptions.is_busy(state, job),
         "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(tracker.resumed),
-        **pace,
-        "about_steps": [*about_counts(pace), *about_steps(pace)],
+        **stats,
+        "about_steps": [*about_counts(stats), *about_steps(stats)],
         "memory": memory,
         "counts_from_restart": attempts is not None and attempts["counts_from_restart"],
         "known": len(records),
@@ -139,9 +139,9 @@ def summary(
         # If the quorum has ended on purpose, a script that fails afterwards costs no step.
         if entries["ending"]["outcome"] == "failed" and not job["ended"]:
             failed_at = max((record.failed_at for record in records), default=0.0)
-            return entries | _goodput_of_failed_job(job_time, pace, failed_s_ago=at - failed_at)
+            return entries | _goodput_of_failed_job(job_time, stats, failed_s_ago=at - failed_at)
     elif state not in (OverallState.TRAINING, OverallState.FINISHED) and not job_time.is_stopped:
-        until += pace["step_s_ago"] or 0.0
+        until += stats["step_s_ago"] or 0.0
     return entries | _goodput_entries(job_time, until)
 
 
@@ -190,14 +190,14 @@ def _newest_incidents(tracker: GroupTracker, job: Job, at: float) -> list[dict[s
 
 
 def _goodput_of_failed_job(
-    job_time: JobTime, pace: Mapping[str, Any], failed_s_ago: float
+    job_time: JobTime, stats: Mapping[str, Any], failed_s_ago: float
 ) -> dict[str, object]:
     """Count the steps after the newest checkpoint as lost, and the time up to the last failure."""
-    if not job_time.began_at or pace["saved_s_ago"] is None:
+    if not job_time.began_at or stats["saved_s_ago"] is None:
         # The script may have saved without Everstep, so nobody knows which steps are kept.
         return _goodput_entries(JobTime(), until=0.0)
-    unsaved_s = min(max(0.0, pace["saved_s_ago"] - pace["step_s_ago"]), job_time.training_s)
-    idle_s = max(0.0, pace["step_s_ago"] - failed_s_ago)
+    unsaved_s = min(max(0.0, stats["saved_s_ago"] - stats["step_s_ago"]), job_time.training_s)
+    idle_s = max(0.0, stats["step_s_ago"] - failed_s_ago)
     kept = msgspec.structs.replace(job_time, training_s=job_time.training_s - unsaved_s)
     return _goodput_entries(kept, job_time.until + idle_s, final_failure_s=unsaved_s + idle_s)
 
@@ -218,8 +218,8 @@ def _goodput_entries(
     }
 
 
-def _pace_of(job: Job) -> Mapping[str, Any]:
-    """Return the pace that members report or, for a script without a Manager, that agents see."""
+def _stats_of(job: Job) -> Mapping[str, Any]:
+    """Return the stats that members report or, for a script without a Manager, that agents see."""
     seen_by_agents: Mapping[str, Any] | None = job.get("agents", {}).get("pace")
     members_report_it = job["pace"]["step_s_ago"] is not None
     return job["pace"] if members_report_it or seen_by_agents is None else seen_by_agents
@@ -227,7 +227,7 @@ def _pace_of(job: Job) -> Mapping[str, Any]:
 
 def history(job: Job) -> object:
     """Return the points of the graph of the job's speed and loss."""
-    return _pace_of(job)["history"]
+    return _stats_of(job)["history"]
 
 
 def _groups_of(tracker: GroupTracker) -> list[GroupRecord]:

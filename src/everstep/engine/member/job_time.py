@@ -61,9 +61,9 @@ class JobTimes:
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
-            # `full_pace` is the job's speed with the most groups it has had. If that was 4 groups,
+            # `full_speed` is the job's speed with the most groups it has had. If that was 4 groups,
             # `after` ignores a step that only 3 have made.
-            self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
+            self._stopwatch.full_speed = self._stopwatch.full_speed.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
         if self._time.began_at and not self._time.is_stopped:

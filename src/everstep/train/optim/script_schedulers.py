@@ -17,7 +17,7 @@ import torch
 
 from everstep.train.optim.scheduler_states import FollowedScheduler, SchedulerStates, are_equal
 
-_WRONG_PACE = (
+_WRONG_INTERVAL = (
     "the script's scheduler.step() after an aborted step was %s. That pattern has changed, and "
     "the schedule may be off by that call. Call scheduler.step() only after a step that has "
     "committed, as in `if optimizer.step():`, or pass schedulers=[...] to es.Optimizer to call it "
@@ -43,11 +43,11 @@ class _Snapshot:
 
 
 @dataclasses.dataclass(frozen=True)
-class _Pace:
+class _Interval:
     """Whether the script steps its schedulers after every step, or less often, such as per epoch.
 
     Only in the first case is a call after an aborted step undone. In the second case the call marks
-    the end of an epoch, and must stay. All replica groups need the same pace, to undo alike.
+    the end of an epoch, and must stay. All replica groups need the same interval, to undo alike.
     """
 
     # True is the safer guess. If it is wrong, it harms only when an epoch's last step aborts.
@@ -64,27 +64,31 @@ class ScriptSchedulers:
         self._optimizer = optimizer
         self._schedulers = schedulers
         self._snapshot: _Snapshot | None = None
-        self._pace = _Pace()
-        # The value of `schedulers.changes` that the pace was learned with.
+        self._interval = _Interval()
+        # The value of `schedulers.changes` that the interval was learned with.
         self._changes = 0
-        # The pace has decided about a call after an abort. The next commit shows if it was right.
-        self._must_check_pace = False
+        # The interval has decided about a call after an abort. The next commit shows if it was
+        # right.
+        self._must_check_interval = False
         self._has_warned = False
 
     def before_step(self) -> None:
-        """After a committed step, learn the pace. After an aborted one, undo `scheduler.step()`."""
+        """After a commit, learn the interval. After an abort, undo `scheduler.step()`."""
         self.undo_aborted_step()
         if self._snapshot is not None and self._snapshot.is_committed:
-            self._check_pace(self._snapshot)
-            self._pace = self._observed_pace()
+            self._check_interval(self._snapshot)
+            self._interval = self._observed_interval()
             self._snapshot = None
 
-    def _check_pace(self, after_commit: _Snapshot) -> None:
-        """Warn if the script does not keep the pace by which an aborted step was handled."""
-        if self._must_check_pace and self._has_moved(after_commit) != self._pace.is_per_step:
+    def _check_interval(self, after_commit: _Snapshot) -> None:
+        """Warn if the script does not keep the interval by which an aborted step was handled."""
+        if (
+            self._must_check_interval
+            and self._has_moved(after_commit) != self._interval.is_per_step
+        ):
             self._has_warned = True
-            log.warning(_WRONG_PACE, _UNDONE if self._pace.is_per_step else _KEPT)
-        self._must_check_pace = False
+            log.warning(_WRONG_INTERVAL, _UNDONE if self._interval.is_per_step else _KEPT)
+        self._must_check_interval = False
 
     def _has_moved(self, since: _Snapshot) -> bool:
         return not are_equal(self._states(), since.states)
@@ -95,27 +99,27 @@ class ScriptSchedulers:
         if self._changes != self._schedulers.changes:
             # A warm-up that is stepped after every step may leave one that is stepped per epoch.
             self._changes = self._schedulers.changes
-            self._pace = _Pace(self._pace.is_per_step, is_guess=True)
-            self._must_check_pace = False
+            self._interval = _Interval(self._interval.is_per_step, is_guess=True)
+            self._must_check_interval = False
         if self._snapshot is not None and list(self._snapshot.states) != self._schedulers.followed:
             self._snapshot = None
 
-    def _observed_pace(self) -> _Pace:
-        """Return the pace. While it is a guess, learn it from the snapshot of a committed step."""
-        if self._snapshot is None or not self._snapshot.is_committed or not self._pace.is_guess:
-            return self._pace
-        return _Pace(is_per_step=self._has_moved(self._snapshot), is_guess=False)
+    def _observed_interval(self) -> _Interval:
+        """Return the interval. While it is a guess, learn it from a committed step's snapshot."""
+        if self._snapshot is None or not self._snapshot.is_committed or not self._interval.is_guess:
+            return self._interval
+        return _Interval(is_per_step=self._has_moved(self._snapshot), is_guess=False)
 
     def undo_aborted_step(self) -> None:
-        """If the pace is per step, undo the `scheduler.step()` that follows an aborted step."""
+        """If the interval is per step, undo the `scheduler.step()` that follows an aborted step."""
         self._follow_changes()
         if self._snapshot is None or self._snapshot.is_committed:
             return
         # If no scheduler has moved, a changed `lr` was set by the script directly, and must stay.
         if not self._has_moved(self._snapshot):
             return
-        self._must_check_pace = not self._has_warned
-        if not self._pace.is_per_step:
+        self._must_check_interval = not self._has_warned
+        if not self._interval.is_per_step:
             return
         for followed, state in self._snapshot.states.items():
             followed.scheduler.load_state_dict(copy.deepcopy(state))
@@ -129,7 +133,7 @@ class ScriptSchedulers:
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
-        is_needed = not is_committed or self._pace.is_guess or self._must_check_pace
+        is_needed = not is_committed or self._interval.is_guess or self._must_check_interval
         if self._schedulers.followed and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizer.param_groups]
             tensors = [it for group in settings for it in group.values() if torch.is_tensor(it)]
@@ -139,18 +143,21 @@ class ScriptSchedulers:
     def _states(self) -> dict[FollowedScheduler, Any]:
         return {it: copy.deepcopy(it.state()) for it in self._schedulers.followed}
 
-    def pace_state(self) -> dict[str, bool]:
+    def interval_state(self) -> dict[str, bool]:
         """Return how often the script steps the schedulers, for a joiner or a checkpoint."""
-        return dataclasses.asdict(self._observed_pace())
+        return dataclasses.asdict(self._observed_interval())
 
-    def load_pace_state(self, state: dict[str, bool], *, is_from_checkpoint: bool) -> None:
-        """Load what `pace_state` has returned. `state` is empty if an earlier release saved it."""
-        pace = _Pace(**state)
-        # The script may have been edited since the checkpoint, so the job learns the pace again.
-        self._pace = _Pace(pace.is_per_step, is_guess=pace.is_guess or is_from_checkpoint)
+    def load_interval_state(self, state: dict[str, bool], *, is_from_checkpoint: bool) -> None:
+        """Load a result of `interval_state`. It is empty if an earlier release saved it."""
+        interval = _Interval(**state)
+        # The script may have been edited since the checkpoint, so the job learns the interval
+        # again.
+        self._interval = _Interval(
+            interval.is_per_step, is_guess=interval.is_guess or is_from_checkpoint
+        )
         self._changes = self._schedulers.changes
         self._snapshot = None
-        self._must_check_pace = False
+        self._must_check_interval = False
 
 
 def _copy_of_settings(group: dict[str, Any]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.status.pace import Pace
+from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import BoundedDict, FailureRound, MemberId
 
 # The texts of an event are cut to these lengths.
@@ -132,9 +132,9 @@ class Incidents:
 
     # ---- the announcement
 
-    def announce_failures(self, pace: Pace, now: float) -> list[Effect]:
+    def announce_failures(self, stats: TrainingStats, now: float) -> list[Effect]:
         """Tell all agents of each failure, once it is known if the others continue or wait."""
-        if pace.saves.saved_at is not None or self._state.quorums.start_step > 0:
+        if stats.saves.saved_at is not None or self._state.quorums.start_step > 0:
             self._knows_checkpoint = True
         if not self._pending_failures or not self._is_outcome_known():
             return self.lines.send_due(now)

@@ -4,17 +4,17 @@ from typing import Any
 
 import pytest
 
-from everstep.core.full_pace import FullPace
+from everstep.core.full_speed import FullPace
 from everstep.core.messages import Heartbeat
-from everstep.core.status.pace import POINTS_MAX, Pace
+from everstep.core.status.training_stats import POINTS_MAX, TrainingStats
 
 
 def after(seconds: int, rate: int = 4, stalled_s: int = 0) -> dict[str, Any]:
-    pace = Pace()
+    stats = TrainingStats()
     for tick in range(2 * (seconds + stalled_s) + 1):
         step = min(tick * rate // 2, seconds * rate)
-        pace.heard(Heartbeat(step=step, loss=(step, 100.0 - step) if tick % 3 else None), tick / 2)
-    return pace.status(float(seconds + stalled_s))
+        stats.heard(Heartbeat(step=step, loss=(step, 100.0 - step) if tick % 3 else None), tick / 2)
+    return stats.status(float(seconds + stalled_s))
 
 
 def test_the_speed_is_what_the_members_steps_say() -> None:
@@ -40,50 +40,50 @@ def test_the_history_reaches_back_to_the_start_however_long_the_job_runs() -> No
 def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it_is_no_number() -> (
     None
 ):
-    pace = Pace()
+    stats = TrainingStats()
     for second, loss in enumerate([(1, 3.0), (2, 2.5), (1, 3.0), None]):
-        pace.heard(Heartbeat(step=2, loss=loss), float(second))
-    assert pace.status(3.0)["loss"] == 2.5
-    pace.heard(Heartbeat(step=3, loss=(3, float("nan"))), 4.0)
-    status: Any = pace.status(4.0)
+        stats.heard(Heartbeat(step=2, loss=loss), float(second))
+    assert stats.status(3.0)["loss"] == 2.5
+    stats.heard(Heartbeat(step=3, loss=(3, float("nan"))), 4.0)
+    status: Any = stats.status(4.0)
     assert status["loss"] == "nan"
     assert [loss for _, _, loss in status["history"]] == [2.5, 2.5, 2.5, "nan"]
 
 
 def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_once() -> None:
-    pace = Pace()
+    stats = TrainingStats()
     for now, step in enumerate([-1, 2000, 2000, 1000, 1004, -1, 1008, 1007]):
-        pace.heard(Heartbeat(step=step), float(now))
-    status = pace.status(7.0)
+        stats.heard(Heartbeat(step=step), float(now))
+    status = stats.status(7.0)
     assert (status["step"], status["steps_per_s"]) == (1008, 2.0)
 
 
 def test_steps_of_half_a_minute_have_a_speed_too() -> None:
-    pace = Pace()
+    stats = TrainingStats()
     for second in range(200):
-        pace.heard(Heartbeat(step=second // 30), float(second))
-    status = pace.status(199.0)
+        stats.heard(Heartbeat(step=second // 30), float(second))
+    status = stats.status(199.0)
     assert status["steps_per_s"] == status["usual_steps_per_s"] == round(1 / 30, 6)
 
 
 def test_the_usual_speed_is_that_of_all_groups_however_long_some_have_been_missing() -> None:
-    pace = Pace()
+    stats = TrainingStats()
     step = 0
     for second in range(200):
         step += 10 if second < 20 else 3
-        pace.heard(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
-    status = pace.status(199.0)
+        stats.heard(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
+    status = stats.status(199.0)
     assert (status["steps_per_s"], status["usual_steps_per_s"]) == (3.0, 10.0)
 
 
 def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint() -> None:
-    pace = Pace()
-    pace.heard(Heartbeat(step=1, saved_s_ago=9.0, failed_save=(2.0, "the disk is full")), 10.0)
-    pace.heard(Heartbeat(step=1, saved_s_ago=9.0), 10.0)
-    assert pace.status(10.0)["save_failure"] == "the disk is full"
-    pace.heard(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
-    pace.heard(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
-    assert pace.status(20.0)["save_failure"] == ""
+    stats = TrainingStats()
+    stats.heard(Heartbeat(step=1, saved_s_ago=9.0, failed_save=(2.0, "the disk is full")), 10.0)
+    stats.heard(Heartbeat(step=1, saved_s_ago=9.0), 10.0)
+    assert stats.status(10.0)["save_failure"] == "the disk is full"
+    stats.heard(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
+    stats.heard(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
+    assert stats.status(20.0)["save_failure"] == ""
 
 
 def minutes_overdue(saves, *, every_s=600, drift_s=0, stalled_during=range(0)):
@@ -92,16 +92,16 @@ def minutes_overdue(saves, *, every_s=600, drift_s=0, stalled_during=range(0)):
     `saves` has when each checkpoint is begun, and when it is complete. Only its writer knows of it.
     Another member's schedule is `drift_s` behind the writer's.
     """
-    pace = Pace()
+    stats = TrainingStats()
     overdue = []
     for now in range(60, 3 * 3600, 60):
         begun = [begun_at for begun_at, complete_at in saves if complete_at <= now]
-        pace.heard(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
+        stats.heard(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
         last_step_at = stalled_during.start if now in stalled_during else now
         due_at = (last_step_at - drift_s) // every_s * every_s + drift_s
-        pace.heard(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
-        if pace.status(now)["save_failure"]:
-            assert "checkpoints are overdue" in pace.status(now)["save_failure"]
+        stats.heard(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
+        if stats.status(now)["save_failure"]:
+            assert "checkpoints are overdue" in stats.status(now)["save_failure"]
             overdue.append(now // 60)
     return overdue
 
@@ -132,10 +132,13 @@ def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_s
     before = FullPace()
     for groups, took_s in [(2, 9.0), (3, 9.0), *[(3, 0.25)] * 40, *[(2, 1.0)] * 40]:
         before = before.after(groups, took_s)
-    pace = Pace()
+    stats = TrainingStats()
     for second in range(30):
-        pace.heard(Heartbeat(step=100 + second, full_pace=before), second, groups=2)
-    assert (pace.status(29.0)["steps_per_s"], pace.status(29.0)["usual_steps_per_s"]) == (1.0, 4.0)
+        stats.heard(Heartbeat(step=100 + second, full_speed=before), second, groups=2)
+    assert (stats.status(29.0)["steps_per_s"], stats.status(29.0)["usual_steps_per_s"]) == (
+        1.0,
+        4.0,
+    )
     for second in range(1, 30):
-        pace.heard(Heartbeat(step=129 + 5 * second, full_pace=before), 29 + second, groups=3)
-    assert pace.status(58.0)["usual_steps_per_s"] == 5.0
+        stats.heard(Heartbeat(step=129 + 5 * second, full_speed=before), 29 + second, groups=3)
+    assert stats.status(58.0)["usual_steps_per_s"] == 5.0

@@ -15,7 +15,7 @@ SECONDS_MIN = 3.0
 
 
 class FullPace(msgspec.Struct, frozen=True, array_like=True):
-    """The steps that were made by the largest number of groups so far, and the time they took."""
+    """The job's full speed: its steps with the most groups so far, and the time they took."""
 
     groups: int = 0
     steps: int = 0

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.full_pace import FullPace
+from everstep.core.full_speed import FullPace
 from everstep.core.ledger import JobTime
 from everstep.core.messages import Heartbeat
 from everstep.core.status.job_troubles import JobTroubles
@@ -17,16 +17,17 @@ from everstep.core.status.saves import Saves
 
 # The job's step is sampled this often.
 SAMPLE_S = 1.0
-# The current pace is the average over this long.
+# The current speed is the average over this long.
 RECENT_S = 15.0
-# The job's status includes a *graph* of the pace over time, with at most this many points. When the
-# graph is full, every other point is dropped, and the next ones are twice as far apart.
+# The job's status includes a *graph* of the speed over time, with at most this many points. When
+# the graph is full, every other point is dropped, and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The usual pace, a median over the graph, needs at least this many points.
+# The usual speed, a median over the graph, needs at least this many points.
 POINTS_MIN = 3
-# If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
+# If steps take longer than this, too few fit into RECENT_S, so the speed comes from their
+# durations.
 SLOW_STEP_S = 2.0
-# The current pace is then the average over this many steps.
+# The current speed is then the average over this many steps.
 RECENT_SLOW_STEPS = 3
 DURATIONS_MAX = 200
 # No heartbeat has reported a step yet.
@@ -53,7 +54,7 @@ class _Point(NamedTuple):
     groups: int
 
 
-class Pace:
+class TrainingStats:
     """Tracks a job's steps, loss and checkpoints since it began at step 0 or from a checkpoint.
 
     A heartbeat costs O(1). Times are on the lighthouse's monotonic clock.
@@ -71,7 +72,7 @@ class Pace:
         # Each member reports how fast it has seen the job step with all its groups. This is the
         # best of those reports: the one with the most groups, and among those the one that was
         # measured over the most steps.
-        self._full_pace = FullPace()
+        self._full_speed = FullPace()
         self.saves = Saves()
         self.troubles = JobTroubles()
         self._position = LoopPosition()
@@ -89,14 +90,14 @@ class Pace:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
         self.saves.heard(beat, now)
-        self._note_full_pace(beat.full_pace)
+        self._note_full_speed(beat.full_speed)
         if beat.loss is not None:
             self._note_loss(_Loss(*beat.loss))
         if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
             self._sample(groups, now)
 
     def note_restart(self) -> None:
-        """Keep the time until the next step out of the current pace, since all workers restart."""
+        """Keep the time until the next step out of the current speed, since all workers restart."""
         self._recent.clear()
         self._first_step = self._step
 
@@ -143,10 +144,10 @@ class Pace:
                     beat.job_time, began_at=began_at, until=until
                 )
 
-    def _note_full_pace(self, reported: FullPace) -> None:
-        best = self._full_pace
+    def _note_full_speed(self, reported: FullPace) -> None:
+        best = self._full_speed
         if reported.steps_per_s and (reported.groups, reported.steps) > (best.groups, best.steps):
-            self._full_pace = reported
+            self._full_speed = reported
 
     def _note_loss(self, loss: _Loss) -> None:
         if self._loss is None or loss.step >= self._loss.step:
@@ -162,9 +163,9 @@ class Pace:
                 self._point_interval_s *= 2
 
     def status(self, now: float) -> dict[str, object]:
-        """Return the pace as plain JSON values.
+        """Return the entry "pace" of the job's status, as plain JSON values.
 
-        "steps_per_s" is the pace of the last moments. "usual_steps_per_s" is the median pace with
+        "steps_per_s" is the speed of the last moments. "usual_steps_per_s" is the median speed with
         all groups, for comparison. The key "history" has the graph, oldest first. Each point has
         its age in seconds, the steps per second since the previous point, and the loss.
         """
@@ -200,7 +201,7 @@ class Pace:
             return _rate(recent[0], recent[-1]) if len(recent) > 1 else None
         latest = list(self._durations)[-RECENT_SLOW_STEPS:]
         # If the step under way has taken longer than the last complete one, it replaces that one.
-        # So the pace falls while the job is stalled.
+        # So the speed falls while the job is stalled.
         latest[-1] = max(latest[-1], now - self._stepped_at)
         return 1 / statistics.mean(latest)
 
@@ -210,17 +211,17 @@ class Pace:
         `graph` pairs each point with the steps a second since the previous point. The answer comes
         from the first of these sources that applies:
 
-        1. The pace that the members report, if this lighthouse has hardly seen the job step with
+        1. The speed that the members report, if this lighthouse has hardly seen the job step with
            all its groups. It may have started only after a group had failed.
         2. The median duration of a step, if steps take longer than SLOW_STEP_S.
-        3. The median pace in the graph.
+        3. The median speed in the graph.
         """
-        most_groups_ever = self._full_pace.groups
+        most_groups_ever = self._full_speed.groups
         points_with_all_groups = [
             point for point, rate in graph if rate > 0 and point.groups >= most_groups_ever
         ]
         has_hardly_seen_all_groups = len(points_with_all_groups) < POINTS_MIN
-        reported_by_members = self._full_pace.steps_per_s
+        reported_by_members = self._full_speed.steps_per_s
         if has_hardly_seen_all_groups and reported_by_members:
             return reported_by_members
         if self._has_slow_steps:
@@ -231,7 +232,7 @@ class Pace:
 def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
     """Return the median steps per second, over the graph's points with the most groups.
 
-    Points with fewer groups are left out, so that a long shortage does not set the usual pace.
+    Points with fewer groups are left out, so that a long shortage does not set the usual speed.
     """
     stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
     if len(stepping) < POINTS_MIN:
