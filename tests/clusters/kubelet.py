@@ -171,8 +171,8 @@ class Kubelet:
     def _report(self, running: _Running, code: int | None) -> None:
         pod = running.pod
         is_ready = running.is_ready and code is None
-        news = (code, is_ready, pod.restarts)
-        if news == running.reported:
+        current = (code, is_ready, pod.restarts)
+        if current == running.reported:
             return
         now = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
         phase = "Running"
@@ -196,4 +196,4 @@ class Kubelet:
             "containerStatuses": [container],
         }
         self._plane.request("PATCH", f"{NAMESPACE}/pods/{pod.name}/status", {"status": status})
-        running.reported = news
+        running.reported = current

@@ -53,7 +53,7 @@ def test_a_survivor_that_knows_no_name_is_not_blamed_and_hides_no_death(eight):
     assert [eight[rank].who_left() for rank in (1, 5)] == [0, None]
 
 
-def test_the_news_behind_an_unread_vote_is_found_and_is_no_vote(eight):
+def test_a_loss_notice_behind_an_unread_vote_is_found_and_is_no_vote(eight):
     eight[4]._send(0, [0] * 9, b"content")
     leave_for_the_loss_of(0, eight[4])
     assert eight[5].who_left() == 0

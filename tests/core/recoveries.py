@@ -19,9 +19,9 @@ class Recoveries:
     ) -> RecoveryReport:
         """It has so many bytes of so many; further words are counts: `retries=2`."""
         done, total, *counts = words
-        news = {key: int(value) for key, _, value in (word.partition("=") for word in counts)}
+        changes = {key: int(value) for key, _, value in (word.partition("=") for word in counts)}
         return self._report(
-            name, replica, now, done_bytes=int(done), total_bytes=int(total), **news
+            name, replica, now, done_bytes=int(done), total_bytes=int(total), **changes
         )
 
     def fetched(
@@ -33,7 +33,7 @@ class Recoveries:
         return self._report(name, replica, now, outcome=kind, detail=" ".join(why))
 
     def _report(
-        self, name: str, replica: ReplicaState, now: float, **news: object
+        self, name: str, replica: ReplicaState, now: float, **changes: object
     ) -> RecoveryReport:
         quorum, plan = replica.quorum, replica.plan
         began_at, report = self._reports.get(name, (now, None))
@@ -49,7 +49,9 @@ class Recoveries:
                 RecoveryReport(quorum_id=quorum.id, step=plan.lineage.step, donors=donors),
             )
         assert report is not None
-        report = msgspec.structs.replace(report, seconds=now - began_at, transport="http", **news)
+        report = msgspec.structs.replace(
+            report, seconds=now - began_at, transport="http", **changes
+        )
         self._reports[name] = (began_at, report)
         return report
 

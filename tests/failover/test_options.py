@@ -10,7 +10,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.agent import link_target
 from everstep.launcher.config.automatic_groups import assignment_client
 from everstep.launcher.config.endpoints import Failover
-from everstep.launcher.hosting.failover_news import log_which_node_is_needed
+from everstep.launcher.hosting.cluster_watch import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
 from tests.launcher.config.typed import TOKEN, settings
 

@@ -10,7 +10,7 @@ import pytest
 from everstep.core.lighthouse.lighthouse import GONE_KEPT_S
 from everstep.core.lighthouse.state.ending import REPLACED_KEPT_MIN
 from everstep.core.messages import Adopted, Drain
-from everstep.core.node_news import Launched
+from everstep.core.node_reports import Launched
 from everstep.core.rendezvous.node_messages import LeaveRendezvous, NodeHello, NodeSpec
 from everstep.core.types import QuorumId
 from everstep.lighthouse.jobs import Jobs

@@ -248,7 +248,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # since they end only after the last bytes of a member that has finished and left.
         has_lost_wire = not self._is_full_mesh and self.wires.has_closed_connection()
         is_lost = self._sockets.has_lost_connection(has_lost_wire=has_lost_wire)
-        if is_lost or self.wires.has_news():
+        if is_lost or self.wires.has_loss_notice():
             rank = self.wires.who_left()
             self.wires.pass_on_loss(rank)
             who = "a member" if rank is None else f"rank {rank}"

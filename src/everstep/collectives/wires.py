@@ -16,8 +16,8 @@ An exchange can also all-gather a few bytes from each member, which are called i
 while they build a group, so no process has to serve all the others.
 
 All of that flows from a caller to the member that it has called. The other direction of a
-connection carries only the *news* that a member is lost (`pass_on_loss`). A member that has such
-news also makes it the last bytes on its other wires. So its peers can tell it from the lost one,
+connection carries only the notice that a member is lost (`pass_on_loss`). A member that has such a
+notice also makes it the last bytes on its other wires. So its peers can tell it from the lost one,
 whose wires end without a word.
 """
 
@@ -73,12 +73,13 @@ CONTENT_MAX = 1 << 14
 _GATHERED_BYTES_MAX = 256 * 1024 * 1024
 _LENGTH = struct.Struct("<Q")
 _decode_values = msgspec.msgpack.Decoder(list[bytes]).decode
-# News is a mark and the lost rank. It is shorter than a frame, and its mark is above every stamp.
-_NEWS = struct.Struct("<qq")
-_NEWS_MARK = 0x7FFF_FFFF_4C4F_5354
+# A loss notice is a mark and the lost rank. It is shorter than a frame, and its mark is above every
+# stamp.
+_LOSS_NOTICE = struct.Struct("<qq")
+_LOSS_MARK = 0x7FFF_FFFF_4C4F_5354
 _UNKNOWN_RANK = -1
-# A caller is at most one exchange ahead, so two frames and the news are all that can be unread.
-_UNREAD_MAX = 2 * (_FRAME.size + CONTENT_MAX) + _NEWS.size
+# A caller is at most one exchange ahead, so two frames and a notice are all that can be unread.
+_UNREAD_MAX = 2 * (_FRAME.size + CONTENT_MAX) + _LOSS_NOTICE.size
 
 
 class VotePort(msgspec.Struct, frozen=True, array_like=True):
@@ -106,8 +107,8 @@ class Wires:
         # NCCL, votes.py normally runs an exchange to check that all members issue the same one. If
         # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
-        self._news = b""
-        # Keeps `shut_down` from writing the news into the middle of a frame.
+        self._loss_notice = b""
+        # Keeps `shut_down` from writing the loss notice into the middle of a frame.
         self._write_lock = threading.Lock()
         self._own_port = VotePort()
         self._ports: Mapping[int, VotePort] = {}
@@ -142,10 +143,10 @@ class Wires:
         descriptor of a closed socket may be reused.
         """
         self.is_shut_down = True
-        if self._news and self._write_lock.acquire(blocking=False):
+        if self._loss_notice and self._write_lock.acquire(blocking=False):
             for outgoing in self.outgoing:
                 with contextlib.suppress(OSError):
-                    outgoing.send(self._news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                    outgoing.send(self._loss_notice, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
                 with contextlib.suppress(OSError):
                     outgoing.shutdown(socket.SHUT_WR)
             self._write_lock.release()
@@ -165,12 +166,12 @@ class Wires:
         Few members have a connection to the lost one. If each that hears of the loss passes it on,
         all know of it after log2(size) hops, even while the lighthouse is away.
         """
-        self._news = _NEWS.pack(_NEWS_MARK, _UNKNOWN_RANK if rank is None else rank)
+        self._loss_notice = _LOSS_NOTICE.pack(_LOSS_MARK, _UNKNOWN_RANK if rank is None else rank)
         for sock in filter(None, self.incoming):
             with contextlib.suppress(OSError):
-                sock.send(self._news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                sock.send(self._loss_notice, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
-    def has_news(self) -> bool:
+    def has_loss_notice(self) -> bool:
         """Return whether a member that this one has called has passed on a loss."""
         return any(map(_peek, self.outgoing))
 
@@ -185,17 +186,19 @@ class Wires:
         poll = select.poll()
         for fd in {sock.fileno() for sock in peers} - {_CLOSED_FD}:
             poll.register(fd, select.POLLRDHUP)
-        ended = dict(poll.poll(0 if self.has_news() else _WHO_LEFT_TIMEOUT_MS))
-        # News comes before the end of its wire, so it has to be read after the poll.
+        ended = dict(poll.poll(0 if self.has_loss_notice() else _WHO_LEFT_TIMEOUT_MS))
+        # A loss notice comes before the end of its wire, so it has to be read after the poll.
         unread = {sock: _peek(sock) or b"" for sock in peers}
         named = [self._named_by(it, None) for it in unread.values()]
         named += [self._named_by(unread[it], peers[it]) for it in peers if it.fileno() in ended]
         return next((rank for rank in named if rank is not None), None)
 
     def _named_by(self, last_bytes: bytes, otherwise: int | None) -> int | None:
-        """Return the lost rank if a wire's last bytes are news, and else `otherwise`."""
-        mark, rank = _NEWS.unpack(last_bytes[-_NEWS.size :].rjust(_NEWS.size, b"\0"))
-        if mark != _NEWS_MARK:
+        """Return the lost rank if a wire's last bytes are a loss notice, and else `otherwise`."""
+        mark, rank = _LOSS_NOTICE.unpack(
+            last_bytes[-_LOSS_NOTICE.size :].rjust(_LOSS_NOTICE.size, b"\0")
+        )
+        if mark != _LOSS_MARK:
             return otherwise
         return rank if 0 <= rank < self.membership.size else None
 

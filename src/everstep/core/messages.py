@@ -455,7 +455,7 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
 
 
 class GroupNumber(msgspec.Struct, frozen=True, tag="group-number"):
-    """The answer to ClaimNumber. Another one follows when there is news."""
+    """The answer to ClaimNumber. Another one follows when the answer changes."""
 
     # This is None as long as other living groups hold all numbers.
     number: int | None
@@ -646,7 +646,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     # The main rank has come to the end of its loop at this step, and has then finished its script.
     main_left_loop_at: int | None = None
     has_main_finished: bool = False
-    # This is kept until the next history begins, for agents that have missed the news.
+    # This is kept until the next history begins, for agents that have missed the message.
     failed_run: FailedRun | None = None
 
 

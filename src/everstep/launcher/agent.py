@@ -31,7 +31,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.job_mode import WORLD
-from everstep.core.node_news import NodeNews, Order, OrderKind
+from everstep.core.node_reports import NodeNews, Order, OrderKind
 from everstep.core.rendezvous.node_messages import EndDecision, ExcludeNode, FailedAttempt, Incident
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
@@ -48,7 +48,7 @@ from everstep.core.restarts.restart_events import (
     EndRequested,
     Exit,
     GroupEnded,
-    JobNews,
+    IncidentAnnounced,
     JoinNext,
     Report,
     ReportEnd,
@@ -80,7 +80,7 @@ from everstep.launcher.health.followed_failures import (
     name_of_hang,
 )
 from everstep.launcher.health.node_health import quick_checks
-from everstep.launcher.reports.failure_news import FailureNews
+from everstep.launcher.reports.failure_reporter import FailureReporter
 from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.job_summary import log_summary
 from everstep.launcher.reports.notifier import Notifier
@@ -211,7 +211,7 @@ class Agent:
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
         self.signals = AgentSignals(settings, self._drain)
-        self._failure_news = FailureNews(settings)
+        self._failure_reporter = FailureReporter(settings)
         self._final_report = FinalReport(settings, scratch)
         self._worker_warnings = agent_notes.WarningReader(scratch)
         self._has_warned_of_manager = False
@@ -355,7 +355,7 @@ class Agent:
             return CODE_FAILED
         return code
 
-    # ---- news from the lighthouse and from the script
+    # ---- messages from the lighthouse and from the script
 
     def _poll_groups(self) -> None:
         """Poll for the things that send no event.
@@ -378,17 +378,17 @@ class Agent:
         for name, workers in list(self._workers.items()):
             if workers.is_saving() or self._memory_stop.poll():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
-            if news := workers.news_of_scripts(time.monotonic()):
-                self._perform(self._machine.receive(news, time.monotonic()))
+            if scripts_run := workers.poll_scripts(time.monotonic()):
+                self._perform(self._machine.receive(scripts_run, time.monotonic()))
             is_running = (
                 name in self._rendezvous and self._machine.stage(name) is GroupStage.RUNNING
             )
             if is_running and workers.all_wait_for_job_ranks():
                 self._start_again_with_job_ranks(name)
-        if memory_news := self._node.memory.log.take_news():
-            self._rendezvous[WORLD].tell(memory_news)
-        if attempt_news := self._node.attempts.take_idle_news():
-            self._rendezvous[WORLD].tell(attempt_news)
+        if memory_report := self._node.memory.log.take_report():
+            self._rendezvous[WORLD].tell(memory_report)
+        if attempt_report := self._node.attempts.take_idle_report():
+            self._rendezvous[WORLD].tell(attempt_report)
         if WORLD in self._rendezvous:
             self._rendezvous[WORLD].share_imports(self._node.starter.standbys)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
@@ -493,11 +493,13 @@ class Agent:
 
     def _on_incident(self, incident: Incident) -> None:
         """Log a failure that the lighthouse announces to every node, and act on it once."""
-        is_new = self._failure_news.log_incident(incident)
+        is_new = self._failure_reporter.log_incident(incident)
         if not is_new:
             return
         if not incident.is_afterword:
-            self._queue.put(JobNews(group=incident.group, others_train=incident.others_train))
+            self._queue.put(
+                IncidentAnnounced(group=incident.group, others_train=incident.others_train)
+            )
         # If the failure ends the job, `ends_with` is the exit code for every node. Else it is 0.
         if incident.ends_with:
             self._final_report.note_job_end(incident.text)
@@ -667,7 +669,9 @@ class Agent:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""
         rendezvous = self._rendezvous[failure.group]
         first = self._final_report.first_failure_of(failure.group)
-        report = self._failure_news.make_report(failure, first, self._machine.tally(failure.group))
+        report = self._failure_reporter.make_report(
+            failure, first, self._machine.tally(failure.group)
+        )
         report = msgspec.structs.replace(
             report,
             attempt=self._with_own_knowledge(failure.attempt, rendezvous),
@@ -675,7 +679,7 @@ class Agent:
         )
         if not rendezvous.report(report):
             # The link is down, and sends the report after it reconnects. Log the failure here now.
-            self._failure_news.log_directly(report)
+            self._failure_reporter.log_directly(report)
 
     def _with_own_knowledge(
         self, attempt: FailedAttempt | None, rendezvous: GroupRendezvous

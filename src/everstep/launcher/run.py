@@ -27,6 +27,7 @@ from everstep.launcher.config import automatic_groups
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.health.cordon import cordon_if_excluded
 from everstep.launcher.health.start_checks import check_start
+from everstep.launcher.hosting.cluster_watch import log_which_node_is_needed
 from everstep.launcher.hosting.embedded import (
     url_for_named_groups,
     url_for_workers,
@@ -34,8 +35,7 @@ from everstep.launcher.hosting.embedded import (
     with_token,
 )
 from everstep.launcher.hosting.failover import Access, access_to_lighthouse
-from everstep.launcher.hosting.failover_news import log_which_node_is_needed
-from everstep.launcher.reports.network_news import log_network
+from everstep.launcher.reports.network_log import log_network
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.standby_pool import Standbys
 from everstep.launcher.workers.starter import Starter

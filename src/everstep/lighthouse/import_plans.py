@@ -21,7 +21,7 @@ class ImportPlans:
         if self._reported.pop(link, None) is not None:
             self._common = None
 
-    def take_news_for(self, link: int) -> ImportPlan | None:
+    def take_update_for(self, link: int) -> ImportPlan | None:
         """Return the plan that suits all nodes, unless there is none or this link has it."""
         if not self._reported:
             return None

@@ -28,7 +28,7 @@ from everstep.core.lighthouse.lighthouse import (
     TwinSeen,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
-from everstep.core.node_news import Order
+from everstep.core.node_reports import Order
 from everstep.core.status.alarms import Alarms, Answer, Ask
 from everstep.core.status.summary import history
 from everstep.core.types import RefusalCode

@@ -1,8 +1,8 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
 An *order* tells an agent to kill, restart or end a group's workers. The kinds of orders are in
-core/node_news.py. An order travels over a link. An agent has one link for each group that it runs.
-torchrun and the agents of release 0.2.0 get no orders.
+core/node_reports.py. An order travels over a link. An agent has one link for each group that it
+runs. torchrun and the agents of release 0.2.0 get no orders.
 
 A job without replica groups counts as one group, whose name is the empty string.
 
@@ -18,7 +18,7 @@ from typing import Any
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
-from everstep.core.node_news import NodeNews, Order, OrderKind
+from everstep.core.node_reports import NodeNews, Order, OrderKind
 from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.summary import stall_of_members
 
@@ -60,11 +60,11 @@ class Orders:
         if self._job_ended_timer is not None:
             self._job_ended_timer.cancel()
 
-    def on_news(self, link: int, news: NodeNews) -> None:
-        """Record an agent's news. If its node is to blame for a hang, answer with END_HUNG."""
+    def on_report(self, link: int, report: NodeNews) -> None:
+        """Record an agent's report. If its node is to blame for a hang, answer with END_HUNG."""
         now = time.monotonic()
-        self.registry.heard(link, news, now)
-        if news.stall is None or not news.stall.is_overdue:
+        self.registry.heard(link, report, now)
+        if report.stall is None or not report.stall.is_overdue:
             return
         hung = self.registry.link_of_hung(link, now)
         if hung is None:

@@ -233,7 +233,8 @@ class RendezvousServer:
         Most messages go to that rendezvous. But an agent uses the same link for three other things:
 
         - Logs go to the waiting `logs` call.
-        - News in a heartbeat goes to orders.py, which records it for the status and acts on hangs.
+        - The report in a heartbeat goes to orders.py, which records it for the status and acts on
+          hangs.
         - Reports on workers (FromAgent) go to the job's state machine.
         """
         rendezvous = self._rendezvous_of.get(link)
@@ -255,8 +256,8 @@ class RendezvousServer:
             if reply is not None:
                 reply.set_result(message.text)
             return
-        if isinstance(message, NodeHeartbeat) and message.news is not None:
-            self._jobs.orders(self._job_of[link]).on_news(link, message.news)
+        if isinstance(message, NodeHeartbeat) and message.report is not None:
+            self._jobs.orders(self._job_of[link]).on_report(link, message.report)
         if isinstance(message, NodeHeartbeat) and message.ranks is not None:
             self._jobs.orders(self._job_of[link]).on_ranks(link, message.ranks)
         if isinstance(message, NodeHeartbeat):
@@ -277,7 +278,7 @@ class RendezvousServer:
     def _share_imports(self, plans: ImportPlans, link: int, heartbeat: NodeHeartbeat) -> None:
         if heartbeat.imports is not None:
             plans.note(link, heartbeat.imports)
-        if heartbeat.wants_imports and (plan := plans.take_news_for(link)) is not None:
+        if heartbeat.wants_imports and (plan := plans.take_update_for(link)) is not None:
             assert self._server is not None
             self._server.send(JobImports(plan), [link])
 
@@ -289,8 +290,8 @@ class RendezvousServer:
             return None
         rendezvous = self._rendezvous_of[link] = rendezvous_or_refusal
         rendezvous.open_links.add(link)
-        # The job sends news of failures (Incident) only to agents that have reported their workers.
-        # We make up an empty report, so that an agent without workers gets that news too.
+        # The job announces failures (Incident) only to agents that have reported their workers.
+        # We make up an empty report, so that an agent without workers hears of them too.
         self._pass_to_job(link, WorkersRunning((), nonce=hello.node.nonce))
         # `registry` records the job's agents: which group each runs, and what it has launched.
         registry = self._jobs.orders(self._job_of[link]).registry

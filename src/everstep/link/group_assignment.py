@@ -60,8 +60,8 @@ class AssignmentClient(NodeClient):
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
                 # This returns False if nothing has changed for a while. That is said once.
-                has_news = self._wait_for_change()
-                is_overdue = not has_news and time.monotonic() >= quiet_until
+                has_changed = self._wait_for_change()
+                is_overdue = not has_changed and time.monotonic() >= quiet_until
                 if is_overdue and not has_said and self.is_open:
                     has_said = True
                     announce(

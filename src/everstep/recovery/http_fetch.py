@@ -48,7 +48,7 @@ RETRY_S = 0.05
 # every second, so this scales with neither the transfer nor the step.
 STALL_S = 15.0
 # A donor that answers is waited for without a limit. Its offer may be two steps away, or behind
-# other transfers. If it fails meanwhile, the lighthouse's news of that aborts the fetch.
+# other transfers. If it fails meanwhile, the lighthouse's notice of that aborts the fetch.
 OFFER_S = math.inf
 # The pause before a busy donor is asked again.
 BUSY_PAUSE_S = 0.5

@@ -10,7 +10,7 @@ from everstep.core.hangs.stalls import (
     StallDetector,
     StallPolicy,
 )
-from everstep.core.node_news import StepTimes
+from everstep.core.node_reports import StepTimes
 
 BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backward")
 

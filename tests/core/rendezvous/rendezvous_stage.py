@@ -24,7 +24,7 @@ from everstep.core.rendezvous.node_messages import (
     NodeHealth,
     NodeHeartbeat,
     NodeSpec,
-    RankNews,
+    RankHealth,
     RankPolicy,
     RankReport,
     ToNode,
@@ -129,15 +129,15 @@ class RendezvousStage:
     def _stand(self, name: str, health: str) -> None:
         self._say(self.actors[name], self.actors[name].machine.report_health(NodeHealth(health)))
 
-    def _report(self, name: str, news: str, culprit: str = "") -> None:
+    def _report(self, name: str, health: str, culprit: str = "") -> None:
         actor = self.actors[name]
-        is_hung = news == "hung"
+        is_hung = health == "hung"
         report = RankReport(
-            news=RankNews(news),
+            health=RankHealth(health),
             rank="rank 3",
-            detail="it moves on" if news == "cleared" else "section 'step' open",
-            section="" if news == "cleared" else "step",
-            age_s=0.0 if news == "cleared" else 30.0 if is_hung else 15.0,
+            detail="it moves on" if health == "cleared" else "section 'step' open",
+            section="" if health == "cleared" else "step",
+            age_s=0.0 if health == "cleared" else 30.0 if is_hung else 15.0,
             culprit=culprit,
             stacks="stacks" if is_hung else "",
         )

@@ -64,7 +64,7 @@ def test_while_others_train_a_group_that_cannot_start_waits_longer_each_time_up_
     pauses = []
     for _ in range(20):
         pauses.append(starts.fail(40.0))
-        starts.budget.note_news("0", do_others_train=True)
+        starts.budget.note_incident("0", do_others_train=True)
     assert pauses[:5] == [0.0, 1.0, 2.0, 4.0, 8.0]
     assert pauses[-5:] == [1800.0] * 5
     assert starts.fail(1.0, group="2") == 0.0, "each group has pauses of its own"
@@ -86,7 +86,7 @@ def test_with_that_number_a_start_that_fails_while_others_train_does_not_count()
     starts = Starts(GIVEN)
     for _ in range(20):
         assert not isinstance(starts.fail(3.0), Exhausted)
-        starts.budget.note_news("0", do_others_train=True)
+        starts.budget.note_incident("0", do_others_train=True)
 
 
 def test_a_job_that_has_gone_back_to_its_checkpoint_makes_progress_from_there():

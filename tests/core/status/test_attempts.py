@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from everstep.core.node_news import AttemptNews
+from everstep.core.node_reports import AttemptReport
 from everstep.core.status.attempts import Attempts
 from everstep.core.status.restarts import goodput_entries
 
 
 def attempt(name, start_s, steps, **more):
     times = {"first_step_s": start_s + 60, "last_step_s": start_s + 60 * steps} if steps else {}
-    return AttemptNews(round=name, steps=steps, has_checkpointer=True, **times | more)
+    return AttemptReport(round=name, steps=steps, has_checkpointer=True, **times | more)
 
 
 # The first attempt makes 100 steps, hangs for ten minutes, and takes 30 s to stop.
@@ -19,8 +19,8 @@ HUNG = attempt("a", 600, 100, ended_s=7200, gone_s=7230)
 
 def figures(launches, now, *, is_down=False, attempts=None):
     attempts = attempts or Attempts()
-    for launched_at, news in launches.items():
-        attempts.heard(replace(news, age_s=now - launched_at), now)
+    for launched_at, report in launches.items():
+        attempts.heard(replace(report, age_s=now - launched_at), now)
     return goodput_entries(attempts.status(now, now), is_down=is_down, has_failed=False)
 
 

@@ -8,7 +8,7 @@ import pytest
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.ledger import Account
 from everstep.core.member.stopwatch import Stopwatch
-from everstep.core.node_news import Launched, NodeNews, Stall
+from everstep.core.node_reports import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
 from everstep.core.status.node_registry import NodeRegistry

@@ -177,7 +177,9 @@ class _Node(Agent):
             self._world.check_end(message)
             self._tell(events.Closed.with_code(self._name, message.ends_with, message.text))
         elif isinstance(message, Incident) and not message.is_afterword:
-            self._tell(events.JobNews(group=message.group, others_train=message.others_train))
+            self._tell(
+                events.IncidentAnnounced(group=message.group, others_train=message.others_train)
+            )
 
 
 class FailingJob(World):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from everstep.core.events import Publish
 from everstep.core.messages import Close, Effect, SendToNodes
-from everstep.core.node_news import NodeNews, StepTimes
+from everstep.core.node_reports import NodeNews, StepTimes
 from everstep.core.rendezvous.node import NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeHeartbeat, NodeSpec, ToNode
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine

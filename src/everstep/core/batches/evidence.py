@@ -153,10 +153,10 @@ def of_group(ranks: Sequence[RankReport], suspects: set[Sample]) -> list[RankRep
             rank_report = msgspec.structs.replace(
                 each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
             )
-        has_news = each.bad_pass or each.deaths or each.settled or each.is_blocked
+        has_evidence = each.bad_pass or each.deaths or each.settled or each.is_blocked
         has_data_trouble = each.unreadable or each.awaits_data
         has_suspect = not suspects.isdisjoint(each.samples)
-        if rank_report.is_troubled or has_news or has_data_trouble or has_suspect:
+        if rank_report.is_troubled or has_evidence or has_data_trouble or has_suspect:
             relevant.append(rank_report)
     return relevant
 

@@ -6,7 +6,7 @@ from everstep.core.hangs.clocks import Clock
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """News about one rank. `detail` is for people."""
+    """A finding about one rank. `detail` is for people."""
 
     rank: int
     detail: str

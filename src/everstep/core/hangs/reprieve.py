@@ -15,7 +15,7 @@ KILL_FACTOR = 6.0
 KILL_FLOOR_S = 60.0
 # Users write a huge number for "never", and a message cannot carry every number.
 KILL_MAX_S = 1e9
-# The news of a follower is a little old, so the end of a reprieve may need a second look.
+# A follower's report is a little old, so the end of a reprieve may need a second look.
 CHECK_AGAIN_S = 0.25
 REMEDY = "wrap slow work in `with manager.section(NAME):`"
 

@@ -31,7 +31,7 @@ import msgspec
 
 from everstep.core.hangs.learning import INTERVALS_MIN, SAFETY_FACTOR, WARM_UP, Peak, limit_for
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
-from everstep.core.node_news import Stall, StepTimes
+from everstep.core.node_reports import Stall, StepTimes
 
 # Until the limit is learned, it is at least this factor times `floor_s`.
 LEARNING_FACTOR = 6.0

@@ -547,8 +547,10 @@ class LighthouseMachine:
         """Note that a process leaves. A member stays in the quorum for now, as `departed`."""
         if message.is_failure:
             death = message.death
-            news = announce_death(self._state, peer.member, death.why, death.batch) if death else []
-            return news + self._agents.fail(peer, message.reason, now)
+            effects = (
+                announce_death(self._state, peer.member, death.why, death.batch) if death else []
+            )
+            return effects + self._agents.fail(peer, message.reason, now)
         state = self._state
         peer.has_said_goodbye = True
         is_being_drained = peer.member in state.leaving

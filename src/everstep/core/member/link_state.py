@@ -9,7 +9,7 @@ import dataclasses
 
 from everstep.core.branches import Gap
 from everstep.core.member import replica_log
-from everstep.core.member.news import OperatorNeeded
+from everstep.core.member.log_records import OperatorNeeded
 from everstep.core.messages import Effect, Refused, Send, ToLighthouse, Welcome
 
 

@@ -41,8 +41,8 @@ from everstep.core.member.learners import (
     CatchUpStage,
     DropOutReason,
 )
+from everstep.core.member.log_records import JoinedWithinIteration, Left, LeftBehind
 from everstep.core.member.moves import Ballot, VoteCast
-from everstep.core.member.news import JoinedWithinIteration, Left, LeftBehind
 from everstep.core.member.proposals import has_joiners
 from everstep.core.member.replica_events import (
     AskForNumber,

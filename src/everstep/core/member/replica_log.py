@@ -1,11 +1,11 @@
 """Builds the longer log records of a member's state machine, so that its rules stay short.
 
 replica.py and link_state.py return these records as effects. Each goes to the debug log. For those
-whose class is in news.py, the user is also shown a sentence.
+whose class is in log_records.py, the user is also shown a sentence.
 """
 
 from everstep.core.member.learners import DropOutReason
-from everstep.core.member.news import DroppedOut, NothingLeftToDo, RoundDecided, RoundOpened
+from everstep.core.member.log_records import DroppedOut, NothingLeftToDo, RoundDecided, RoundOpened
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.messages import Grant, Notice, Refused
 from everstep.core.recovery import RecoveryPlan

@@ -264,7 +264,7 @@ class ReplicaState:
         return self.quorum is not None and self._proposals.awaits_epoch(self.quorum)
 
     @property
-    def has_current_news(self) -> bool:
+    def has_current_view(self) -> bool:
         """Whether the lighthouse is in reach, and no failure awaits its decision."""
         return self._link.is_up and not self.is_frozen and not self.is_in_doubt
 

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.messages import Effect
-from everstep.core.node_news import StepTimes
+from everstep.core.node_reports import StepTimes
 from everstep.core.rendezvous.node_messages import (
     NodeHealth,
     NodeSpec,

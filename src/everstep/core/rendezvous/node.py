@@ -8,7 +8,7 @@ state on the next link.
 import collections
 import enum
 
-from everstep.core.node_news import StepTimes
+from everstep.core.node_reports import StepTimes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     EndReport,

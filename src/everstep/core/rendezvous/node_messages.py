@@ -23,7 +23,7 @@ import msgspec
 
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.import_plan import ImportPlan
-from everstep.core.node_news import Launched, NodeNews, Order, StepTimes
+from everstep.core.node_reports import Launched, NodeNews, Order, StepTimes
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
 
@@ -79,7 +79,7 @@ class NodeHealth(str, enum.Enum):
     FINISHED = "finished"
 
 
-class RankNews(str, enum.Enum):
+class RankHealth(str, enum.Enum):
     """What the rank monitor of a node's agent reports about a rank."""
 
     # The rank has passed its soft deadline.
@@ -253,9 +253,9 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
-    """The node is alive. `news` is for the job's status."""
+    """The node is alive. `report` is for the job's status."""
 
-    news: NodeNews | None = None
+    report: NodeNews | None = msgspec.field(default=None, name="news")
     # This is sent only while a collective is stuck.
     ranks: NodeRanks | None = None
     # What the node's workers import. A spare asks for that instead, and is sent JobImports.
@@ -494,7 +494,7 @@ class ExcludeNode(msgspec.Struct, frozen=True, tag="exclude_node"):
 class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
     """A rank of this node hangs, or may hang. The node sends each report once."""
 
-    news: RankNews
+    health: RankHealth = msgspec.field(name="news")
     # This is the rank's name for people, such as "rank 3".
     rank: str
     detail: str
@@ -672,6 +672,8 @@ _RendezvousRequest = (
     | NodeHeartbeat
 )
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
-_RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
+_RoundMessage = (
+    HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
+)
 _ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
-ToNode = NodeWelcome | _RoundNews | NodeMissed | NodeRefused | NodesExcluded | _ToAgent
+ToNode = NodeWelcome | _RoundMessage | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

@@ -1,23 +1,23 @@
 """Turns a node's report about a hanging rank into an entry of the job's event log."""
 
 from everstep.core.events import EventKind, JobEvent, Publish
-from everstep.core.rendezvous.node_messages import RankNews, RankReport
+from everstep.core.rendezvous.node_messages import RankHealth, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 
 NAME_CHARS_MAX = 200
 DETAIL_CHARS_MAX = 1000
 
 _KINDS = {
-    RankNews.SUSPECTED: EventKind.RANK_SUSPECTED,
-    RankNews.CLEARED: EventKind.RANK_CLEARED,
-    RankNews.HUNG: EventKind.RANK_HUNG,
+    RankHealth.SUSPECTED: EventKind.RANK_SUSPECTED,
+    RankHealth.CLEARED: EventKind.RANK_CLEARED,
+    RankHealth.HUNG: EventKind.RANK_HUNG,
 }
 
 
 def event_of(report: RankReport, node_id: str, group: str) -> Publish:
     """Return the report as an event. Long texts are cut, whatever the node has sent."""
     event = JobEvent(
-        kind=_KINDS[report.news],
+        kind=_KINDS[report.health],
         group=group,
         node=node_id,
         rank=report.rank[:NAME_CHARS_MAX],

@@ -26,7 +26,7 @@ import math
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.failure_detector import Suspicion
 from everstep.core.messages import Close, Effect, LinkClosed, SendToNodes
-from everstep.core.node_news import NodeNews, StepTimes
+from everstep.core.node_reports import NodeNews, StepTimes
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
@@ -108,7 +108,7 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster, self._round)
         self._restoration = Restoration(config, self._round, self._rounds)
         self._lost_nodes = LostNodes(config.group, self._roster, self._round, self._rounds)
-        # A spare has waited here. Only then is it news that none does.
+        # A spare has waited here. Only then is it worth reporting that none does.
         self._has_had_spares = False
         # After an outage or a restart of the lighthouse, the machine waits for nodes to reconnect.
         # The window's `deadline` is set during that wait.

@@ -110,7 +110,7 @@ class Restoration:
             return []
         if self._round.has(node.spec.node_id, last.round):
             # Only the node's link had failed, and the node is still in its round. It may have
-            # missed the news that other nodes wait for the next round.
+            # missed the message that other nodes wait for the next round.
             return self._rounds.resend_waiting(node)
         if node.spec.is_of_replica_group and last.round == self._rounds.deserted:
             self._rounds.restore(last)

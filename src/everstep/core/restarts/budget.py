@@ -135,7 +135,7 @@ class RestartBudget:
         self._restarts[group] = self.restarts(group) + 1
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
-    def note_news(self, group: str | None, *, do_others_train: bool) -> None:
+    def note_incident(self, group: str | None, *, do_others_train: bool) -> None:
         """Note how the job stands after this group's failure, which `ask` has counted already."""
         self._do_others_train = do_others_train
         if not do_others_train or not self._policy.is_automatic:

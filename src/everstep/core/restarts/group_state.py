@@ -308,7 +308,7 @@ class GroupState(msgspec.Struct):
     def lighthouse_deadline(self, config: RestartConfig) -> float | None:
         """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
 
-        Such a group waits for news of its other nodes, and only the lighthouse can bring that.
+        Such a group waits to hear about its other nodes, which only the lighthouse can report on.
         """
         if self.link_lost_at is None or not self.is_in_round or self.alive:
             return None

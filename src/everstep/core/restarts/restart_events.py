@@ -223,7 +223,7 @@ class EndRequested(msgspec.Struct, frozen=True):
     workers_leave_unsignalled: bool = False
 
 
-class JobNews(msgspec.Struct, frozen=True, kw_only=True):
+class IncidentAnnounced(msgspec.Struct, frozen=True, kw_only=True):
     """How the job stands after a failure of `group`, on any node. The fields are as in Incident."""
 
     group: str | None
@@ -253,7 +253,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
 _Order = RestartRequested | EndRequested | EndDecided
 GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving | ScriptsRun
-RestartEvent = GroupEvent | DrainRequested | JobNews
+RestartEvent = GroupEvent | DrainRequested | IncidentAnnounced
 
 
 # ---- actions: what the machine wants done

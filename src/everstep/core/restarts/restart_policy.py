@@ -62,7 +62,7 @@ from everstep.core.restarts.restart_events import (
     Exit,
     GroupEnded,
     GroupEvent,
-    JobNews,
+    IncidentAnnounced,
     Joined,
     JoinFailed,
     JoinNext,
@@ -131,8 +131,8 @@ class RestartMachine:
         actions: list[RestartAction] = []
         if isinstance(event, DrainRequested):
             actions += self._drain(event.why, now)
-        elif isinstance(event, JobNews):
-            self._on_job_news(event, now)
+        elif isinstance(event, IncidentAnnounced):
+            self._on_incident(event, now)
         # Events may still come for a group that this node has moved away from. They are ignored.
         elif event.group in self._groups:
             actions += self._on_group_event(self._groups[event.group], event, now)
@@ -237,9 +237,9 @@ class RestartMachine:
                 return self._on_end_decided(group, event, now)
         return []
 
-    def _on_job_news(self, news: JobNews, now: float) -> None:
-        self._budget.note_news(news.group, do_others_train=news.others_train)
-        if not news.others_train:
+    def _on_incident(self, event: IncidentAnnounced, now: float) -> None:
+        self._budget.note_incident(event.group, do_others_train=event.others_train)
+        if not event.others_train:
             self._shorten_pauses(now)
 
     def _shorten_pauses(self, now: float) -> None:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.node_news import AttemptNews
+from everstep.core.node_reports import AttemptReport
 
 ATTEMPTS_MAX = 1000
 ATTEMPTS_SHOWN_MAX = 30
@@ -54,10 +54,10 @@ class _Point(NamedTuple):
 class _Attempt:
     """What all nodes have reported of one attempt. Times are on the lighthouse's clock."""
 
-    def __init__(self, news: AttemptNews, now: float) -> None:
-        self.launched_at = now - news.age_s
+    def __init__(self, report: AttemptReport, now: float) -> None:
+        self.launched_at = now - report.age_s
         # This is the report of the node that has come furthest.
-        self.news = news
+        self.report = report
         self.first_step_at = self.launched_at
         self.last_step_at = self.launched_at
         self.step_s = 0.0
@@ -65,30 +65,33 @@ class _Attempt:
         self.gone_at: float | None = None
         self._points: collections.deque[_Point] = collections.deque(maxlen=POINTS_MAX)
 
-    def note(self, news: AttemptNews, now: float) -> None:
-        launched_at = now - news.age_s
-        if news.ended_s is None and news.steps > self.news.steps:
+    def note(self, report: AttemptReport, now: float) -> None:
+        launched_at = now - report.age_s
+        if report.ended_s is None and report.steps > self.report.steps:
             # The workers have outlived a broken connection, or a node that they do not need.
             self.ended_at = None
             self.gone_at = None
-        if news.ended_s is not None:
-            self.ended_at = max(self.ended_at or launched_at, launched_at + news.ended_s)
-        if news.gone_s is not None:
-            self.gone_at = max(self.gone_at or launched_at, launched_at + news.gone_s)
-        if (news.has_checkpointer, news.steps) < (self.news.has_checkpointer, self.news.steps):
+        if report.ended_s is not None:
+            self.ended_at = max(self.ended_at or launched_at, launched_at + report.ended_s)
+        if report.gone_s is not None:
+            self.gone_at = max(self.gone_at or launched_at, launched_at + report.gone_s)
+        if (report.has_checkpointer, report.steps) < (
+            self.report.has_checkpointer,
+            self.report.steps,
+        ):
             return
-        if news.has_checkpointer and not self.news.has_checkpointer:
+        if report.has_checkpointer and not self.report.has_checkpointer:
             # Any steps so far were part of the script's setup.
             self._points.clear()
             self.last_step_at = self.launched_at
         # The ranks wait for the one whose restore takes longest.
-        restore_s = max(news.restore_s, self.news.restore_s)
-        self.news = msgspec.structs.replace(news, restore_s=restore_s)
-        if news.steps and not self._points:
-            self._add_point(1, launched_at + news.first_step_s)
+        restore_s = max(report.restore_s, self.report.restore_s)
+        self.report = msgspec.structs.replace(report, restore_s=restore_s)
+        if report.steps and not self._points:
+            self._add_point(1, launched_at + report.first_step_s)
             self.first_step_at = self.last_step_at
-        if news.steps and news.steps > self._points[-1].steps:
-            self._add_point(news.steps, launched_at + news.last_step_s)
+        if report.steps and report.steps > self._points[-1].steps:
+            self._add_point(report.steps, launched_at + report.last_step_s)
 
     def _add_point(self, steps: int, at: float) -> None:
         self.last_step_at = max(self.last_step_at, at)
@@ -99,7 +102,7 @@ class _Attempt:
     def time_after(self, steps: int) -> float:
         """Return when this many steps were complete. For 0, that is when the first one began."""
         if steps == 0:
-            restored_at = min(self.launched_at + self.news.restore_s, self.first_step_at)
+            restored_at = min(self.launched_at + self.report.restore_s, self.first_step_at)
             return max(restored_at, self.first_step_at - self.step_s)
         for after, before in pairwise([*reversed(self._points), _Point(1, self.first_step_at)]):
             if before.steps < steps:
@@ -111,15 +114,15 @@ class _Attempt:
         return max(self.last_step_at, until if self.ended_at is None else min(self.ended_at, until))
 
     def cost_of_start(self, until: float) -> Cost:
-        ready_at = self.time_after(0) if self.news.steps else self.noticed_at(until)
-        restore_s = min(self.news.restore_s, ready_at - self.launched_at)
+        ready_at = self.time_after(0) if self.report.steps else self.noticed_at(until)
+        restore_s = min(self.report.restore_s, ready_at - self.launched_at)
         return Cost(setup=ready_at - self.launched_at - restore_s, restore=restore_s)
 
     def cost_of_end(self, until: float) -> Cost:
         """Return the time from the last step to `until`, when the next attempt is launched."""
         noticed_at = self.noticed_at(until)
         gone_at = max(noticed_at, until if self.gone_at is None else min(self.gone_at, until))
-        silence_s = noticed_at - self.last_step_at if self.news.steps else 0.0
+        silence_s = noticed_at - self.last_step_at if self.report.steps else 0.0
         # The failure has interrupted a step.
         unfinished_s = min(silence_s, self.step_s)
         return Cost(
@@ -137,18 +140,18 @@ class Attempts:
         self._by_round: dict[str, _Attempt] = {}
         self._latest: _Attempt | None = None
 
-    def heard(self, news: AttemptNews, now: float) -> None:
-        attempt = self._by_round.get(news.round)
+    def heard(self, report: AttemptReport, now: float) -> None:
+        attempt = self._by_round.get(report.round)
         if attempt is None:
-            attempt = self._by_round[news.round] = _Attempt(news, now)
+            attempt = self._by_round[report.round] = _Attempt(report, now)
             ordered = sorted(self._by_round.values(), key=lambda it: it.launched_at)
-            self._by_round = {it.news.round: it for it in ordered[-ATTEMPTS_MAX:]}
+            self._by_round = {it.report.round: it for it in ordered[-ATTEMPTS_MAX:]}
             self._latest = ordered[-1]
-        attempt.note(news, now)
+        attempt.note(report, now)
 
     @property
-    def latest(self) -> AttemptNews | None:
-        return None if self._latest is None else self._latest.news
+    def latest(self) -> AttemptReport | None:
+        return None if self._latest is None else self._latest.report
 
     def note_all_gone(self, now: float) -> None:
         """Note that no node of the latest attempt is connected, so none can report its end."""
@@ -159,35 +162,35 @@ class Attempts:
     def status(self, now: float, until: float) -> dict[str, object] | None:
         """Return plain JSON values, or None before the first step. Time is lost up to `until`."""
         everything = list(self._by_round.values())
-        stepped = [attempt for attempt in everything if attempt.news.steps]
+        stepped = [attempt for attempt in everything if attempt.report.steps]
         if not stepped:
             return None
         attempts = everything[everything.index(stepped[0]) :]
         latest = attempts[-1]
         costs = _costs(attempts, until)
         lost = Cost(*map(sum, zip(*costs, strict=True)))
-        counted_until = latest.last_step_at if latest.news.steps else latest.noticed_at(until)
+        counted_until = latest.last_step_at if latest.report.steps else latest.noticed_at(until)
         rows = [
             {
-                "round": attempt.news.round,
+                "round": attempt.report.round,
                 "launched_s_ago": now - attempt.launched_at,
-                "first_step_s_ago": now - attempt.first_step_at if attempt.news.steps else None,
-                "last_step_s_ago": now - attempt.last_step_at if attempt.news.steps else None,
+                "first_step_s_ago": now - attempt.first_step_at if attempt.report.steps else None,
+                "last_step_s_ago": now - attempt.last_step_at if attempt.report.steps else None,
                 "ended_s_ago": None if attempt.ended_at is None else now - attempt.ended_at,
-                "is_restoring": attempt.news.is_restoring,
+                "is_restoring": attempt.report.is_restoring,
                 "cost_s": None if attempt is attempts[0] else cost.as_json(),
             }
             for attempt, cost in list(zip(attempts, costs, strict=True))[-ATTEMPTS_SHOWN_MAX:]
         ]
-        news = stepped[-1].news
+        report = stepped[-1].report
         return {
-            "step": news.step,
+            "step": report.step,
             "step_s_ago": round(now - stepped[-1].last_step_at, 1),
-            "has_checkpointer": any(attempt.news.has_checkpointer for attempt in attempts),
-            "are_repeats_known": all(it.news.repeated is not None for it in stepped[1:]),
+            "has_checkpointer": any(attempt.report.has_checkpointer for attempt in attempts),
+            "are_repeats_known": all(it.report.repeated is not None for it in stepped[1:]),
             "counts_from_restart": len(stepped) > 1
-            and news.repeated is None
-            and news.step == news.steps,
+            and report.repeated is None
+            and report.step == report.steps,
             "wall_s": counted_until - attempts[0].time_after(0),
             "lost_s": lost.as_json(),
             # This much more is lost if the latest attempt makes no further step.
@@ -203,10 +206,10 @@ def _costs(attempts: Sequence[_Attempt], until: float) -> list[Cost]:
     kept: list[tuple[_Attempt, int]] = []
     ends = [*(attempt.launched_at for attempt in attempts[2:]), until]
     for (before, attempt), end in zip(pairwise(attempts), ends, strict=False):
-        if before.news.steps:
-            kept.append((before, before.news.steps))
+        if before.report.steps:
+            kept.append((before, before.report.steps))
         # After an attempt without a step, the next one reports the same repeated steps again.
-        repeated = (attempt.news.repeated or 0) if attempt.news.steps else 0
+        repeated = (attempt.report.repeated or 0) if attempt.report.steps else 0
         repeated_s = 0.0
         while repeated and kept:
             earlier, steps = kept.pop()

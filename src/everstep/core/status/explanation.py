@@ -17,8 +17,8 @@ TROUBLES_SHOWN_MAX = 5
 INCIDENTS_SHOWN_MAX = 3
 # A cause of lost time is shown if it took at least this part of the job's time.
 LOST_SHOWN_MIN = 0.001
-# The news of a step may take this long to reach the lighthouse, however long a step takes.
-NEWS_DELAY_S = 3.0
+# The report of a step may take this long to reach the lighthouse, however long a step takes.
+REPORT_DELAY_S = 3.0
 
 # A job's `summary` in /api/v1/status, or a row of that summary, such as one of its `groups`.
 Summary = Mapping[str, Any]
@@ -205,7 +205,7 @@ def _doubt(summary: Summary) -> str:
         return "No step of the running workers has been seen, so it is not known whether they are training."
     usual = summary["usual_steps_per_s"]
     usual_s = 1 / usual if usual else 0.0
-    if silence_s <= usual_s + NEWS_DELAY_S:
+    if silence_s <= usual_s + REPORT_DELAY_S:
         return ""
     last = f"The last step was {exact_span(silence_s)} ago"
     if not usual:

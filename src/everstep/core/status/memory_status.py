@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.node_news import MemoryNews
+from everstep.core.node_reports import MemoryNews
 from everstep.core.status.explanation import span
 from everstep.core.types import BoundedDict, BoundedSet
 
@@ -26,31 +26,31 @@ class MemoryStatus:
         self._repeated_steps = 0
         self._warnings: BoundedSet[str] = BoundedSet(WARNINGS_MAX)
 
-    def heard(self, round_: str, news: MemoryNews, now: float) -> None:
-        for warning in news.warnings[-WARNINGS_MAX:]:
+    def heard(self, round_: str, report: MemoryNews, now: float) -> None:
+        for warning in report.warnings[-WARNINGS_MAX:]:
             self._warnings.add(warning[:TEXT_CHARS_MAX])
-        if news.stored_age_s is not None:
-            stored_at = now - news.stored_age_s
+        if report.stored_age_s is not None:
+            stored_at = now - report.stored_age_s
             self._stored_at = max(stored_at, self._stored_at or stored_at)
         latest = self._latest
         if round_ != self._round and round_ in self._rounds:
             # This node has not learned of the restart yet.
             return
         self._rounds.add(round_)
-        if latest is None or round_ != self._round or news.generation > latest.generation:
+        if latest is None or round_ != self._round or report.generation > latest.generation:
             self._round = round_
-            if news.resumed_at is not None:
+            if report.resumed_at is not None:
                 # Each training stage of a script repeats its own steps.
                 _, of_earlier_stages = self._resumes.get(round_, (0, 0))
-                self._resumes[round_] = (news.resumed_at, of_earlier_stages + news.repeated)
-                self._repeated_steps += news.repeated
-        elif news.generation < latest.generation or 0 < (news.step or 0) < (latest.step or 0):
+                self._resumes[round_] = (report.resumed_at, of_earlier_stages + report.repeated)
+                self._repeated_steps += report.repeated
+        elif report.generation < latest.generation or 0 < (report.step or 0) < (latest.step or 0):
             return
-        self._latest = news
-        if news.step is None:
+        self._latest = report
+        if report.step is None:
             self._saved_at = None
-        elif news.age_s is not None:
-            self._saved_at = now - news.age_s
+        elif report.age_s is not None:
+            self._saved_at = now - report.age_s
 
     def first_step(self, round_: str) -> int:
         """Return the step at which the workers of this round have begun, for an agent of 0.7."""

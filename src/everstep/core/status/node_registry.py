@@ -1,4 +1,4 @@
-"""Keeps what the agents of one job have reported for its status (node_news.py).
+"""Keeps what the agents of one job have reported for its status (node_reports.py).
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
 each group has ended. NodeRegistry also tracks the links to each group's agents, to route an
@@ -18,7 +18,7 @@ import msgspec
 from everstep.core.hangs.inquiry import HangNotice, Inquiry, NodeRanks
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.messages import Heartbeat
-from everstep.core.node_news import Launched, NodeNews, Stall
+from everstep.core.node_reports import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.attempts import Attempts
@@ -29,7 +29,7 @@ from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 GROUPS_MAX = 10_000
 NODES_KEPT_MAX = 1000
 # An agent reports steps every second. A report older than this is about workers that have ended.
-NEWS_MAX_AGE_S = 10.0
+REPORT_MAX_AGE_S = 10.0
 # Longer texts are cut, whatever a node has sent.
 COMMAND_CHARS_MAX = 10_000
 TEXT_CHARS_MAX = 1000
@@ -42,11 +42,11 @@ class _Node:
 
     group: str
     spec: NodeSpec
-    news: NodeNews = dataclasses.field(default_factory=NodeNews)
+    report: NodeNews = dataclasses.field(default_factory=NodeNews)
     heard_at: float = -math.inf
     # The last report with a stall. It is kept until the next step or rendezvous round, because the
     # reports no longer show the stall once the workers have ended.
-    last_stall_news: NodeNews | None = None
+    last_stall_report: NodeNews | None = None
 
 
 @dataclasses.dataclass
@@ -145,30 +145,30 @@ class NodeRegistry:
         self._steps = 0
         self._earlier_steps = 0
 
-    def heard(self, link: int, news: NodeNews, now: float) -> None:
+    def heard(self, link: int, report: NodeNews, now: float) -> None:
         """Note an agent's report: of steps and stalls or, with an exit code, of the group's end."""
         node = self._nodes.get(link)
         group = self._groups.get(node.group) if node is not None else None
         if node is None or group is None:
             return
-        if news.memory is not None:
-            self._memory.heard(news.round, news.memory, now)
+        if report.memory is not None:
+            self._memory.heard(report.round, report.memory, now)
             return
-        if news.exit_code is None:
-            node.news = news
+        if report.exit_code is None:
+            node.report = report
             node.heard_at = now
-            self._note_stall(node, news)
-            if news.attempts:
-                self._note_attempts(link, node.group, news, now)
-            elif news.steps:
-                self._note_steps(node.group, news.round, news.steps, now)
+            self._note_stall(node, report)
+            if report.attempts:
+                self._note_attempts(link, node.group, report, now)
+            elif report.steps:
+                self._note_steps(node.group, report.round, report.steps, now)
             return
         if group.ended is None:
             self.last_stall = self._stall_at_end(group, now) or self.last_stall
         # Keep the first report of a failure, which has the cause. The group's other nodes end only
         # because of that failure.
         if group.ended is None or group.ended.exit_code == CODE_OK:
-            group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
+            group.ended = NodeNews(exit_code=report.exit_code, why=report.why[:TEXT_CHARS_MAX])
         group.ended_on.add(node.spec.node_id)
         # `gone` clears `_ended_last`, so it must be called first.
         self.gone(link, now)
@@ -188,29 +188,31 @@ class NodeRegistry:
         launches = {it: self._nodes[it].spec.launched for it in group.links}
         return notice, [it for it, launch in launches.items() if launch and launch.reports_ranks]
 
-    def _note_stall(self, node: _Node, news: NodeNews) -> None:
-        before = node.last_stall_news
-        if news.stall is not None and not news.stall.has_no_limit:
-            node.last_stall_news = news
-        elif before is not None and (news.round != before.round or news.steps > before.steps):
-            node.last_stall_news = None
+    def _note_stall(self, node: _Node, report: NodeNews) -> None:
+        before = node.last_stall_report
+        if report.stall is not None and not report.stall.has_no_limit:
+            node.last_stall_report = report
+        elif before is not None and (report.round != before.round or report.steps > before.steps):
+            node.last_stall_report = None
 
     def _stall_at_end(self, group: _Group, now: float) -> str:
         """Describe the stall that the group is in as it ends, or return "" if there is none."""
-        news_by_link = {link: self._nodes[link].last_stall_news for link in group.links}
-        stalls = {link: news.stall for link, news in news_by_link.items() if news and news.stall}
+        report_by_link = {link: self._nodes[link].last_stall_report for link in group.links}
+        stalls = {
+            link: report.stall for link, report in report_by_link.items() if report and report.stall
+        }
         if not stalls:
             return ""
         stall = self._group_stall(group, stalls, now)
         return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
-    def _note_attempts(self, link: int, group: str, news: NodeNews, now: float) -> None:
-        for attempt in news.attempts:
+    def _note_attempts(self, link: int, group: str, report: NodeNews, now: float) -> None:
+        for attempt in report.attempts:
             self._attempts.heard(attempt, now)
         latest = self._attempts.latest
         assert latest is not None
         self._attempt_links.add(link)
-        has_job_stepped = any(attempt.steps for attempt in news.attempts)
+        has_job_stepped = any(attempt.steps for attempt in report.attempts)
         if has_job_stepped or self._measured_group is not None:
             self._note_steps(group, latest.round, latest.steps, now)
 
@@ -279,15 +281,15 @@ class NodeRegistry:
         if node is None:
             return None
         stalls = {}
-        for other, news in self._fresh_news(self.links_of(node.group), now).items():
-            if news.stall is None or not news.stall.is_overdue:
+        for other, report in self._fresh_reports(self.links_of(node.group), now).items():
+            if report.stall is None or not report.stall.is_overdue:
                 return None
-            stalls[other] = news.stall
+            stalls[other] = report.stall
         if not stalls:
             return None
         return node.group, _most_to_blame(self._groups[node.group], stalls, now)
 
-    def _fresh_news(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
+    def _fresh_reports(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
         """Return the recent reports of a group's nodes, by link.
 
         Once a node is through its start, the nodes without a step are left out. Their ranks may be
@@ -295,10 +297,12 @@ class NodeRegistry:
         """
         nodes = {link: self._nodes[link] for link in links}
         fresh = {
-            link: node.news for link, node in nodes.items() if now < node.heard_at + NEWS_MAX_AGE_S
+            link: node.report
+            for link, node in nodes.items()
+            if now < node.heard_at + REPORT_MAX_AGE_S
         }
-        is_starting = all(news.steps < WARM_UP for news in fresh.values())
-        return {link: news for link, news in fresh.items() if news.steps or is_starting}
+        is_starting = all(report.steps < WARM_UP for report in fresh.values())
+        return {link: report for link, report in fresh.items() if report.steps or is_starting}
 
     # ---- for people
 
@@ -333,10 +337,14 @@ class NodeRegistry:
         return self._memory.first_step(round_) + steps
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
-        news_by_link = self._fresh_news(group.links, now)
-        stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
+        report_by_link = self._fresh_reports(group.links, now)
+        stalls = {
+            link: report.stall
+            for link, report in report_by_link.items()
+            if report.stall is not None
+        }
         stall = self._group_stall(group, stalls, now) if stalls else None
-        steps = [self._shown_step(it.round, it.steps) for it in news_by_link.values() if it.steps]
+        steps = [self._shown_step(it.round, it.steps) for it in report_by_link.values() if it.steps]
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,

@@ -90,7 +90,7 @@ class Fetcher:
             )
             runtime.feed(CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}"))
             self._transfers.withdraw()
-            runtime.wait_for_news(self._retry_pause_s)
+            runtime.wait_for_event(self._retry_pause_s)
             self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
             return
         self._retry_pause_s = RETRY_PAUSE_MIN_S

@@ -98,7 +98,7 @@ class EmergencySaveNeed:
         if replica.departure.has_left and not replica.is_frozen:
             # A vote has let this group go, and has said whether others stay.
             return replica.departure.others_stay
-        return replica.has_current_news and self._has_other_holder(quorum)
+        return replica.has_current_view and self._has_other_holder(quorum)
 
     def _has_other_holder(self, quorum: Quorum | None) -> bool:
         others = (it for it in self._main_rank.last_members if it != self._replica.member)

@@ -10,7 +10,7 @@ Only this folder and the Stepper touch the machine and its lock. All others call
 `wait_until` and `feed`.
 
 A group of several ranks uses the subclasses in group_runtime.py.
-The sentences for the log are in news_log.py, and the end of a stuck process is in stuck_exit.py.
+The sentences for the log are in member_log.py, and the end of a stuck process is in stuck_exit.py.
 """
 
 import asyncio
@@ -81,7 +81,7 @@ from everstep.core.types import (
     worker_name,
 )
 from everstep.engine.member.group_peers import GroupPeers
-from everstep.engine.member.news_log import NewsLog
+from everstep.engine.member.member_log import MemberLog
 from everstep.engine.member.own_address import OwnAddresses, choose_addresses
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.member.parking import Parking
@@ -168,7 +168,7 @@ class MemberRuntime:
             drain_grace_s=settings.drain_grace_s,
         )
         self.log = JobLog(log, self._log_context)
-        self._news_log = NewsLog(self.log, has_agent=bool(self._worker_name))
+        self._member_log = MemberLog(self.log, has_agent=bool(self._worker_name))
         # The job's shared secret, which authenticates connections. It may be empty on loopback.
         self.token = settings.token or b""
         # The steps file tells the agent about the script's progress, and how the script has ended.
@@ -374,7 +374,7 @@ class MemberRuntime:
                 self.changed.wait(min(remaining_s, WAIT_SLICE_S))
         return True
 
-    def wait_for_news(self, timeout_s: float) -> None:
+    def wait_for_event(self, timeout_s: float) -> None:
         """Wait until the machine has handled its next event, or the time has run out."""
         with self.changed:
             self.changed.wait(timeout_s)
@@ -413,7 +413,7 @@ class MemberRuntime:
         """Tell people how long a failure has held this group up."""
         if self.group_rank == 0:
             with self.changed:
-                self._news_log.write_pause(pause)
+                self._member_log.write_pause(pause)
             self._run(self.replica.show_pause)
 
     def feed(self, event: ReplicaEvent) -> None:
@@ -455,7 +455,7 @@ class MemberRuntime:
                     if self._current_fetch is not None:
                         self._current_fetch.abort()
                 case Log():
-                    self._news_log.write(effect, self.replica)
+                    self._member_log.write(effect, self.replica)
                 case Exit(reason):
                     end_stuck_script(reason, self.replica.heartbeat(time.monotonic()).place)
                 case Tell(message):

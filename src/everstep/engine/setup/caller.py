@@ -141,7 +141,7 @@ class Caller:
                 # If the host has died, the lighthouse soon names another.
                 self._error = f"; the connection to {self._host} has failed: {error}"
                 self._disconnect()
-                self._runtime.wait_for_news(ASK_EVERY_S)
+                self._runtime.wait_for_event(ASK_EVERY_S)
                 continue
             if isinstance(reply, Mismatch):
                 raise ConfigError(_SCRIPTS_DIFFER.format(reply.detail))
@@ -156,7 +156,7 @@ class Caller:
     def _ask(self, index: int, operation: Operation, value: Value) -> Known | Mismatch:
         host, needed = self._look(operation)
         if not host:
-            self._runtime.wait_for_news(_POLL_S)
+            self._runtime.wait_for_event(_POLL_S)
             raise _AskAgain
 
         def check() -> None:

@@ -235,12 +235,12 @@ class RankValues:
         rows += [(0, 0, 0)] * (-negated_most - len(rows))
         gathered = group.allgather(torch.tensor(rows, dtype=torch.int64, device="cpu")).tolist()
         members = [{number: rest for number, *rest in each if number} for each in gathered]
-        news = [
+        newly_differing = [
             number
             for number in sorted(set[int]().union(*members))
             if self._classify(number, [member.get(number) for member in members], group.rank)
         ]
-        for number in news[:NAMED_MAX] if self._may_warn else ():
+        for number in newly_differing[:NAMED_MAX] if self._may_warn else ():
             text = _ONLY_SOME_CHANGE if number in self._own else _ALL_CHANGE
             log.warning(text, self._entries[number])
         self._sum_up()
@@ -256,16 +256,16 @@ class RankValues:
         `reports` has each member's digest and bits, or None if the member lacks the entry.
         """
         digests, bits = zip(*(it or (_ABSENT.value, 0) for it in reports), strict=True)
-        is_news = len(set(digests)) > 1 and not any(it & _DIFFERS for it in bits)
-        is_own = is_news and not all(it & _HAS_CHANGED_HERE for it in bits)
+        is_new_difference = len(set(digests)) > 1 and not any(it & _DIFFERS for it in bits)
+        is_own = is_new_difference and not all(it & _HAS_CHANGED_HERE for it in bits)
         if any(it & _IS_JOBS for it in bits):
             self._jobs.add(number)
-        if is_news or any(it & _DIFFERS for it in bits):
+        if is_new_difference or any(it & _DIFFERS for it in bits):
             self._differing.add(number)
         if is_own or any(it & _IS_OWN for it in bits):
             self._own.add(number)
         is_first_with_it = reports[rank] is not None and not any(reports[:rank])
-        return is_news and is_first_with_it
+        return is_new_difference and is_first_with_it
 
     # ---- sending and loading
 

@@ -47,7 +47,11 @@ from everstep.integrations.huggingface.progress import (
     load_progress,
     progress_of,
 )
-from everstep.integrations.huggingface.requests import News, SaveRequests, remove_jit_checkpoint
+from everstep.integrations.huggingface.requests import (
+    RequestCounts,
+    SaveRequests,
+    remove_jit_checkpoint,
+)
 from everstep.integrations.huggingface.resume import (
     POSITION_KEY,
     STATE_FILE,
@@ -152,7 +156,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._totals = Totals(trainer, is_sharded=trainer.is_fsdp_enabled)
         self._requests = SaveRequests()
         self._has_jit_checkpoint = remove_jit_checkpoint(trainer)
-        # The current step's sums over all groups: the `News` of the requests, and then the totals.
+        # The current step's sums over all groups: the `RequestCounts`, and then the totals.
         self._sums: torch.Tensor | None = None
         # Whether all groups are about to save. A callback may ask for that in one group alone.
         self._do_all_save = False
@@ -465,10 +469,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return original(args, state, control)
 
     def on_pre_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
-        """Begin to sum the news of requests and the totals. The step's vote waits for the result."""
+        """Begin to sum the request counts and the totals. The step's vote waits for the result."""
         assert self._loader is not None
         added = [0.0 if self._loader.is_idle else it for it in self._totals.added()]
-        numbers = [*self._requests.news, *added]
+        numbers = [*self._requests.counts, *added]
         # A tensor on the CPU is read without a wait for the GPU.
         self._sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         engine_of(self.manager).declare(Trait.SCALES_COUNTS)
@@ -516,7 +520,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if is_committed or is_skipped:
             self._totals.add(added, is_skipped=not is_committed)
         self._totals.show()
-        return is_committed and self._requests.step_committed(News(saved, asked))
+        return is_committed and self._requests.step_committed(RequestCounts(saved, asked))
 
     def on_epoch_end(self, original: Callable[..., Any], *args: Any) -> Any:
         self._may_evaluate_alone = False

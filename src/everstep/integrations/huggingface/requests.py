@@ -12,7 +12,7 @@ group drops its request if another group's request has got a checkpoint since it
 from typing import Any, NamedTuple
 
 
-class News(NamedTuple):
+class RequestCounts(NamedTuple):
     """How many processes have done each of these since the previous step."""
 
     saved: float = 0.0
@@ -20,17 +20,17 @@ class News(NamedTuple):
 
 
 class SaveRequests:
-    """One process's requests. Each step sums all processes' `news`."""
+    """One process's requests. Each step sums all processes' `counts`."""
 
     def __init__(self) -> None:
-        self.news = News()
+        self.counts = RequestCounts()
         self._has_requested = False
         self._is_covered = False
 
     def request(self, *, is_saved: bool) -> None:
         """Note a request of this process. `is_saved` says that it has written the checkpoint."""
         asks = not is_saved and not self._is_covered
-        self.news = News(saved=float(is_saved), asked=float(asks or self.news.asked))
+        self.counts = RequestCounts(saved=float(is_saved), asked=float(asks or self.counts.asked))
         self._has_requested = True
         self._is_covered = False
 
@@ -39,11 +39,11 @@ class SaveRequests:
         if not self._has_requested:
             self.request(is_saved=False)
 
-    def step_committed(self, of_all: News) -> bool:
+    def step_committed(self, of_all: RequestCounts) -> bool:
         """Return whether all groups save after this step, for a request that is still open."""
         if any(of_all) and not self._has_requested:
             self._is_covered = True
-        self.news = News()
+        self.counts = RequestCounts()
         self._has_requested = False
         return bool(of_all.asked and not of_all.saved)
 

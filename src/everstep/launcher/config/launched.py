@@ -5,7 +5,7 @@ import time
 from collections.abc import Mapping
 
 from everstep.core.commands import option_words, shell_command
-from everstep.core.node_news import Launched
+from everstep.core.node_reports import Launched
 from everstep.core.status.advice import Advice, advice
 from everstep.launcher.config.option_declaration import Option
 from everstep.launcher.config.option_kinds import FILTERS, SETTINGS

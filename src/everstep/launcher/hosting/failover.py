@@ -33,7 +33,7 @@ from everstep.launcher.config.endpoints import Endpoints, Failover
 from everstep.launcher.config.machine import is_this_host
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.hosting import embedded
-from everstep.launcher.hosting.failover_news import ClusterNews
+from everstep.launcher.hosting.cluster_watch import ClusterWatch
 from everstep.launcher.hosting.failover_port import Port, open_port, own_address
 from everstep.launcher.hosting.first_call import answering_calls
 from everstep.launcher.hosting.listed_nodes import ListedNodes
@@ -73,7 +73,7 @@ class Access:
         self.is_complete = False
         # Logs the cluster's changes, and saves the voters' addresses in a file, so that a restarted
         # agent can find the job. It is None unless this agent is in the cluster.
-        self._news: ClusterNews | None = None
+        self._cluster_watch: ClusterWatch | None = None
         # If this agent has found the cluster without joining it, this is the cluster's address.
         self._cluster_address = ""
         # This holds the local entry for a lighthouse in another agent, until this one has a proxy.
@@ -122,11 +122,11 @@ class Access:
 
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
-        if self._news is not None:
-            # This agent is in the Raft cluster already, but its ClusterNews has been idle so far.
-            if self._news.is_quiet:
+        if self._cluster_watch is not None:
+            # This agent is in the Raft cluster already, but its ClusterWatch has been idle so far.
+            if self._cluster_watch.is_quiet:
                 _log_how_new_machines_find_job(self._settings)
-            self._news.is_quiet = False
+            self._cluster_watch.is_quiet = False
         elif self._cluster_address:
             self._join(has_failover=True)
 
@@ -167,7 +167,7 @@ class Access:
                 stack.enter_context(node.running())
                 if listed is not None:
                     stack.enter_context(listed.serving(node))
-                news = self._watch(stack, node, config, is_quiet=not has_failover)
+                cluster_watch = self._watch(stack, node, config, is_quiet=not has_failover)
                 view = _wait_for_leader(node, settings)
             if view.leader is None:
                 # There is no cluster, but a server without failover answers at an endpoint.
@@ -179,7 +179,7 @@ class Access:
             self.url = url
             self.hosted = node
             self.is_at_endpoint = port.endpoint is not None
-            self._news = news
+            self._cluster_watch = cluster_watch
             stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
             self._remote_entry.close()
             if has_failover:
@@ -231,7 +231,7 @@ class Access:
 
     def _watch(
         self, stack: contextlib.ExitStack, node: FailoverNode, config: ClusterConfig, is_quiet: bool
-    ) -> ClusterNews:
+    ) -> ClusterWatch:
         """Log changes in the Raft cluster, and save its voters' addresses, until `stack` closes.
 
         If the job has ended by then, drop the saved addresses. With `is_quiet`, logging and saving
@@ -243,17 +243,17 @@ class Access:
             endpoints=config.endpoints,
             has_own_token=settings.token is not None and local_lighthouses.is_own(settings.token),
         )
-        news = ClusterNews(node, embedded.target_of(settings, node.url), known)
-        news.is_quiet = is_quiet
+        cluster_watch = ClusterWatch(node, embedded.target_of(settings, node.url), known)
+        cluster_watch.is_quiet = is_quiet
 
         def forget_if_ended() -> None:
             view = node.cluster_view()
             if self.is_complete or view.phase is JobPhase.ENDED:
-                news.forget_job(finished_with=view.cluster if self.is_complete else "")
+                cluster_watch.forget_job(finished_with=view.cluster if self.is_complete else "")
 
         stack.callback(forget_if_ended)
-        stack.enter_context(news.watching())
-        return news
+        stack.enter_context(cluster_watch.watching())
+        return cluster_watch
 
     def _connect_to_server_without_failover(self, view: ClusterView) -> None:
         endpoints = self._settings.endpoints.given

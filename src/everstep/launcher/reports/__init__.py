@@ -1,5 +1,5 @@
 """Tells people how the job is going, and how it has ended.
 
-Begin with failure_news.py for the log's lines about a failure, and with final_report.py for the
+Begin with failure_reporter.py for the log's lines about a failure, and with final_report.py for the
 summary at the end.
 """

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.memory.history import StagePhase
-from everstep.core.node_news import AttemptNews, NodeNews
+from everstep.core.node_reports import AttemptReport, NodeNews
 from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.monitor.progress_file import RankProgress
 from everstep.monitor.step_probe import CountedSteps
@@ -30,7 +30,7 @@ class AttemptTimer:
         self._launched_at = time.monotonic()
         # The lock guards the remaining fields.
         self._lock = threading.Lock()
-        self._news = AttemptNews(round=round_)
+        self._report = AttemptReport(round=round_)
         # One rank's progress in each training stage, by the time at which the stage began.
         self._stages: dict[float, RankProgress] = {}
         # The hook's count at the checkpointer's last step, and the steps that it has seen since.
@@ -38,27 +38,27 @@ class AttemptTimer:
         self._steps_after_loops: dict[float, int] = {}
 
     @property
-    def news(self) -> AttemptNews:
-        return msgspec.structs.replace(self._news, age_s=self._since_launch(time.monotonic()))
+    def report(self) -> AttemptReport:
+        return msgspec.structs.replace(self._report, age_s=self._since_launch(time.monotonic()))
 
     def note_steps(self, ranks: Sequence[CountedSteps]) -> None:
         counted = max(ranks, default=CountedSteps())
         with self._lock:
-            if self._news.gone_s is not None:
+            if self._report.gone_s is not None:
                 return
             for progress in self._memory.progress()[:1]:
                 self._stages[progress.began_at] = progress
             if self._stages:
                 self._note_stages(counted)
-            elif counted.steps > self._news.steps:
+            elif counted.steps > self._report.steps:
                 self._note_count(counted, step=counted.steps)
 
     def note_end(self, *, are_workers_gone: bool) -> None:
         with self._lock:
             now_s = self._since_launch(time.monotonic())
-            if self._news.ended_s is None:
+            if self._report.ended_s is None:
                 self._change(ended_s=now_s)
-            if self._news.gone_s is None and are_workers_gone:
+            if self._report.gone_s is None and are_workers_gone:
                 self._change(gone_s=now_s)
 
     def _note_stages(self, counted: CountedSteps) -> None:
@@ -94,7 +94,7 @@ class AttemptTimer:
         return max(0.0, at - self._launched_at)
 
     def _change(self, **fields: object) -> None:
-        self._news = msgspec.structs.replace(self._news, **fields)
+        self._report = msgspec.structs.replace(self._report, **fields)
 
 
 class AttemptLog:
@@ -109,19 +109,19 @@ class AttemptLog:
         self._repeat_at = 0.0
         return self._timers[-1]
 
-    def take_news(self) -> tuple[AttemptNews, ...]:
+    def take_reports(self) -> tuple[AttemptReport, ...]:
         """Return the latest attempt and, now and then, the earlier ones before it."""
         timers = list(self._timers)
         if time.monotonic() < self._repeat_at:
-            return (timers[-1].news,)
+            return (timers[-1].report,)
         self._repeat_at = time.monotonic() + REPEAT_S
-        return tuple(timer.news for timer in timers)
+        return tuple(timer.report for timer in timers)
 
-    def take_idle_news(self) -> NodeNews | None:
+    def take_idle_report(self) -> NodeNews | None:
         """Return a report if one is due while the node has no workers, whose watch would send it."""
         if not self._timers or time.monotonic() < self._repeat_at:
             return None
-        latest = self._timers[-1].news
+        latest = self._timers[-1].report
         if latest.gone_s is None:
             return None
-        return NodeNews(round=latest.round, attempts=self.take_news())
+        return NodeNews(round=latest.round, attempts=self.take_reports())

@@ -17,7 +17,7 @@ from everstep.core.memory.messages import (
     LogOnce,
     Update,
 )
-from everstep.core.node_news import MemoryNews, NodeNews
+from everstep.core.node_reports import MemoryNews, NodeNews
 from everstep.core.status.explanation import span
 
 # An unchanged report is repeated at this interval, for a lighthouse that has restarted.
@@ -34,9 +34,9 @@ class MemoryLog:
         self._lock = threading.Lock()
         self._round = ""
         self._logged: set[str] = set()
-        self._news: MemoryNews | None = None
+        self._report: MemoryNews | None = None
         self._saved_at: dict[str, float] = {}
-        self._news_due_at = 0.0
+        self._report_due_at = 0.0
         self._stored_at: float | None = None
         # For each stage that the script resumes by itself, the step that it had reached.
         self._reached: dict[str, int] = {}
@@ -47,7 +47,7 @@ class MemoryLog:
         with self._lock:
             self._round = round_
             self._logged.clear()
-            self._news = None
+            self._report = None
             self.repeated_steps = None
 
     def age_s(self, name: str) -> float | None:
@@ -58,20 +58,20 @@ class MemoryLog:
     def note_stored(self, age_s: float) -> None:
         """Note that the directory has a complete checkpoint of this age."""
         self._stored_at = time.monotonic() - max(0.0, age_s)
-        self._news_due_at = 0.0
+        self._report_due_at = 0.0
 
-    def take_news(self) -> NodeNews | None:
+    def take_report(self) -> NodeNews | None:
         """Return what the lighthouse should be told now, if anything."""
         now = time.monotonic()
         with self._lock:
-            if self._news is None or now < self._news_due_at:
+            if self._report is None or now < self._report_due_at:
                 return None
-            self._news_due_at = now + REPORT_INTERVAL_S
+            self._report_due_at = now + REPORT_INTERVAL_S
             stored_age_s = None if self._stored_at is None else max(0.0, now - self._stored_at)
-            news = msgspec.structs.replace(
-                self._news, age_s=self.age_s(self._news.name), stored_age_s=stored_age_s
+            report = msgspec.structs.replace(
+                self._report, age_s=self.age_s(self._report.name), stored_age_s=stored_age_s
             )
-            return NodeNews(round=self._round, memory=news)
+            return NodeNews(round=self._round, memory=report)
 
     def note(self, name: str, update: Update) -> None:
         with self._lock:
@@ -89,12 +89,12 @@ class MemoryLog:
                     self.repeated_steps = (self.repeated_steps or 0) + repeated
                 case CommitCheckpoint(checkpoint, age_s):
                     self._saved_at[name] = time.monotonic() - age_s
-                    self._change_news(name, step=checkpoint.step)
+                    self._update_report(name, step=checkpoint.step)
                 case Drop():
-                    self._change_news(name, step=None)
+                    self._update_report(name, step=None)
                 case Discard():
                     self._log(name, LogOnce("the checkpoints so far are discarded"))
-                    self._change_news(name, step=None)
+                    self._update_report(name, step=None)
                 case EndAttempt():
                     self._logged.clear()
 
@@ -104,9 +104,9 @@ class MemoryLog:
         self._reached[name] = choice.reached if step is None else 0
         if step is not None:
             self.repeated_steps = (self.repeated_steps or 0) + repeated
-        warnings = self._news.warnings if self._news is not None else ()
-        self._news = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
-        self._change_news(name, step=step, resumed_at=step, repeated=repeated)
+        warnings = self._report.warnings if self._report is not None else ()
+        self._report = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
+        self._update_report(name, step=step, resumed_at=step, repeated=repeated)
         match choice.action:
             case ResumeAction.RESUME:
                 steps = "1 step is" if repeated == 1 else f"{repeated:,} steps are"
@@ -132,11 +132,11 @@ class MemoryLog:
         self._logged.add(text)
         log.log(logging.WARNING if line.is_warning else logging.INFO, "%s", text)
         if line.is_warning:
-            news = self._news = self._news or MemoryNews(name=name)
-            self._change_news(news.name, warnings=(*news.warnings, text)[-WARNINGS_MAX:])
+            report = self._report = self._report or MemoryNews(name=name)
+            self._update_report(report.name, warnings=(*report.warnings, text)[-WARNINGS_MAX:])
 
-    def _change_news(self, name: str, **fields: object) -> None:
+    def _update_report(self, name: str, **fields: object) -> None:
         """Change the report, which is about the latest training stage."""
-        if self._news is not None and self._news.name == name:
-            self._news = msgspec.structs.replace(self._news, **fields)
-            self._news_due_at = 0.0
+        if self._report is not None and self._report.name == name:
+            self._report = msgspec.structs.replace(self._report, **fields)
+            self._report_due_at = 0.0

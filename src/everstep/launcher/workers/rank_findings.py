@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from everstep.core.hangs.findings import Cleared, Finding, Suspected
 from everstep.core.hangs.stacks import cut
-from everstep.core.rendezvous.node_messages import RankNews, RankReport
+from everstep.core.rendezvous.node_messages import RankHealth, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, NoteLeft, RankHung, WorkloadAction
@@ -27,21 +27,22 @@ def pass_on_finding(
 ) -> None:
     """Log a finding about the worker `name`, and pass it on. This runs on the monitor's thread.
 
-    News of a hang goes to the lighthouse through `client`. A script's request goes to `on_request`.
+    The report of a hang goes to the lighthouse through `client`. A script's request goes to
+    `on_request`.
     """
     report = functools.partial(RankReport, rank=name, detail=event.detail)
     match event:
         case Suspected(clock=clock):
             log.warning("%s may be hung: %s", name, event.detail)
             age_s = time.monotonic() - clock.since
-            client.report(report(news=RankNews.SUSPECTED, section=clock.section, age_s=age_s))
+            client.report(report(health=RankHealth.SUSPECTED, section=clock.section, age_s=age_s))
         case Cleared():
             log.info("%s: %s", name, event.detail)
-            client.report(report(news=RankNews.CLEARED))
+            client.report(report(health=RankHealth.CLEARED))
         case RankHung(clock=clock):
             log.debug("%s %s; terminating it with signal %d", name, event.cause, event.signal)
             hung = report(
-                news=RankNews.HUNG,
+                health=RankHealth.HUNG,
                 section=clock.section,
                 age_s=time.monotonic() - clock.since,
                 culprit=event.names[event.culprit] if event.culprit is not None else "",

@@ -37,7 +37,7 @@ class ScriptWatch:
         self._has_reported_unknown = False
 
     def poll(self, workers: Sequence[StartedWorker], now: float) -> ScriptsRun | None:
-        """Return the news of these running workers, if there is any."""
+        """Return the state of these running workers, if it has changed."""
         if now < self._poll_at or not workers or not self._start.keeps_final_state:
             return None
         self._poll_at = now + POLL_S
@@ -49,11 +49,11 @@ class ScriptWatch:
             activity = None
         self._report_if_unknown(activity, now)
         are_idle = activity is Activity.IDLE
-        news = ScriptsRun(self._start.group, self._start.start_number, notes, are_idle)
-        if news == self._told:
+        scripts_run = ScriptsRun(self._start.group, self._start.start_number, notes, are_idle)
+        if scripts_run == self._told:
             return None
-        self._told = news
-        return news
+        self._told = scripts_run
+        return scripts_run
 
     def _report_if_unknown(self, activity: Activity | None, now: float) -> None:
         if activity is not Activity.UNKNOWN:

@@ -24,8 +24,8 @@ import msgspec
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stalls import LastStep, StallDetector, StallPolicy, main_stacks
-from everstep.core.node_news import NodeNews, Stall
-from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
+from everstep.core.node_reports import NodeNews, Stall
+from everstep.core.rendezvous.node_messages import RankHealth, RankReport, RoundInfo
 from everstep.core.status.stall_descriptions import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.attempt_log import AttemptLog, AttemptTimer
@@ -324,15 +324,15 @@ class StepWatch:
         """Send the step count, any stall, and what has been learned to the lighthouse."""
         self.counted_steps = max(self.counted_steps, steps)
         self._client.note_step_times(self._detector.times)
-        attempts = self._attempts.take_news() if self._time_attempt() else ()
-        news = NodeNews(
+        attempts = self._attempts.take_reports() if self._time_attempt() else ()
+        report = NodeNews(
             round=str(self._round.round),
             steps=steps,
             stall=None if self._have_all_ended else self._stall,
             attempts=attempts,
             step_times=self._client.step_times,
         )
-        self._client.tell(news)
+        self._client.tell(report)
         on_training = self.on_training
         if steps >= STEPS_OF_TRAINING and on_training is not None:
             self.on_training = None
@@ -365,12 +365,14 @@ class StepWatch:
             if self._stall is not None and was_stalled:
                 detail = f"steps resumed after a pause of {self._stall.for_s:.0f} s"
                 log.info("%s", detail)
-                self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
+                self._client.report(
+                    RankReport(health=RankHealth.CLEARED, rank=suspect, detail=detail)
+                )
             self._has_logged_stacks = False
             return
         is_new_stall = not was_stalled
         when = (
-            f"after step {self._detector.steps if self._timer is None else self._timer.news.step}"
+            f"after step {self._detector.steps if self._timer is None else self._timer.report.step}"
         )
         if self._detector.is_in_timed_start:
             when = f"during startup, which previously took {self._detector.times.start_s:.0f} s"
@@ -389,7 +391,7 @@ class StepWatch:
             log.info("%s", detail)
         if is_new_stall:
             suspected = RankReport(
-                news=RankNews.SUSPECTED,
+                health=RankHealth.SUSPECTED,
                 rank=suspect,
                 detail=detail,
                 age_s=stall.for_s,

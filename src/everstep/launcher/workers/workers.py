@@ -236,7 +236,7 @@ class GroupWorkers:
         progresses = (read_progress(worker.steps_file) for worker in self._workers.values())
         return any(progress and progress.has_departed for progress in progresses)
 
-    def news_of_scripts(self, now: float) -> ScriptsRun | None:
+    def poll_scripts(self, now: float) -> ScriptsRun | None:
         return self._scripts.poll(self._running(), now)
 
     def have_stepped(self) -> bool:

@@ -81,12 +81,12 @@ class StuckMembers:
         if not peer.hello.takes_reprieve:
             stuck = msgspec.structs.replace(stuck, reprieve_s=0.0, why_killed=stuck.detail)
         state.suspicions.note_stuck(stuck)
-        news: list[Effect] = []
+        effects: list[Effect] = []
         if stuck.cause is Cause.STUCK:
-            news += announce_death(state, member, "it hung", is_left_behind=stuck.reprieve_s > 0)
+            effects += announce_death(state, member, "it hung", is_left_behind=stuck.reprieve_s > 0)
         if stuck.reprieve_s:
-            news += spare(self._registry, peer.hello.workers, stuck.reprieve_s)
-        return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
+            effects += spare(self._registry, peer.hello.workers, stuck.reprieve_s)
+        return effects + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_continue_without(self, newcomer: Peer) -> bool:
         """Return whether enough members remain to commit without this one, which is warming up."""

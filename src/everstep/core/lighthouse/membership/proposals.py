@@ -74,7 +74,7 @@ class Proposer:
         members = self._next_members(current, now)
         has_a_group_twice = len({m.replica_id for m in members}) < len(members)
         if has_a_group_twice:
-            # An older incarnation of a joiner is still a member. The news of its death is on the
+            # An older incarnation of a joiner is still a member. The report of its death is on the
             # way.
             return []
         latest = state.quorums.latest_proposal or current

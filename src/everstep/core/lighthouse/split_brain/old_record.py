@@ -8,8 +8,8 @@ Each record has an id, which messages call `lighthouse`. `state.quorums.record_i
 record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
 copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
-A Hello names the newest quorum that its process has heard of (`hello.report.newest`). The Hello
-brings *news* if that quorum is missing from the record (`_brings_news` has the exact rule).
+A Hello names the newest quorum that its process has heard of (`hello.report.newest`). That quorum
+is unknown if it is missing from the record (`_names_unknown_quorum` has the exact rule).
 """
 
 from everstep.core.branches import Branch
@@ -46,9 +46,9 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
 
 
 def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
-    """Return whether the Hello brings news of a quorum that descends from the current one."""
+    """Return whether the Hello names an unknown quorum that descends from the current one."""
     newest = hello.report.newest
-    if newest is None or not _brings_news(state, hello):
+    if newest is None or not _names_unknown_quorum(state, hello):
         return False
     # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
     # The name of the history stays empty, since `has_passed` does not need it.
@@ -71,23 +71,23 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
     return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 
 
-def _brings_news(state: JobState, hello: Hello) -> bool:
-    """Return whether the newest quorum that the process has heard of is news to the lighthouse.
+def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
+    """Return whether the newest quorum that the process has heard of is unknown here.
 
-    A quorum from another record is always news. A quorum from this record is news if the record
-    lacks it, and its id is above `state.quorums.highest_id_seen`.
+    A quorum from another record is always unknown. A quorum from this record is unknown if the
+    record lacks it, and its id is above `state.quorums.highest_id_seen`.
     """
     newest = hello.report.newest
     if newest is None or state.quorums.has_issued(hello.lighthouse, newest):
         return False
     is_from_other_record = hello.lighthouse != state.quorums.record_id
     # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
-    # journal or in an earlier Hello. The comparison keeps a repeated Hello from being news again.
+    # journal or in an earlier Hello. The comparison keeps a repeated Hello from counting again.
     return is_from_other_record or newest > state.quorums.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
-    """Mark the peers of a process as missed, if its Hello brings news of a quorum.
+    """Mark the peers of a process as missed, if its Hello names an unknown quorum.
 
     This is called only for a process without weights. `hello.peers` names some members of the
     newest quorum that the process has heard of. Those members may still hold weights.
@@ -95,7 +95,11 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     Nobody is marked if the operator has discarded the job's weights, or if a connected member holds
     the current quorum's weights (`has_holder`).
     """
-    if not _brings_news(state, hello) or state.quorums.is_state_discarded or state.has_holder():
+    if (
+        not _names_unknown_quorum(state, hello)
+        or state.quorums.is_state_discarded
+        or state.has_holder()
+    ):
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
     are_newly_missed = [state.holders.note_missed(name, now, branch=None) for name in others]

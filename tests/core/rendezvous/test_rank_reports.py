@@ -5,7 +5,7 @@ from everstep.core.rendezvous.node import REPORTS_KEPT_MAX, NodeMachine
 from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     NodeWelcome,
-    RankNews,
+    RankHealth,
     RankReport,
     WorkersFailed,
 )
@@ -13,7 +13,7 @@ from everstep.core.rendezvous.rank_reports import event_of
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 
 SPEC = NodeSpec(node_id="n", nonce="n")
-HUNG = RankReport(news=RankNews.HUNG, rank="rank 3", detail="it hangs")
+HUNG = RankReport(health=RankHealth.HUNG, rank="rank 3", detail="it hangs")
 STACKS = """Thread 0x1 (most recent call first):
   File "pin_memory.py", line 1 in idle
 Current thread 0x2 (most recent call first):
@@ -26,7 +26,7 @@ def test_a_node_keeps_the_newest_reports_for_a_lighthouse_that_is_away_and_says_
     node = NodeMachine("g", SPEC)
     node.link_up()
     for n in range(REPORTS_KEPT_MAX + 5):
-        assert node.report(RankReport(news=RankNews.HUNG, rank=f"rank {n}", detail="")) == []
+        assert node.report(RankReport(health=RankHealth.HUNG, rank=f"rank {n}", detail="")) == []
     said = node.receive(NodeWelcome("life", 1.0))
     assert [m.rank for m in said if isinstance(m, RankReport)] == [
         f"rank {n}" for n in range(5, REPORTS_KEPT_MAX + 5)
@@ -49,7 +49,7 @@ def test_a_node_tells_the_next_lighthouse_of_a_failure_that_none_has_heard_of() 
 def test_a_report_of_any_size_becomes_an_event_within_bounds() -> None:
     long = "x" * 1_000_000
     report = RankReport(
-        news=RankNews.HUNG,
+        health=RankHealth.HUNG,
         rank=long,
         detail=long,
         section=long,

@@ -72,7 +72,7 @@ class StepTimes(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 
 
 class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
-    """The in-memory checkpoints of the script's current training stage (core/memory/)."""
+    """A report on the in-memory checkpoints of the current training stage (core/memory/)."""
 
     name: str = ""
     generation: int = 0
@@ -87,7 +87,7 @@ class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
     stored_age_s: Seconds | None = None
 
 
-class AttemptNews(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class AttemptReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One start of the workers of a job without replica groups, as one node has seen it."""
 
     round: str
@@ -117,8 +117,8 @@ class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 0
     stall: Stall | None = None
     step_times: StepTimes | None = None
-    attempts: tuple[AttemptNews, ...] = ()
-    # A report with this field has no other news.
+    attempts: tuple[AttemptReport, ...] = ()
+    # A report with this field carries nothing else.
     memory: MemoryNews | None = None
     # The group has ended on this node, with this exit code and for this reason.
     exit_code: int | None = None

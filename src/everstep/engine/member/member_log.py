@@ -1,8 +1,8 @@
 """Writes the log lines for what the member's state machine reports.
 
 The machine returns each record as a Log effect, and the MemberRuntime passes it here under the
-machine's lock. Every record goes to the debug log. The *news* (core/member/news.py) are the records
-that matter to the user, and each also gets a sentence.
+machine's lock. Every record goes to the debug log. The records in core/member/log_records.py matter
+to the user, and each also gets a sentence.
 """
 
 import dataclasses
@@ -10,7 +10,7 @@ import logging
 
 from everstep.core.member.follower import Follower
 from everstep.core.member.learners import DropOutReason
-from everstep.core.member.news import (
+from everstep.core.member.log_records import (
     DroppedOut,
     JoinedWithinIteration,
     Left,
@@ -42,7 +42,7 @@ class _OpenRound:
     quorum: Quorum
 
 
-class NewsLog:
+class MemberLog:
     """Logs the records of one process's machine."""
 
     def __init__(self, log: JobLog, *, has_agent: bool) -> None:

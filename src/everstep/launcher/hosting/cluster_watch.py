@@ -45,7 +45,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
             log.info("failover is off, since this job has a standalone lighthouse")
         return
     # The message below is for a job of several nodes without failover. With failover, the answer
-    # depends on the current voters, so ClusterNews logs it.
+    # depends on the current voters, so ClusterWatch logs it.
     if endpoints.is_alone or endpoints.failover is not Failover.OFF:
         return
     remedy = "pass --failover on three or more nodes"
@@ -63,7 +63,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     )
 
 
-class ClusterNews:
+class ClusterWatch:
     """Watches this agent's Raft cluster from a thread, logs changes, and stores its addresses."""
 
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
@@ -92,7 +92,7 @@ class ClusterNews:
             while not stop.wait(POLL_S):
                 self._poll(self._node.cluster_view())
 
-        thread = threading.Thread(target=watch, name="everstep-cluster-news", daemon=True)
+        thread = threading.Thread(target=watch, name="everstep-cluster-watch", daemon=True)
         thread.start()
         try:
             yield
@@ -143,11 +143,11 @@ class ClusterNews:
 
     def _warn_if_leaderless(self, view: ClusterView) -> None:
         why = view.why_nobody_leads
-        is_news = (
+        is_warning_due = (
             view.without_leader_s >= WARN_LEADERLESS_AFTER_S and why != self._logged_why_leaderless
         )
         has_found_cluster = bool(view.cluster)
-        if is_news and has_found_cluster:
+        if is_warning_due and has_found_cluster:
             self._logged_why_leaderless = why
             log.warning("the lighthouse has no leader: %s", why)
 

@@ -20,7 +20,7 @@ INCIDENTS_MAX = 1024
 log = logging.getLogger("everstep.launcher")
 
 
-class FailureNews:
+class FailureReporter:
     """Remembers what has been reported and logged, so that nothing is said twice."""
 
     def __init__(self, settings: JobSettings) -> None:
