@@ -184,6 +184,7 @@ class World:
         if self.climate.has_default_limits:
             return config
         # A stuck member is killed at once, soon, or so late that it wakes up before.
+        # The text is part of the random seed, so changing it would change each recorded run.
         kill_factor = random.Random(f"reprieve {self.seed}").choice((1, 3, 60))
         return dataclasses.replace(
             config,

@@ -146,8 +146,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The member knows the message Death, which release 0.3 lacks.
     hears_deaths: bool = False
-    # The member knows `Refused.reprieve_s`. Release 0.3 would ignore it, and hang for ever.
-    takes_reprieve: bool = False
+    # The member knows `Refused.grace_s`. Release 0.3 would ignore it, and hang for ever.
+    knows_stuck_grace: bool = msgspec.field(default=False, name="takes_reprieve")
     # The member sends `Heartbeat.pause` as soon as it has measured it. Release 0.3 does not.
     tells_pauses: bool = False
     # A digest of the script's path and arguments. Release 0.3 sends none.
@@ -500,7 +500,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     # If `code` is EVICTED, the process continues under this incarnation, without state.
     incarnation: int = 0
     # If this is above 0, the evicted member is stuck. It must end unless it wakes up in this time.
-    reprieve_s: Seconds = 0.0
+    grace_s: Seconds = msgspec.field(default=0.0, name="reprieve_s")
     # If `code` is DRAINED: the quorum that has released the member is not empty.
     others_stay: bool = False
 

@@ -36,8 +36,8 @@ OUTLIVED = "the job has ended while this group hung"
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
 OUTSIDER_GRACE_SHARE = 0.8
 # A finished job waits at most this long for a group that it has left behind. With long steps that
-# group's reprieve takes hours, for which a scheduler may keep all nodes of the job idle.
-LAST_REPRIEVE_S = 600.0
+# group's grace period takes hours, for which a scheduler may keep all nodes of the job idle.
+FINAL_GRACE_S = 600.0
 
 
 class Orders:
@@ -237,7 +237,7 @@ class Orders:
         Suppose a new group hangs in its first steps while the others leave and end the job. Its
         script never notices that the job is over, and its agent would wait for it forever.
 
-        The `spared` groups are left behind, perhaps in an upload, and get LAST_REPRIEVE_S.
+        The `spared` groups are left behind, perhaps in an upload, and get FINAL_GRACE_S.
         """
         self._cancel_timers()
         # After a request to stop or drain, all processes should be gone within `grace_s`. The
@@ -256,7 +256,7 @@ class Orders:
             return
         if spared:
             self._job_ended_timer = asyncio.get_running_loop().call_later(
-                LAST_REPRIEVE_S, self._end_outsiders, get_status, ()
+                FINAL_GRACE_S, self._end_outsiders, get_status, ()
             )
         for row in status["members"]:
             name = row["replica_id"]

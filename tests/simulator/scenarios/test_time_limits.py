@@ -58,20 +58,20 @@ class Job(World):
 
 
 class NeverWakes(Replica):
-    def _check_reprieve(self, reprieve, now):
-        reprieve.has_woken = lambda beat: False
-        reprieve.is_over = lambda beat: beat.activity_s > 60
-        return super()._check_reprieve(reprieve, now)
+    def _check_grace_period(self, grace, now):
+        grace.has_woken = lambda beat: False
+        grace.is_over = lambda beat: beat.activity_s > 60
+        return super()._check_grace_period(grace, now)
 
 
 class KeepsNoTime(Replica):
-    def _begin_reprieve(self, message, now):
+    def _begin_grace_period(self, message, now):
         return []
 
 
 class OfRelease03(KeepsNoTime):
     def hello(self):
-        return msgspec.structs.replace(super().hello(), takes_reprieve=False)
+        return msgspec.structs.replace(super().hello(), knows_stuck_grace=False)
 
 
 class BlamesWhoWaits(LighthouseMachine):
@@ -131,7 +131,7 @@ def test_a_hung_group_ends_although_the_lighthouse_has_restarted(replica, lives)
 
 @RANKS
 @pytest.mark.parametrize(("held_s", "lives"), [(50, True), (1000, False)])
-def test_a_call_that_holds_the_gil_has_the_same_reprieve(held_s, lives, ranks):
+def test_a_call_that_holds_the_gil_has_the_same_grace_period(held_s, lives, ranks):
     job = Job(ranks=ranks)
     job.victim.hold(held_s)
     job.until_left_behind()

@@ -3,7 +3,7 @@
 import dataclasses
 import math
 
-from everstep.core.hangs.reprieve import Reprieve
+from everstep.core.hangs.grace_period import GracePeriod
 from everstep.core.messages import Refused
 from everstep.core.types import MemberId
 
@@ -29,7 +29,7 @@ class Departure:
     preempted: MemberId | None = None
     is_preemption_known_to_all: bool = False
     # This is set from an eviction as stuck until the script wakes up.
-    reprieve: Reprieve | None = None
+    stuck_grace: GracePeriod | None = None
     # The refusal that has ended this member's part in the job. The training thread raises it.
     refusal: Refused | None = None
 

@@ -35,10 +35,10 @@ class Left(Log, frozen=True, kw_only=True):
 
 
 class LeftBehind(Log, frozen=True, kw_only=True):
-    """The others have continued without this stuck group, which has `reprieve_s` to wake up."""
+    """The others have continued without this stuck group, which has `grace_s` to wake up."""
 
     detail: str
-    reprieve_s: float
+    grace_s: float
 
 
 class DroppedOut(Log, frozen=True, kw_only=True):

@@ -31,7 +31,7 @@ import dataclasses
 import msgspec
 
 from everstep.core.batches.evidence import Death
-from everstep.core.hangs.reprieve import Reprieve, why_killed
+from everstep.core.hangs.grace_period import GracePeriod, why_killed
 from everstep.core.member import replica_log
 from everstep.core.member.catch_up_stages import expected_stages, stage_to_send, stages_after
 from everstep.core.member.learners import (
@@ -175,8 +175,8 @@ class Replica(ReplicaState):
         A group that was asked to leave does so here if its grace period ends before its step does.
         """
         out: list[Effect] = []
-        if self.departure.reprieve is not None:
-            out += self._check_reprieve(self.departure.reprieve, now)
+        if self.departure.stuck_grace is not None:
+            out += self._check_grace_period(self.departure.stuck_grace, now)
         if self._link.is_beat_due(now):
             out += self._link.send(self.heartbeat(now))
             self._link.schedule_beat(now)
@@ -198,10 +198,10 @@ class Replica(ReplicaState):
         lateness_at = self._check_lateness_at if self._may_be_late else None
         resend_at = self._resend_failure_at if self.is_in_doubt else None
         deadlines = (self._link.next_beat_at, resend_at, self._leave_at, lateness_at)
-        reprieve_at = (
-            self.departure.reprieve.check_at if self.departure.reprieve is not None else None
+        grace_check_at = (
+            self.departure.stuck_grace.check_at if self.departure.stuck_grace is not None else None
         )
-        return min([at for at in (*deadlines, reprieve_at) if at is not None], default=None)
+        return min([at for at in (*deadlines, grace_check_at) if at is not None], default=None)
 
     @property
     def _leave_at(self) -> float | None:
@@ -349,7 +349,7 @@ class Replica(ReplicaState):
             case Probe():
                 return self._link.send(self.heartbeat(now))
             case Refused():
-                return self._begin_reprieve(message, now) + self._on_refused(message)
+                return self._begin_grace_period(message, now) + self._on_refused(message)
         raise LocalProtocolError(f"unknown message {message!r}")
 
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
@@ -534,25 +534,25 @@ class Replica(ReplicaState):
         self.departure.refusal = message
         return [replica_log.refused(message)]
 
-    def _begin_reprieve(self, message: Refused, now: float) -> list[Effect]:
+    def _begin_grace_period(self, message: Refused, now: float) -> list[Effect]:
         """If this member is evicted as stuck, begin the time in which it may wake up (L5a)."""
         if (
-            not message.reprieve_s
+            not message.grace_s
             or message.member != self.member
-            or self.departure.reprieve is not None
+            or self.departure.stuck_grace is not None
         ):
             return []
-        self.departure.reprieve = Reprieve(message.reprieve_s, self.heartbeat(now), now)
-        return [LeftBehind("left behind", {}, detail=message.detail, reprieve_s=message.reprieve_s)]
+        self.departure.stuck_grace = GracePeriod(message.grace_s, self.heartbeat(now), now)
+        return [LeftBehind("left behind", {}, detail=message.detail, grace_s=message.grace_s)]
 
-    def _check_reprieve(self, reprieve: Reprieve, now: float) -> list[Effect]:
+    def _check_grace_period(self, grace: GracePeriod, now: float) -> list[Effect]:
         beat = self.heartbeat(now)
-        reprieve.check_later(beat, now)
+        grace.check_later(beat, now)
         # A group that has left will never wait for the job. Its script may continue after its loop.
-        if reprieve.has_woken(beat) or (self.departure.has_left and reprieve.has_moved(beat)):
-            self.departure.reprieve = None
-        elif reprieve.is_over(beat):
-            self.departure.reprieve = None
+        if grace.has_woken(beat) or (self.departure.has_left and grace.has_moved(beat)):
+            self.departure.stuck_grace = None
+        elif grace.is_over(beat):
+            self.departure.stuck_grace = None
             why = why_killed(beat.activity_s)
             return self._on_refused(Refused(RefusalCode.STUCK, why, self.member))
         return []

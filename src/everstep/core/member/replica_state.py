@@ -411,7 +411,7 @@ class ReplicaState:
 
     @property
     def _must_not_be_proposed(self) -> bool:
-        return self.joining.is_away or self.departure.reprieve is not None
+        return self.joining.is_away or self.departure.stuck_grace is not None
 
     def report(self) -> Report:
         """Return what this member tells the lighthouse about itself in Hello and Ready."""
@@ -461,7 +461,7 @@ class ReplicaState:
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
             hears_deaths=True,
-            takes_reprieve=True,
+            knows_stuck_grace=True,
             reentry_s=config.reentry_s,
             backend=config.backend,
             tells_pauses=self.config.tells_pauses,

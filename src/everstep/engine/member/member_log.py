@@ -86,7 +86,7 @@ class MemberLog:
                     "%s. The others continue without this group. It catches up if it makes "
                     "progress within %.0f s, and is killed otherwise",
                     record.detail,
-                    record.reprieve_s,
+                    record.grace_s,
                 )
             case DroppedOut(reason=DropOutReason.LATE):
                 self._log.info("this group drops out: %s", record.detail)

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from everstep.core.hangs.reprieve import kill_limit_s
+from everstep.core.hangs.grace_period import kill_limit_s
 from everstep.core.lighthouse.state.progress import FACTOR, LAGGARDS_MAX, StuckMemberDetector
 from everstep.core.messages import Activity, Heartbeat, Refused
 from everstep.core.recovery import RecoveryReport
@@ -244,5 +244,5 @@ def test_a_wait_that_begins_anew_after_a_timeout_does_not_put_the_limit_off():
 
 
 def test_a_kill_timeout_that_means_never_fits_into_a_message():
-    refusal = Refused(RefusalCode.EVICTED, "", reprieve_s=kill_limit_s(10.0, 1e18))
+    refusal = Refused(RefusalCode.EVICTED, "", grace_s=kill_limit_s(10.0, 1e18))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(refusal), type=Refused) == refusal

@@ -1,8 +1,8 @@
 """Has agents kill the processes of a member that the others have continued without.
 
 That is called *fencing* (rule G7a of docs/internals/protocol.md). It ends a silent or stuck member, which may
-not end by itself. A stuck member first gets its reprieve. If it says Hello meanwhile, it keeps that
-time itself. One that cannot, because a call holds the GIL, is killed from here.
+not end by itself. A stuck member first gets its grace period. If it says Hello meanwhile, it keeps
+that time itself. One that cannot, because a call holds the GIL, is killed from here.
 
 A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
 `fence_left_out` at each tick. A disconnected agent gets its order when it reconnects.
@@ -26,8 +26,8 @@ SPARING_MARGIN_S = 10.0
 def fence_left_out(
     state: JobState, registry: WorkerRegistry, incidents: Incidents, now: float
 ) -> list[Effect]:
-    """Have agents kill the members that the last Grant left out, now or after a reprieve."""
-    overdue = registry.end_reprieves(now)
+    """Have agents kill the members that the last Grant left out, now or after a grace period."""
+    overdue = registry.take_overdue(now)
     out = _fence(registry, registry.condemn(overdue, state.quorums.history)) if overdue else []
     for member, cause in state.suspicions.take_left_out().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
@@ -42,8 +42,8 @@ def fence_left_out(
             # node is missing too, this reports the node as lost.
             incidents.note_how_others_continued(member)
         stuck = state.suspicions.stuck.get(member)
-        if cause is Cause.STUCK and stuck is not None and stuck.reprieve_s:
-            registry.reprieve(workers, until=now + stuck.reprieve_s)
+        if cause is Cause.STUCK and stuck is not None and stuck.grace_s:
+            registry.kill_later(workers, until=now + stuck.grace_s)
             continue
         # The registry keeps the order to kill, in case an agent is not connected now.
         living_workers = registry.condemn(workers, state.quorums.history)

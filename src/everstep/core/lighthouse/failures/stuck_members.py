@@ -78,14 +78,14 @@ class StuckMembers:
         if stuck is None:
             kill_s = self._progress.take_charge(member)
             return spare(self._registry, peer.hello.workers, kill_s) if kill_s is not None else []
-        if not peer.hello.takes_reprieve:
-            stuck = msgspec.structs.replace(stuck, reprieve_s=0.0, why_killed=stuck.detail)
+        if not peer.hello.knows_stuck_grace:
+            stuck = msgspec.structs.replace(stuck, grace_s=0.0, why_killed=stuck.detail)
         state.suspicions.note_stuck(stuck)
         effects: list[Effect] = []
         if stuck.cause is Cause.STUCK:
-            effects += announce_death(state, member, "it hung", is_left_behind=stuck.reprieve_s > 0)
-        if stuck.reprieve_s:
-            effects += spare(self._registry, peer.hello.workers, stuck.reprieve_s)
+            effects += announce_death(state, member, "it hung", is_left_behind=stuck.grace_s > 0)
+        if stuck.grace_s:
+            effects += spare(self._registry, peer.hello.workers, stuck.grace_s)
         return effects + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_continue_without(self, newcomer: Peer) -> bool:

@@ -22,7 +22,7 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
 def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
-    A stuck process without a reprieve ends. Any other one continues under a new incarnation.
+    A stuck process without a grace period ends. Any other one continues under a new incarnation.
     """
     state.evict(member)
     if not state.roster.is_connected(member):
@@ -32,9 +32,9 @@ def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[
     if stuck is None or stuck.cause is not Cause.STUCK:
         # `new_incarnation` may append a Persist to `out`, which must come before the refusal.
         refusal = Refused(RefusalCode.EVICTED, detail, member, state.new_incarnation(out))
-    elif stuck.reprieve_s:
+    elif stuck.grace_s:
         incarnation = state.new_incarnation(out)
-        refusal = Refused(RefusalCode.EVICTED, stuck.detail, member, incarnation, stuck.reprieve_s)
+        refusal = Refused(RefusalCode.EVICTED, stuck.detail, member, incarnation, stuck.grace_s)
     else:
         refusal = Refused(RefusalCode.STUCK, stuck.why_killed, member)
     return [*out, *state.roster.send(refusal, [member])]

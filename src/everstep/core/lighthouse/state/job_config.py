@@ -34,7 +34,8 @@ class JobConfig:
     stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
-    # When a stuck member is killed. With None that follows from its limit (core/hangs/reprieve.py).
+    # When a stuck member is killed. With None that follows from its limit
+    # (core/hangs/grace_period.py).
     stuck_kill_timeout_s: float | None = None
     # Two proposals are at least `proposal_pause_s * number of members` apart. Groups that arrive in
     # between share the next proposal.

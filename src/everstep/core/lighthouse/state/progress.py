@@ -13,8 +13,8 @@ Nobody is declared stuck while the laggards are a majority, or while one of them
 training state or is in a section.
 
 If a newcomer keeps the others waiting for too long, they continue without it (`check_newcomer`). It
-joins again when it is done. So does a stuck member, unless its reprieve runs out first
-(core/hangs/reprieve.py).
+joins again when it is done. So does a stuck member, unless its grace period runs out first
+(core/hangs/grace_period.py).
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Checking whether others wait is our own: a job whose members all
@@ -25,8 +25,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from everstep.core.hangs.grace_period import REMEDY, kill_limit_s, why_killed
 from everstep.core.hangs.learning import LearnedLimit
-from everstep.core.hangs.reprieve import REMEDY, kill_limit_s, why_killed
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
 from everstep.core.types import DETAIL_CHARS_MAX, STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
 
@@ -53,7 +53,7 @@ class Stuck(msgspec.Struct, frozen=True):
     cause: Cause = Cause.STUCK
     # With the cause STUCK: how long the member may still take to wake up, and the reason that it is
     # given if it has to end at once.
-    reprieve_s: float = 0.0
+    grace_s: float = 0.0
     why_killed: str = ""
 
 
@@ -210,8 +210,8 @@ class StuckMemberDetector:
             f"{place}no progress for {stood_s:.1f} s (timeout {limit:.1f} s) while others wait; "
             f"{REMEDY}, or raise --stuck-timeout"
         )
-        reprieve_s = kill_limit_s(limit, self._kill_timeout_s) - limit
-        return Stuck(member, detail, reprieve_s=reprieve_s, why_killed=why_killed(stood_s))
+        grace_s = kill_limit_s(limit, self._kill_timeout_s) - limit
+        return Stuck(member, detail, grace_s=grace_s, why_killed=why_killed(stood_s))
 
     def take_charge(self, member: MemberId) -> float | None:
         """If the member is about to be declared stuck, return the time until its kill, once.

@@ -31,7 +31,7 @@ class WorkerRegistry:
         # For each worker that must be killed, the id of the history in which it was left out.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
         # The workers of stuck members, each with the time at which it must be killed.
-        self._reprieved: dict[str, float] = BoundedDict(KEPT_MAX)
+        self._kill_at: dict[str, float] = BoundedDict(KEPT_MAX)
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
         self.agent_not_heard_from: set[MemberId] = set()
         self.late_restarts = LateRestarts()
@@ -64,7 +64,7 @@ class WorkerRegistry:
     def record_exit(self, worker: str, detail: str) -> bool:
         """Note that the worker has ended. Returns False if that was known."""
         self._to_kill.pop(worker, None)
-        self._reprieved.pop(worker, None)
+        self._kill_at.pop(worker, None)
         self.agent_of.pop(worker, None)
         if worker in self._ended or not worker:
             return False
@@ -96,25 +96,25 @@ class WorkerRegistry:
         """
         for worker in workers:
             self._to_kill.pop(worker, None)
-            self._reprieved.pop(worker, None)
+            self._kill_at.pop(worker, None)
 
-    def reprieve(self, workers: Iterable[str], until: float) -> None:
+    def kill_later(self, workers: Iterable[str], until: float) -> None:
         """Note that these workers must be killed later, unless they are pardoned by then."""
         for worker in workers:
-            self._reprieved[worker] = until
+            self._kill_at[worker] = until
 
     def next_deadline(self) -> float | None:
-        return min(self._reprieved.values(), default=None)
+        return min(self._kill_at.values(), default=None)
 
     def extend_deadlines(self, seconds: float) -> None:
-        for worker in list(self._reprieved):
-            self._reprieved[worker] += seconds
+        for worker in list(self._kill_at):
+            self._kill_at[worker] += seconds
 
-    def end_reprieves(self, now: float) -> list[str]:
+    def take_overdue(self, now: float) -> list[str]:
         """Return the workers whose time is up, each once."""
-        overdue = [worker for worker, until in self._reprieved.items() if now >= until]
+        overdue = [worker for worker, until in self._kill_at.items() if now >= until]
         for worker in overdue:
-            del self._reprieved[worker]
+            del self._kill_at[worker]
         return overdue
 
     def to_fence(self, workers: Iterable[str], history: str) -> list[str]:

@@ -3,7 +3,7 @@
 To continue without a group costs little, since it catches up. To kill it destroys what its script
 was doing, such as an upload. So the kill comes much later (rule G7c of docs/internals/protocol.md).
 
-The lighthouse grants the *reprieve* with the eviction, and the group itself keeps the time. So a
+The lighthouse grants the grace period with the eviction, and the group itself keeps the time. So a
 hung process also ends if the lighthouse dies meanwhile, or the others finish the job.
 """
 
@@ -15,7 +15,7 @@ KILL_FACTOR = 6.0
 KILL_FLOOR_S = 60.0
 # Users write a huge number for "never", and a message cannot carry every number.
 KILL_MAX_S = 1e9
-# A follower's report is a little old, so the end of a reprieve may need a second look.
+# A follower's report is a little old, so the end of a grace period may need a second look.
 CHECK_AGAIN_S = 0.25
 REMEDY = "wrap slow work in `with manager.section(NAME):`"
 
@@ -30,11 +30,12 @@ def why_killed(stood_s: float) -> str:
     return f"no progress for {stood_s:.0f} s, which is the --stuck-kill-timeout; {REMEDY}"
 
 
-class Reprieve:
+class GracePeriod:
     """Tells from a group's own heartbeats whether it has woken up, or must end.
 
     The lighthouse detects hangs only within the quorum. So a little progress does not end the
-    reprieve: the script may hang again at its next line, or only one of its ranks may have moved.
+    grace period: the script may hang again at its next line, or only one of its ranks may have
+    moved.
     """
 
     def __init__(self, seconds: float, beat: Heartbeat, now: float) -> None:
