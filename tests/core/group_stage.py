@@ -296,7 +296,9 @@ def _said(message: object) -> str:
         case View():
             where = f"quorum {message.quorum_id or 'none'}, step {message.lineage.step if message.lineage else -1}"
             flags = [
-                word for word in ("settled", "frozen", "in_doubt") if getattr(message, f"is_{word}")
+                word
+                for word in ("settled", "frozen", "failure_pending")
+                if getattr(message, f"is_{word}")
             ]
             flags += ["has_left"] if message.has_left else []
             aborted_quorum = (

@@ -122,7 +122,7 @@ class Stage:
                     None,
                 )
             self.lighthouse = LighthouseMachine(
-                self._config, self._disk, is_journal_damaged=identity == "doubtful"
+                self._config, self._disk, is_journal_damaged=identity == "damaged"
             )
             self._lighthouse_did(self.lighthouse.start(self.now))
             return

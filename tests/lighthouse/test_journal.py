@@ -63,7 +63,7 @@ def test_the_last_record_is_what_is_remembered(tmp_path: Path) -> None:
     assert Journal(path, "job").load() == record(3)
 
 
-def test_damage_at_any_byte_is_in_doubt_and_the_file_is_kept(tmp_path: Path) -> None:
+def test_damage_at_any_byte_is_reported_and_the_file_is_kept(tmp_path: Path) -> None:
     path = tmp_path / "j"
     whole = written(path, record(1))
     flipped = [
@@ -90,7 +90,7 @@ def test_a_file_that_was_set_aside_is_not_overwritten_by_the_next(tmp_path: Path
     assert (tmp_path / "j.damaged.2").read_bytes().endswith(b"the second")
 
 
-def test_the_times_and_the_mode_of_a_file_raise_no_doubt(tmp_path: Path) -> None:
+def test_the_times_and_the_mode_of_a_file_are_no_sign_of_damage(tmp_path: Path) -> None:
     path = tmp_path / "j"
     path.write_bytes(encode_file(encode_record(record(1)), written_at=1000.0))
     path.chmod(0o660)

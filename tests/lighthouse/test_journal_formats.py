@@ -94,9 +94,9 @@ def test_the_torn_end_of_a_first_journal_is_ignored_and_damage_before_it_is_not(
         path.write_bytes(whole + torn)
         assert loaded(path) == (WRITTEN["r1-running"], "")
     path.write_bytes(whole[:50] + b"?" + whole[51:])
-    found, doubt = loaded(path)
+    found, warning = loaded(path)
     assert found is None
-    assert "damaged" in doubt
+    assert "damaged" in warning
 
 
 def test_a_field_that_a_later_release_has_added_is_skipped(tmp_path: Path) -> None:

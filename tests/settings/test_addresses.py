@@ -69,7 +69,7 @@ def test_an_address_means_what_its_writer_meant_also_when_it_is_read_again(
         ("None", "omit it"),
     ],
 )
-def test_a_doubtful_address_is_refused_with_what_to_write(written: str, advice: str) -> None:
+def test_an_ambiguous_address_is_refused_with_what_to_write(written: str, advice: str) -> None:
     with pytest.raises(ConfigError, match=advice):
         lighthouse_url(written)
 

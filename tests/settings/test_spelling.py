@@ -49,7 +49,7 @@ def test_a_time_is_read(written: str, seconds: float) -> None:
         ),
     ],
 )
-def test_a_doubtful_time_is_refused_with_what_to_write(written: str, advice: str) -> None:
+def test_an_ambiguous_time_is_refused_with_what_to_write(written: str, advice: str) -> None:
     with pytest.raises(ConfigError, match=f"--timeout='{written}' must be .*{advice}"):
         spelling.SECONDS.parse(written, "--timeout")
 

@@ -1,6 +1,6 @@
 """Detects members or nodes that have been silent or disconnected for too long.
 
-Two ideas are from HashiCorp's memberlist. A silent member is first *doubted*, and only later
+Two ideas are from HashiCorp's memberlist. A silent member is first *overdue*, and only later
 *suspected*, which means that it is held to have failed. And if the detector itself runs late,
 because its process was stopped or its loop was blocked, it first extends every deadline by that
 delay.
@@ -20,8 +20,8 @@ MemberT = TypeVar("MemberT", bound=Hashable)
 LATENESS_MIN_S = 0.05
 
 
-class Doubt(msgspec.Struct, Generic[MemberT], frozen=True):
-    """This member is about to be suspected for its silence. A call of `heard` ends the doubt."""
+class SilenceWarning(msgspec.Struct, Generic[MemberT], frozen=True):
+    """This member is about to be suspected for its silence, unless `heard` is called first."""
 
     member: MemberT
 
@@ -38,10 +38,10 @@ class FailureDetector(Generic[MemberT]):
     """Keeps one deadline for each member, and `expire` returns those that have passed.
 
     A member is suspected after `heartbeat_timeout_s` of silence, or `link_grace_s` after its link
-    has closed, unless it has connected again. A silent member first yields a Doubt, `ask_before_s`
-    ahead of the timeout, so that the caller can check whether it is alive. With a timeout of 2 s
-    and an `ask_before_s` of 0.5 s, the Doubt comes after 1.5 s and the Suspicion after 2 s. If
-    `ask_before_s` is 0, there are no Doubts.
+    has closed, unless it has connected again. A silent member first yields a SilenceWarning,
+    `ask_before_s` ahead of the timeout, so that the caller can check whether it is alive. With a
+    timeout of 2 s and an `ask_before_s` of 0.5 s, the warning comes after 1.5 s and the Suspicion
+    after 2 s. If `ask_before_s` is 0, there are no warnings.
 
     The deadlines are found through a heap. To stay O(1), `heard` leaves the heap alone, and
     `expire` corrects an outdated entry when it comes to the top.
@@ -53,12 +53,12 @@ class FailureDetector(Generic[MemberT]):
         self._timeout_s = heartbeat_timeout_s
         self._link_grace_s = link_grace_s
         self._ask_before_s = ask_before_s
-        # A silence of this length yields a Doubt, or a Suspicion if there are no Doubts.
+        # A silence of this length yields a SilenceWarning, or a Suspicion if there are no warnings.
         self._silence_s = heartbeat_timeout_s - ask_before_s
         self._deadlines: dict[MemberT, float] = {}
         # Only members whose links are closed have an entry.
         self._close_reasons: dict[MemberT, str] = {}
-        self._doubted: OrderedSet[MemberT] = OrderedSet()
+        self._overdue: OrderedSet[MemberT] = OrderedSet()
         # An entry is a deadline, a running number that breaks ties, and a member. The deadline may
         # be stale, and `_deadlines` has the true one.
         self._heap: list[tuple[float, int, MemberT]] = []
@@ -69,7 +69,7 @@ class FailureDetector(Generic[MemberT]):
     def watch(self, member: MemberT, now: float) -> None:
         """Expect to hear from `member` from now on; its link is open."""
         self._close_reasons.pop(member, None)
-        self._doubted.discard(member)
+        self._overdue.discard(member)
         self._set_deadline(member, now + self._silence_s)
 
     def heard(self, member: MemberT, now: float) -> None:
@@ -81,11 +81,11 @@ class FailureDetector(Generic[MemberT]):
             self.watch(member, now)
         elif member not in self._close_reasons:
             self._deadlines[member] = now + self._silence_s
-            if self._doubted:  # saves a call in the usual case, when nobody is doubted
-                self._doubted.discard(member)
+            if self._overdue:  # saves a call in the usual case, when nobody is overdue
+                self._overdue.discard(member)
 
-    def is_doubted(self, member: MemberT) -> bool:
-        return member in self._doubted
+    def is_overdue(self, member: MemberT) -> bool:
+        return member in self._overdue
 
     def link_closed(self, member: MemberT, detail: str, now: float) -> None:
         if member in self._deadlines:
@@ -113,18 +113,18 @@ class FailureDetector(Generic[MemberT]):
     def forget(self, member: MemberT) -> None:
         self._deadlines.pop(member, None)
         self._close_reasons.pop(member, None)
-        self._doubted.discard(member)
+        self._overdue.discard(member)
 
     def is_watched(self, member: MemberT) -> bool:
         return member in self._deadlines
 
-    def expire(self, now: float) -> list[Doubt[MemberT] | Suspicion[MemberT]]:
+    def expire(self, now: float) -> list[SilenceWarning[MemberT] | Suspicion[MemberT]]:
         """Return the members whose deadline has passed, each once.
 
         A suspected member is not watched any longer.
         """
         self._extend_deadlines_if_paused(now)
-        expired: list[Doubt[MemberT] | Suspicion[MemberT]] = []
+        expired: list[SilenceWarning[MemberT] | Suspicion[MemberT]] = []
         while self._heap:
             earliest, _, member = self._heap[0]
             if earliest > now:
@@ -133,11 +133,11 @@ class FailureDetector(Generic[MemberT]):
             deadline = self._deadlines.get(member)
             if deadline is None:
                 continue
-            is_open_and_trusted = member not in self._close_reasons and member not in self._doubted
+            is_open_and_trusted = member not in self._close_reasons and member not in self._overdue
             if now >= deadline and is_open_and_trusted and self._ask_before_s:
-                expired.append(Doubt(member))
-                self._doubted.add(member)
-                # The caller gets the full `ask_before_s` to ask, even if this doubt comes late.
+                expired.append(SilenceWarning(member))
+                self._overdue.add(member)
+                # The caller gets the full `ask_before_s` to ask, even if this warning comes late.
                 self._set_deadline(member, now + self._ask_before_s)
             elif now >= deadline:
                 expired.append(self._suspicion(member))

@@ -446,12 +446,14 @@ class EngineApi:
         )
 
     def _prove_checkpoint(
-        self, step: int, doubt: Callable[[Sequence[int]], None]
+        self, step: int, mark_as_bad: Callable[[Sequence[int]], None]
     ) -> frozenset[int]:
         comparisons = self._engine.rank_layout.comparisons
         if len(self._participant.main_rank.last_members) > 1:
             comparisons.append(self._engine.comparison)
-        return frozenset().union(*(each.prove_checkpoint(step, doubt) for each in comparisons))
+        return frozenset().union(
+            *(each.prove_checkpoint(step, mark_as_bad) for each in comparisons)
+        )
 
     # ---- samplers and loaders
 

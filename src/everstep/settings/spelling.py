@@ -63,21 +63,21 @@ class Kind(Generic[T_co]):
     `expected` completes the sentence "it must be ...". The functions raise ValueError for what they
     cannot read. A kind without `read_list` or `read_table` takes no list or table from a file.
 
-    Some kinds accept almost any text. `doubt` looks at the parsed value, and returns a warning if
-    the user has probably meant something else. Such a value still counts, since jobs may rely on
-    it.
+    Some kinds accept almost any text. `warning_for` looks at the parsed value, and returns a
+    warning if the user has probably meant something else. Such a value still counts, since jobs may
+    rely on it.
     """
 
     expected: str
     read: Callable[[str], T_co]
     read_list: Callable[[tuple[str, ...]], T_co] | None = None
     read_table: Callable[[Mapping[str, str]], T_co] | None = None
-    doubt: Callable[[Any], str] | None = None
+    warning_for: Callable[[Any], str] | None = None
 
     def parse(self, written: Written, where: str) -> T_co:
         """Parse the value, or raise ConfigError. `where` names its source in the message."""
         value = self._read_any(written, where)
-        if self.doubt is not None and (warning := self.doubt(value)):
+        if self.warning_for is not None and (warning := self.warning_for(value)):
             log.warning("%s: %s", where, warning)
         return value
 
@@ -193,16 +193,16 @@ def not_replaced(placeholder: str) -> str:
     return f"{placeholder} was not expanded: write its value, or check that it is set"
 
 
-def _doubt_about_name(text: str) -> str:
+def _warning_about_name(text: str) -> str:
     if placeholder := placeholders.first_in(text):
         return (
             f"{placeholder} is not expanded in a name, so the name is {text!r}. Give it on the "
             "command line, where your shell expands variables"
         )
-    return _doubt_about_comment(text)
+    return _warning_about_comment(text)
 
 
-def doubt_about_path(text: str) -> str:
+def warning_about_path(text: str) -> str:
     """Return a warning if this local path looks like a variable, a URL or a switch, or else ""."""
     taken = f"{text!r} is treated as the name of a local file or directory"
     if placeholder := placeholders.first_in(text):
@@ -213,10 +213,10 @@ def doubt_about_path(text: str) -> str:
         return f"a value that begins with {scheme[0]} is treated as a local path here, and not as a URL"
     if text.lower() in (*FLAG_WORDS, "none", "null"):
         return f"{taken}. Give a path, or omit it"
-    return _doubt_about_comment(text)
+    return _warning_about_comment(text)
 
 
-def _doubt_about_comment(text: str) -> str:
+def _warning_about_comment(text: str) -> str:
     # Docker's --env-file keeps a comment that follows a value.
     return f"the comment in {text!r} is part of the value" if " # " in text else ""
 
@@ -340,10 +340,10 @@ def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
 # The first four kinds differ in what they change. VERBATIM changes nothing. NAME strips blanks,
 # BARE also strips quotes, and WORD also turns the text into lower case.
 VERBATIM = Kind("a string", str)
-NAME = Kind("a string", name, doubt=_doubt_about_name)
+NAME = Kind("a string", name, warning_for=_warning_about_name)
 BARE = Kind("a string", unquoted)
 WORD = Kind("one word", word)
-PATH = Kind("a path", path, doubt=doubt_about_path)
+PATH = Kind("a path", path, warning_for=warning_about_path)
 FLAG = Kind("1 or 0", flag)
 COUNT = Kind("an integer, 0 or more", count)
 NUMBER = Kind("a number, 0 or more", number)

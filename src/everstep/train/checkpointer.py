@@ -30,8 +30,8 @@ from everstep.errors import ConfigError
 from everstep.logs import announce
 from everstep.monitor import agent_notes, saves
 from everstep.settings.checks import check_count
-from everstep.settings.spelling import doubt_about_path
-from everstep.train.checkpoints import doubts, files, resuming
+from everstep.settings.spelling import warning_about_path
+from everstep.train.checkpoints import bad_marks, files, resuming
 from everstep.train.checkpoints.agent_reports import report_last_save
 from everstep.train.checkpoints.background import BackgroundSave
 from everstep.train.checkpoints.election import Elections
@@ -123,8 +123,8 @@ class Checkpointer(Checkpoints):
         if retry_s != 0:
             _check_duration("retry_s", retry_s, TIMEOUT_MAX_S)
         self._engine = engine
-        if "://" not in str(folder) and (doubt := doubt_about_path(str(folder))):
-            log.warning("the Checkpointer's directory: %s", doubt)
+        if "://" not in str(folder) and (warning := warning_about_path(str(folder))):
+            log.warning("the Checkpointer's directory: %s", warning)
         self._storage = Storage(folder, retry_s)
         every_s = None if every_minutes is None else 60 * every_minutes
         self._schedule = Schedule(every_steps=every_steps, every_s=every_s, keep_every=keep_every)
@@ -488,8 +488,8 @@ class Checkpointer(Checkpoints):
         # No comparison follows the job's last checkpoint.
         unproven: frozenset[int] = frozenset()
         if not is_last:
-            doubt = functools.partial(doubts.doubt, self._storage, writer.ownership)
-            unproven = self._engine.checkpoint_tools().prove(step, doubt)
+            mark_as_bad = functools.partial(bad_marks.mark_as_bad, self._storage, writer.ownership)
+            unproven = self._engine.checkpoint_tools().prove(step, mark_as_bad)
         if writer.pruner is not None:
             writer.pruner.unproven = unproven
         self._last_save_begun_step = step

@@ -69,7 +69,7 @@ def test_a_line_of_a_file_has_its_obvious_meaning_without_a_warning(file, caplog
         ("ft_rank_section_timeouts: {a 2}", {"a 2": None}, "name of one section"),
     ],
 )
-def test_a_doubtful_line_keeps_its_meaning_with_a_warning(file, caplog, line, kept, warning):
+def test_an_ambiguous_line_keeps_its_meaning_with_a_warning(file, caplog, line, kept, warning):
     assert getattr(values(file(line), ENVIRON), line.partition(":")[0]) == kept
     assert "(job.yaml): " in caplog.text
     assert warning in caplog.text

@@ -64,17 +64,17 @@ class BelievesTheEnd(SabotagedLighthouse):
     strangers_type = _BelievesTheEnd
 
 
-class _NeverDoubts(Strangers):
+class _AlwaysTrustsRecord(Strangers):
     def _drop_record_if_outdated(
         self, hello: Hello, branch: Branch | None, now: float
     ) -> list[Effect]:
         return []
 
 
-class NeverDoubts(SabotagedLighthouse):
+class AlwaysTrustsRecord(SabotagedLighthouse):
     """G11 dropped: the record is acted on, though a Hello has proved it old."""
 
-    strangers_type = _NeverDoubts
+    strangers_type = _AlwaysTrustsRecord
 
 
 class _OverwritesRivals(Strangers):

@@ -78,7 +78,7 @@ SABOTAGES = {
     sabotaged.BeginsBesideTheMissed: (who_named_a_late_group_dies, "I9"),
     sabotaged.OverwritesRivals: (A_FORK, "I8"),
     sabotaged.WritesOnlyTheProposal: (THE_HOLDER_IS_LATE, "I10"),
-    sabotaged.NeverDoubts: (an_old_record_meets_who_was_left_out("is spared"), "I11"),
+    sabotaged.AlwaysTrustsRecord: (an_old_record_meets_who_was_left_out("is spared"), "I11"),
     sabotaged.KeepsTheWayOutToItself: (A_FORK, "STUCK"),
 }
 

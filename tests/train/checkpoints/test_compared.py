@@ -132,7 +132,8 @@ def test_a_job_that_is_stopped_compares_its_weights_before_its_last_checkpoint(t
 
     with pytest.raises(es.ReplicasDiffer):
         run_groups(2, script)
-    # On a slow machine an emergency save comes before the comparison, and is doubted afterwards.
+    # On a slow machine an emergency save comes before the comparison, and is marked as bad
+    # afterwards.
     assert saved(tmp_path) == [] or any(tmp_path.glob("step-4/*.doubted"))
 
 

@@ -31,7 +31,7 @@ import msgspec
 from everstep.core.commands import option_words
 from everstep.core.events import EventKind, JobEvent, Publish, of_member
 from everstep.core.failover.messages import Course, Twin
-from everstep.core.failure_detector import Doubt, Suspicion
+from everstep.core.failure_detector import SilenceWarning, Suspicion
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.drains import Drains
@@ -241,7 +241,7 @@ class LighthouseMachine:
         self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         for finding in self._detector.expire(now):
-            if isinstance(finding, Doubt):
+            if isinstance(finding, SilenceWarning):
                 # The member is silent, but no suspect yet. Ask its agents whether it is alive.
                 out += self._agents.ask_about(finding.member)
             else:

@@ -12,7 +12,7 @@ rules on the link thread, and P rules concern learners.
   The ballots of a group's ranks make up the group's *vote*.
 - A member is *frozen* from the lighthouse's Notice until its Grant. It has aborted its collectives,
   and accepts no result.
-- It is *in doubt* if it has reported a failure itself, and waits for the lighthouse's decision.
+- A failure that it has reported itself is *pending* until the lighthouse decides.
 - The *barrier* is the first collective of a new quorum, in which the members compare their states.
 - A member is *settled* once it has passed the barrier and has a `lineage`, so that it can reduce
   and vote. A joiner gets its `lineage` when it has received the state, or begins to catch up.

@@ -169,7 +169,7 @@ class Follower(ReplicaState):
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Send this rank's ballot to the leader, which alone casts the group's vote."""
         key = self._step_key
-        if self.is_frozen or not self.is_settled or self.is_in_doubt or key is None:
+        if self.is_frozen or not self.is_settled or self.is_failure_pending or key is None:
             return None, []
         self._reported[Ballot] = key
         return None, [Tell(RankDid(ballot, key))]
@@ -267,7 +267,7 @@ class Follower(ReplicaState):
         # The view may not show this rank's own failure yet, if the leader sent it before the report
         # arrived.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
-        self.is_in_doubt = view.is_in_doubt or has_failed
+        self.is_failure_pending = view.is_failure_pending or has_failed
 
     def _has_reported(self, event_type: type, occasion: object) -> bool:
         """Return whether this rank has reported such an event in this quorum, attempt or unit."""
@@ -307,7 +307,7 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self.is_in_doubt = True
+                self.is_failure_pending = True
                 fields: dict[str, object] = {
                     "quorum": str(quorum_id),
                     "peer": peer,
@@ -319,7 +319,7 @@ class Follower(ReplicaState):
                 if event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self.is_in_doubt = True
+                self.is_failure_pending = True
             case AskToLeave():
                 self.departure.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():

@@ -106,7 +106,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
     is_frozen: bool
     # A collective has failed, and the lighthouse has not decided yet.
-    is_in_doubt: bool
+    is_failure_pending: bool = msgspec.field(name="is_in_doubt")
     # The followers must end their scripts, because the group has left the job or the leader's
     # script has ended.
     has_left: bool

@@ -163,7 +163,7 @@ class Leader(Replica):
     @property
     def _is_comparison_on_its_way(self) -> bool:
         """Whether the ranks compare their weights, and no failure has interrupted them."""
-        return self._is_comparing and not self.is_frozen and not self.is_in_doubt
+        return self._is_comparing and not self.is_frozen and not self.is_failure_pending
 
     @property
     def _may_followers_leave(self) -> bool:
@@ -179,7 +179,7 @@ class Leader(Replica):
     @property
     def _is_vote_on_its_way(self) -> bool:
         """Whether the group has cast a vote that has neither ended nor failed."""
-        has_failed = self.is_frozen or self.is_in_doubt
+        has_failed = self.is_frozen or self.is_failure_pending
         return self.phase is Phase.VOTING and not has_failed and not self._is_comparing
 
     @property
@@ -461,7 +461,7 @@ class Leader(Replica):
             evictions=self.evictions,
             is_settled=self.is_settled,
             is_frozen=self.is_frozen,
-            is_in_doubt=self.is_in_doubt,
+            is_failure_pending=self.is_failure_pending,
             # For a follower, the group has left once its script may end.
             has_left=self._may_followers_leave,
             others_stay=self.departure.others_stay,

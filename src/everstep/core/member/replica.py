@@ -120,7 +120,7 @@ class Replica(ReplicaState):
 
     # When a learner next checks whether its slow first steps keep the others waiting.
     _check_lateness_at = 0.0
-    # When a member that is in doubt next reports its failure to the lighthouse.
+    # When the member next reports its pending failure to the lighthouse.
     _resend_failure_at = 0.0
 
     @property
@@ -180,7 +180,7 @@ class Replica(ReplicaState):
         if self._link.is_beat_due(now):
             out += self._link.send(self.heartbeat(now))
             self._link.schedule_beat(now)
-        if self.is_in_doubt and now >= self._resend_failure_at:
+        if self.is_failure_pending and now >= self._resend_failure_at:
             self._resend_failure_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
                 failed = Failed(self.quorum.id, detail="still waiting for a decision")
@@ -196,7 +196,7 @@ class Replica(ReplicaState):
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
         lateness_at = self._check_lateness_at if self._may_be_late else None
-        resend_at = self._resend_failure_at if self.is_in_doubt else None
+        resend_at = self._resend_failure_at if self.is_failure_pending else None
         deadlines = (self._link.next_beat_at, resend_at, self._leave_at, lateness_at)
         grace_check_at = (
             self.departure.stuck_grace.check_at if self.departure.stuck_grace is not None else None
@@ -716,7 +716,7 @@ class Replica(ReplicaState):
         return bool(self.learners)
 
     def _may_vote(self) -> bool:
-        is_interrupted = self.is_frozen or self.is_in_doubt
+        is_interrupted = self.is_frozen or self.is_failure_pending
         return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
 
     @property
@@ -834,7 +834,7 @@ class Replica(ReplicaState):
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
     def _on_collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
-        """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
+        """Report the failure, which stays pending until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
         if self.departure.has_left:
@@ -842,7 +842,7 @@ class Replica(ReplicaState):
             self.is_frozen = True
         if self.is_frozen:
             return []
-        self.is_in_doubt = True
+        self.is_failure_pending = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
@@ -886,9 +886,9 @@ class Replica(ReplicaState):
     def _drop_out(self, reason: DropOutReason, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
-        The member is in doubt until that round, but it aborts no collective yet. If it did, the
-        other members would report a failure, and their reports would reach the lighthouse before
-        this request.
+        The failure is pending until that round, but the member aborts no collective yet. If it did,
+        the other members would report a failure, and their reports would reach the lighthouse
+        before this request.
         """
         if (
             self.holds_state
@@ -898,7 +898,7 @@ class Replica(ReplicaState):
         ):
             return []
         self.joining.drop_out(reason, detail)
-        self.is_in_doubt = True
+        self.is_failure_pending = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:

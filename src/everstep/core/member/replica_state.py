@@ -143,7 +143,7 @@ class ReplicaState:
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
         # This member has reported a failure, or dropped out, and awaits the decision.
-        self.is_in_doubt = False
+        self.is_failure_pending = False
         # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
         self._suspects: OrderedSet[MemberId] = OrderedSet()
         # How often this member has lost its training state, by an eviction or otherwise.
@@ -187,7 +187,7 @@ class ReplicaState:
     def waits_since(self) -> float | None:
         """When this member began to wait for others in a collective. It is None at other times."""
         activity, since = self.stopwatch.doing
-        waits_for_lighthouse = self.is_frozen or self.is_in_doubt
+        waits_for_lighthouse = self.is_frozen or self.is_failure_pending
         if activity is not Activity.WAITING or waits_for_lighthouse or self.quorum is None:
             return None
         return since if len(self.quorum.members) > 1 else None
@@ -242,7 +242,7 @@ class ReplicaState:
         The plan comes when all ranks of this group are through the barrier. No plan comes if a
         failure interrupts the barrier, or if the group has left the job.
         """
-        is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
+        is_undecided = self.plan is None and not self.is_settled and not self.is_failure_pending
         return (
             is_undecided
             and self.quorum is not None
@@ -266,12 +266,12 @@ class ReplicaState:
     @property
     def has_current_view(self) -> bool:
         """Whether the lighthouse is in reach, and no failure awaits its decision."""
-        return self._link.is_up and not self.is_frozen and not self.is_in_doubt
+        return self._link.is_up and not self.is_frozen and not self.is_failure_pending
 
     @property
     def cannot_train(self) -> bool:
         """Whether steps must wait for the lighthouse, for absent groups, or for joiners."""
-        if self.quorum is None or self.is_frozen or self.is_in_doubt or not self.is_settled:
+        if self.quorum is None or self.is_frozen or self.is_failure_pending or not self.is_settled:
             return True
         return self._is_below_minimum(self.quorum) or self._awaits_joiners
 
@@ -329,7 +329,7 @@ class ReplicaState:
             return Wait(
                 "a group may have failed; the lighthouse is checking which groups can continue"
             )
-        if self.is_in_doubt:
+        if self.is_failure_pending:
             return Wait("a collective failed; the lighthouse is deciding how to continue")
         if not self.is_settled:
             if self.plan is not None and self.lineage is None:
@@ -418,7 +418,7 @@ class ReplicaState:
         return Report(
             member=self.member,
             quorum_id=self.quorum.id if self.quorum is not None else None,
-            is_unsettled=self.is_frozen or not self.is_settled or self.is_in_doubt,
+            is_unsettled=self.is_frozen or not self.is_settled or self.is_failure_pending,
             lineage=self.lineage if self.holds_state else None,
             attempt=self.attempt,
             phase=self.phase,
@@ -525,7 +525,7 @@ class ReplicaState:
         # A whole failure round may have passed while the script computed. A new id in `self.round`
         # shows that.
         is_new_round = self.round != self._accounted_round
-        if (self.is_in_doubt or is_new_round) and self.lineage is not None:
+        if (self.is_failure_pending or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
         self._accounted_round = self.round
         account = self._account_of(move)
@@ -541,7 +541,7 @@ class ReplicaState:
             return Account.WAITING if self.quorum is None else Account.RECOVERING
         if self.is_learner:
             return Account.RECOVERING
-        if self.is_in_doubt and not self.is_frozen:
+        if self.is_failure_pending and not self.is_frozen:
             return Account.DETECTING
         if self.is_frozen or not self.is_settled:
             return Account.RECONFIGURING
@@ -568,7 +568,7 @@ class ReplicaState:
         self.quorum = None
         self.plan = None
         self.learners = {}
-        self.is_in_doubt = False
+        self.is_failure_pending = False
         self.is_settled = False
         self._proposals.clear()
         return out
@@ -588,7 +588,7 @@ class ReplicaState:
         self.plan = None
         self.learners = {}
         self.lets_in = False
-        self.is_in_doubt = False
+        self.is_failure_pending = False
         self.deferred_vote = None
         self.is_settled = False
         self._suspects.clear()
@@ -632,7 +632,7 @@ class ReplicaState:
     def _is_live(self, quorum_id: QuorumId) -> bool:
         """Return whether a result from this quorum still counts (L7)."""
         is_current = self.quorum is not None and quorum_id == self.quorum.id
-        return is_current and self.is_settled and not self.is_frozen and not self.is_in_doubt
+        return is_current and self.is_settled and not self.is_frozen and not self.is_failure_pending
 
     def _commit(self) -> None:
         if self.tag is None or self.lineage is None:

@@ -77,11 +77,11 @@ class LostNodes:
         is_restorable = awaits_returns or self._rounds.deserted is not None
         out: list[Effect] = []
         for node_id, loss in list(self._losses.items()):
-            is_in_doubt = loss.has_left or (loss.may_return and is_restorable)
+            is_uncertain = loss.has_left or (loss.may_return and is_restorable)
             have_all_left = loss.has_left and not self._roster.nodes
             if node_id in self._round.ranks or have_all_left:
                 del self._losses[node_id]
-            elif is_replaced or not is_in_doubt:
+            elif is_replaced or not is_uncertain:
                 del self._losses[node_id]
                 out.append(self._event_of(loss))
         return out

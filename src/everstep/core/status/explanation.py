@@ -189,7 +189,7 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
 def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
     """Return the last words on a job in which all groups train."""
     if not summary["slow"]:
-        return _doubt(summary) or "The job is healthy. No action is needed."
+        return _why_health_is_unknown(summary) or "The job is healthy. No action is needed."
     name = summary["slow"][0]["group"]
     drain = lighthouse_options.join(command_for_group("drain", summary["job"], name)).strip()
     return one_line(
@@ -198,7 +198,7 @@ def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
     )
 
 
-def _doubt(summary: Summary) -> str:
+def _why_health_is_unknown(summary: Summary) -> str:
     """Say what evidence of the job's health is missing, or return "" if its steps come on time."""
     silence_s = summary["step_s_ago"]
     if silence_s is None or not summary.get("has_stepped", True):

@@ -8,6 +8,6 @@ Begin with comparison.py.
 - A *full comparison* is of one digest of all weights. A member asks for it before they are handed
   on, by a vote that differs on purpose.
 - A checkpoint is *unproven* until all weights were found equal at a later step. If its writer
-  turns out to differ before that, it is *doubted*, and no job resumes from it.
+  turns out to differ before that, it is marked as bad, and no job resumes from it.
 - To *level* is to copy one member's weights to all others.
 """

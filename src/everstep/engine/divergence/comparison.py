@@ -113,10 +113,9 @@ class Comparison:
         self._asks_until = _NO_STEP
         # It also asks in these steps.
         self._last_steps: tuple[int, ...] = ()
-        # The steps of this member's checkpoints that may be unproven, and what marks them as
-        # doubted.
+        # The steps of this member's checkpoints that may be unproven, and what marks them as bad.
         self._saved_steps: list[int] = []
-        self._doubt: Callable[[Sequence[int]], None] = lambda _: None
+        self._mark_as_bad: Callable[[Sequence[int]], None] = lambda _: None
         # The groups that have lately differed as newcomers, each with the step. Joiners fetch this,
         # so a group learns of its own past even if it was restarted.
         self._differing_newcomers: dict[str, int] = {}
@@ -162,25 +161,27 @@ class Comparison:
         """
         self._last_steps = (end - 2, end - 1)
 
-    def prove_checkpoint(self, step: int, doubt: Callable[[Sequence[int]], None]) -> list[int]:
+    def prove_checkpoint(
+        self, step: int, mark_as_bad: Callable[[Sequence[int]], None]
+    ) -> list[int]:
         """Have this member's checkpoint of `step` compared. Return the steps of all unproven ones.
 
-        `doubt` is called with such steps if this member's weights turn out to differ.
+        `mark_as_bad` is called with such steps if this member's weights turn out to differ.
         """
         if not self._within_steps or not self.known_parameters():
             return []
-        self._doubt = doubt
+        self._mark_as_bad = mark_as_bad
         self._saved_steps = [*self._unproven(step), step]
         # The vote of `step` compares the weights that are saved. A fault in the optimizer's state
         # shows in the weights one step later.
         self._asks_until = step + 1
         return self._saved_steps
 
-    def doubt_checkpoints(self, step: int) -> None:
+    def mark_checkpoints_as_bad(self, step: int) -> None:
         """Mark the checkpoints that may hold the difference which was found here in `step`."""
         self.differed_at = step
         if unproven := self._unproven(step):
-            self._doubt(unproven)
+            self._mark_as_bad(unproven)
 
     def _unproven(self, step: int) -> list[int]:
         equal_at = self._last_compared_step(step)

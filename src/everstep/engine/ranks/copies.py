@@ -126,7 +126,7 @@ class Copies:
             finding.conclusion is Conclusion.ROUNDING or self.comparison.levels_without_majority
         )
         if not may_overwrite:
-            self.comparison.doubt_checkpoints(step)
+            self.comparison.mark_checkpoints_as_bad(step)
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
         if self.group_peers.rank == 0 and not self._has_warned:
             self._has_warned = True

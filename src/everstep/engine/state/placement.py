@@ -72,10 +72,10 @@ class Placement:
         devices = {path: _device_for(it, own.get(path), gpu) for path, it in loaded.items()}
         misplaced = {path: it for path, it in loaded.items() if it.device != devices[path]}
         moved = self._move(part, misplaced, devices, own)
-        doubts = {path: _NO_ROOM for path in misplaced if path not in moved}
+        warning_by_path = {path: _NO_ROOM for path in misplaced if path not in moved}
         for path, tensor in loaded.items():
             if origin_of(tensor) is Origin.UNKNOWN and path not in own and tensor.dim() > 0:
-                doubts[path] = _NOT_RECORDED
+                warning_by_path[path] = _NOT_RECORDED
         # The part may free its old tensors before it makes new ones.
         del own
         if not moved:
@@ -86,9 +86,9 @@ class Placement:
             torch.cuda.empty_cache()
             part.load(state)
             _move_kept_tensors(part, {path: devices[path] for path in misplaced})
-            doubts |= dict.fromkeys(misplaced, _NO_ROOM)
+            warning_by_path |= dict.fromkeys(misplaced, _NO_ROOM)
         if own_state is None and part.is_scripts:
-            _warn_if_on_cpu(part, doubts)
+            _warn_if_on_cpu(part, warning_by_path)
 
     def _gpu_of(self, part: Part, own: Tensors) -> torch.device | None:
         """Return the GPU for the part's new tensors. An optimizer on the CPU has none."""
@@ -185,12 +185,12 @@ def _not_copied_by_torch(part: Part, loaded: Tensors, own: Tensors) -> Tensors:
     return {path: it for path, it in loaded.items() if path not in copied}
 
 
-def _warn_if_on_cpu(part: Part, doubts: Mapping[str, str]) -> None:
+def _warn_if_on_cpu(part: Part, warning_by_path: Mapping[str, str]) -> None:
     """Log the warning for the first of these paths whose tensor the part has kept on the CPU."""
-    # This calls `save` even without doubts, since another rank of the group may have some.
+    # This calls `save` even without warnings, since another rank of the group may have some.
     for path, tensor in _tensors_of(part).items():
-        if path in doubts and tensor.is_cpu:
-            log.warning(doubts[path], part.name, path)
+        if path in warning_by_path and tensor.is_cpu:
+            log.warning(warning_by_path[path], part.name, path)
             return
 
 

@@ -92,7 +92,7 @@ class UnequalDigests:
             self._note_equal(step)
         else:
             # This comes before the machine is told, which may end this process.
-            self._comparison.doubt_checkpoints(step)
+            self._comparison.mark_checkpoints_as_bad(step)
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
         has_outvoted = finding.conclusion is Conclusion.SOME_DIFFER and not levels

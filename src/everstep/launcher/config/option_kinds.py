@@ -98,7 +98,7 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
     return {spelling.key(name): value for name, value in table.items()}
 
 
-def _doubt_about_settings(settings: Mapping[str, str]) -> str:
+def _warning_about_settings(settings: Mapping[str, str]) -> str:
     for name, value in settings.items():
         if re.search(r"[\s;][\w-]+ *=", value):
             return f"all of {value!r} is the value of {name}. Put commas between the settings"
@@ -121,7 +121,7 @@ def _limits_by_section(table: Mapping[str, str]) -> Mapping[str, float | None]:
     return {name.strip(): spelling.limit(limit) for name, limit in table.items()}
 
 
-def _doubt_about_sections(limits: Mapping[str, float | None]) -> str:
+def _warning_about_sections(limits: Mapping[str, float | None]) -> str:
     """Find a limit that has become part of a name. A section may have any name, even `load:1`."""
     for name, limit in limits.items():
         has_other_section = re.search(r"[:=]\s*(\d[\w.]*|null|none)[^\w.:]+\w", name, re.I)
@@ -180,7 +180,7 @@ def _health_check(text: str) -> str:
     return text if is_quoted_variable else shell_commands.command(text)
 
 
-def _doubt_about_health_check(command: str) -> str:
+def _warning_about_health_check(command: str) -> str:
     if command == ALWAYS_FAILS:
         return "the program `false` excludes this node. To turn the checks off, write off"
     # This is no refusal: a node that lacks the program may lack a mount, and should be excluded.
@@ -270,22 +270,22 @@ SETTINGS = Kind(
     "KEY=VALUE,KEY=VALUE",
     lambda text: _settings(spelling.pairs(text, "=")),
     read_table=_settings,
-    doubt=_doubt_about_settings,
+    warning_for=_warning_about_settings,
 )
 SECTIONS = Kind(
     "a list, name:seconds,name:null",
     _sections,
     read_table=_limits_by_section,
-    doubt=_doubt_about_sections,
+    warning_for=_warning_about_sections,
 )
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
 OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
 FOLDER_OR_URL = Kind(
     "a directory, or a URL such as s3://bucket/path",
     _folder_or_url,
-    doubt=spelling.doubt_about_path,
+    warning_for=spelling.warning_about_path,
 )
-HEALTH_CHECK = Kind("a command, or off", _health_check, doubt=_doubt_about_health_check)
+HEALTH_CHECK = Kind("a command, or off", _health_check, warning_for=_warning_about_health_check)
 # Unlike other paths, the script may well be called `true`.
 SCRIPT_PATH = Kind(spelling.PATH.expected, spelling.path)
 FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)

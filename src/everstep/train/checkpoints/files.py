@@ -216,7 +216,7 @@ def replaced_metadata_name(writer: str) -> str:
     return f"everstep-{writer}.replaced-metadata"
 
 
-def doubt_name(history: str) -> str:
+def bad_mark_name(history: str) -> str:
     return f"everstep-{history}.doubted"
 
 

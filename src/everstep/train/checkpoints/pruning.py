@@ -4,7 +4,7 @@
   stays if it is damaged, of a newer version, or of unknown origin.
 - So does one that is kept for good, by `keep_every` or as the target of a rollback.
 - So do the *fallbacks*: the checkpoint that a resume would choose now, and the one that it would
-  choose if the unproven ones were doubted (engine/divergence/).
+  choose if the unproven ones were marked as bad (engine/divergence/).
 - An unfinished save is deleted if it is this job's. Any other unfinished save is deleted only if
   this job has `keep` complete checkpoints of later steps.
 - A file that a user has added is never deleted.
@@ -133,7 +133,7 @@ class Pruner:
                 continue
             self._checked_later_steps.add(step)
             standing = _standing_of(checkpoint)
-            if standing is not None and (standing.is_doubted or standing.nonfinite):
+            if standing is not None and (standing.is_marked_bad or standing.nonfinite):
                 # The job has skipped this one, and would do so again.
                 continue
             proof = _proof_of(checkpoint)

@@ -42,22 +42,23 @@ class Standing(NamedTuple):
     """What decides whether a job resumes from a checkpoint, and keeps it. See `files.Proof`."""
 
     nonfinite: tuple[str, ...] | None = None
-    is_doubted: bool = False
+    is_marked_bad: bool = False
     is_first: bool = False
     is_kept: bool = False
-    # An operator has rolled back to it. So it is not doubted, and no older one is preferred.
+    # An operator has rolled back to it. So it does not count as marked, and no older one is
+    # preferred.
     is_chosen: bool = False
 
 
 def best_of(standings: Iterable[tuple[int, Standing]]) -> int | None:
-    """Return the step to resume from, among steps that come newest first. None if all are doubted.
+    """Return the step to resume from, among steps that come newest first. None if all are marked.
 
     That is the newest finite one. A model may have weights that never were finite, so in general
     it is the newest of those with the fewest such weights. No more steps are read than needed.
     """
     counts: dict[int, int] = {}
     for step, standing in standings:
-        if standing.is_doubted:
+        if standing.is_marked_bad:
             continue
         if not standing.nonfinite:
             return step
@@ -166,8 +167,8 @@ class Checkpoint:
             return Standing(proof.nonfinite if proof else None, is_kept=True, is_chosen=True)
         if proof is None:
             return Standing()
-        is_doubted = files.doubt_name(proof.history) in self.size_by_file
-        return Standing(proof.nonfinite, is_doubted, proof.is_first, proof.is_kept)
+        is_marked_bad = files.bad_mark_name(proof.history) in self.size_by_file
+        return Standing(proof.nonfinite, is_marked_bad, proof.is_first, proof.is_kept)
 
     def load(self, rank: int, script_state: Mapping[str, object]) -> dict[str, object]:
         """Read this rank's state. Raises ConfigError unless it fits `script_state`."""

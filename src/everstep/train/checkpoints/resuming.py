@@ -1,7 +1,8 @@
 """Finds the checkpoint that a job resumes from.
 
-That is the newest one that is undamaged on every rank, finite, and not doubted. Rank 0 proposes one
-after the other, and all ranks read each. A checkpoint that is skipped stays where it is.
+That is the newest one that is undamaged on every rank, finite, and not marked as bad. Rank 0
+proposes one after the other, and all ranks read each. A checkpoint that is skipped stays where it
+is.
 """
 
 import dataclasses
@@ -28,7 +29,7 @@ from everstep.train.checkpoints.succession import subfolder_by_step
 # Each rank of a group passes a name and a value, and gets the values of all ranks.
 AllGather = Callable[[str, bytes], list[bytes]]
 
-_DOUBTED = "it may hold weights that were found to differ, or that were rolled back"
+_MARKED_BAD = "it may hold weights that were found to differ, or that were rolled back"
 
 log = logging.getLogger("everstep")
 
@@ -140,10 +141,10 @@ class _Choice:
                     "another directory to begin at step 0"
                 )
             )
-        # All that are left are doubted. The job begins anew only if it never had another one.
+        # All that are left are marked as bad. The job begins anew only if it never had another one.
         if self._seen and not self._seen[oldest := min(self._seen)].is_first:
             return _Proposal(
-                error=f"{self._url(oldest)} is the oldest checkpoint, but {_DOUBTED}. Restore an "
+                error=f"{self._url(oldest)} is the oldest checkpoint, but {_MARKED_BAD}. Restore an "
                 f"older one, or accept this one: {self._command(oldest)}"
             )
         if not self._seen:
@@ -164,7 +165,11 @@ class _Choice:
         """Log why the job does not resume from the later checkpoints."""
         later = {step: standing for step, standing in self._seen.items() if step > chosen}
         for step, standing in later.items():
-            why = _DOUBTED if standing.is_doubted else describe_nonfinite(standing.nonfinite or ())
+            why = (
+                _MARKED_BAD
+                if standing.is_marked_bad
+                else describe_nonfinite(standing.nonfinite or ())
+            )
             log.warning("%s is skipped: %s", self._url(step), why)
         if later:
             log.warning(

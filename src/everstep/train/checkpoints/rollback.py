@@ -153,7 +153,7 @@ class CheckpointFolder:
                 # A save that is about to end may not notice the new owner any more.
                 for history in claimants_among(names)[:-1]:
                     storage.write(
-                        f"{checkpoint.folder}/{files.doubt_name(history)}", lambda _: None
+                        f"{checkpoint.folder}/{files.bad_mark_name(history)}", lambda _: None
                     )
 
     def _move(self, checkpoint: Checkpoint, new_folder: str) -> None:

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from everstep.core.events import Publish
-from everstep.core.failure_detector import Doubt, FailureDetector, Suspicion
+from everstep.core.failure_detector import FailureDetector, SilenceWarning, Suspicion
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.worker_registry import KEPT_MAX, WorkerRegistry
@@ -93,26 +93,26 @@ def detector() -> FailureDetector[MemberId]:
     return found
 
 
-def test_silence_is_a_doubt_first_and_a_suspicion_at_the_timeout() -> None:
+def test_silence_is_a_warning_first_and_a_suspicion_at_the_timeout() -> None:
     watched = detector()
     assert watched.next_deadline() == 1.75
-    assert watched.expire(1.75) == [Doubt(A)]
-    assert watched.is_doubted(A)
+    assert watched.expire(1.75) == [SilenceWarning(A)]
+    assert watched.is_overdue(A)
     assert watched.next_deadline() == 2.0
     assert watched.expire(2.0) == [Suspicion(A, Cause.SILENT, "no heartbeat received for 2 s")]
-    assert not watched.is_doubted(A)
+    assert not watched.is_overdue(A)
 
 
-def test_a_word_clears_a_doubt() -> None:
+def test_a_message_clears_a_silence_warning() -> None:
     watched = detector()
     watched.expire(1.75)
     watched.heard(A, 1.8)
-    assert not watched.is_doubted(A)
+    assert not watched.is_overdue(A)
     assert watched.expire(2.1) == []
-    assert watched.expire(3.55) == [Doubt(A)]
+    assert watched.expire(3.55) == [SilenceWarning(A)]
 
 
-def test_a_link_that_closes_needs_no_doubt() -> None:
+def test_a_link_that_closes_needs_no_warning() -> None:
     watched = detector()
     watched.link_closed(A, "gone", 1.0)
     assert watched.expire(1.02) == [Suspicion(A, Cause.LINK_CLOSED, "gone")]

@@ -227,7 +227,7 @@ class Agents:
         peer = self._roster.running_as(worker)
         if peer is None or peer.link is None or worker not in peer.unconfirmed_workers:
             return []
-        if not self._detector.is_doubted(peer.member):
+        if not self._detector.is_overdue(peer.member):
             # The member has been heard meanwhile, or the answer comes too late.
             return []
         if process_state in ALIVE_STATES:

@@ -1,4 +1,4 @@
-"""Marks checkpoints as doubted, after their writer's weights were found to differ.
+"""Marks checkpoints as bad, after their writer's weights were found to differ.
 
 The mark is an empty file, which fits on a full disk. It names the history, so it also holds for a
 save that is still under way, and not for a later history's save of the same step.
@@ -20,7 +20,7 @@ TIMEOUT_S = 30.0
 log = logging.getLogger("everstep")
 
 
-def doubt(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
+def mark_as_bad(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
     """Mark this history's checkpoints of these steps. Any rank may, and a failure is logged."""
     marked: list[int] = []
 
@@ -29,7 +29,7 @@ def doubt(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
             subfolder = ownership.current_subfolder(may_claim=False)
             for step in steps:
                 folder = files.step_folder(subfolder, step)
-                storage.write(f"{folder}/{files.doubt_name(ownership.history)}", lambda _: None)
+                storage.write(f"{folder}/{files.bad_mark_name(ownership.history)}", lambda _: None)
                 marked.append(step)
 
     call_with_timeout(mark, TIMEOUT_S)
