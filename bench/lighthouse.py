@@ -111,7 +111,7 @@ class Member:
                 case Switch():
                     self.quorum_id = message.quorum_id
                     self.lineage = (
-                        genesis("bench") if message.founding is None else message.founding
+                        genesis("bench") if message.first_lineage is None else message.first_lineage
                     )
                     self.bench.switched += 1
                 case Notice(round):
@@ -161,7 +161,7 @@ class Bench:
             await self._until(lambda: self.switched >= self.count)
             found: dict[str, Any] = {
                 "members": self.count,
-                "founded_s": round(time.perf_counter() - joined_at, 3),
+                "first_quorum_s": round(time.perf_counter() - joined_at, 3),
             }
             found["memory_kb_a_member"] = round((memory_of(server) - before) / 1024 / self.count, 1)
             beats = asyncio.create_task(self._beat(members))

@@ -134,7 +134,7 @@ class Fleet:
         for node in self.nodes:
             switch = await node.receive(Switch)
             node.quorum_id = switch.quorum_id
-            node.lineage = switch.founding
+            node.lineage = switch.first_lineage
 
     async def lose_node(self) -> None:
         victim = self.nodes.pop()

@@ -64,9 +64,9 @@ def described(message: ToLighthouse | ToMember) -> str:
             return f"{kind} {member}"
         case Proposal(quorum_id, members):
             return f"{kind} {quorum_id}: {changed(members)}"
-        case Switch(quorum_id, members, founding, founder):
-            founds = f" founding {founding}, state from {founder}" if founding else ""
-            return f"{kind} {quorum_id}: {changed(members)}{founds}"
+        case Switch(quorum_id, members, first_lineage, initial_donor):
+            start = f" starts {first_lineage}, state from {initial_donor}" if first_lineage else ""
+            return f"{kind} {quorum_id}: {changed(members)}{start}"
         case Notice(round_, victims, cause):
             return f"{kind} {round_}: {cause.value} {' '.join(map(str, victims)) or 'nobody'}"
         case Grant(round_, quorum_id, members, step, attempt, action):

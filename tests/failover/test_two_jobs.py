@@ -24,13 +24,13 @@ def port():
 
 
 @contextlib.contextmanager
-def agent(host, port, endpoints, *, founds=False, remembered=()):
+def agent(host, port, endpoints, *, bootstraps=False, remembered=()):
     address = f"{host}:{port}"
     config = ClusterConfig(
         me=Peer(new_agent_id(), address),
         endpoints=tuple(f"{each}:{port}" for each in endpoints),
         remembered=tuple(f"{each}:{port}" for each in remembered),
-        founds_after_s=0.0 if founds else None,
+        bootstrap_after_s=0.0 if bootstraps else None,
     )
     job = settings(f"--nnodes 3 --failover --rdzv-backend c10d --rdzv-endpoint {address} x", TOKEN)
     target = embedded.target_of(job, f"http://{address}")
@@ -47,9 +47,11 @@ def cluster_of(node):
 
 
 def test_a_job_begins_beside_another_that_runs_where_it_remembers_a_voter(port):
-    with agent("127.0.0.2", port, ["127.0.0.2"], founds=True) as other:
+    with agent("127.0.0.2", port, ["127.0.0.2"], bootstraps=True) as other:
         cluster_of(other)
-        with agent("127.0.0.1", port, ["127.0.0.1"], founds=True, remembered=["127.0.0.2"]) as own:
+        with agent(
+            "127.0.0.1", port, ["127.0.0.1"], bootstraps=True, remembered=["127.0.0.2"]
+        ) as own:
             assert cluster_of(own) != cluster_of(other)
             reason = own.cluster_view().reasons[f"127.0.0.2:{port}"]
             assert reason.endswith(f"a job with --rdzv-endpoint 127.0.0.2:{port}")
@@ -57,7 +59,7 @@ def test_a_job_begins_beside_another_that_runs_where_it_remembers_a_voter(port):
 
 def test_a_node_finds_its_job_by_another_name_of_the_endpoint_though_nobody_listens_there(port):
     with contextlib.ExitStack() as stack:
-        with agent("127.0.0.1", port, ["127.0.0.1"], founds=True) as first:
+        with agent("127.0.0.1", port, ["127.0.0.1"], bootstraps=True) as first:
             second = stack.enter_context(agent("127.0.0.2", port, ["127.0.0.1"]))
             stack.enter_context(agent("127.0.0.3", port, ["127.0.0.1"]))
             cluster = cluster_of(first)

@@ -57,7 +57,7 @@ class Step:
 
 @dataclasses.dataclass(frozen=True)
 class Course:
-    """Everything that a job committed, from the founder's weights on."""
+    """Everything that a job committed, from the initial donor's weights on."""
 
     history: str
     seed: int
@@ -86,7 +86,7 @@ def read_course(folder: Path) -> Course:
         drawn = [draws[name, entry.step, entry.attempt] for name in members[record["quorum"]]]
         steps.append(Step(entry, quorum, list(map(quorum_of, units[entry.step])), drawn))
     first = next(record for history in histories for record in history.committed)
-    return Course(first["lineage"].partition(":")[0], _founders_seed(histories), steps)
+    return Course(first["lineage"].partition(":")[0], _initial_donors_seed(histories), steps)
 
 
 def _member_id(name: str) -> MemberId:
@@ -94,13 +94,13 @@ def _member_id(name: str) -> MemberId:
     return MemberId(replica_id, int(incarnation))
 
 
-def _founders_seed(histories: list[History]) -> int:
-    """The founder is the one of the first quorum that took over nobody's state."""
+def _initial_donors_seed(histories: list[History]) -> int:
+    """The initial donor is the one of the first quorum that took over nobody's state."""
     for history in histories:
         logs = [line for line in history.logs if line.startswith(("settled", "recovered"))]
         if history.committed and history.committed[0]["step"] == 1 and "state_from" not in logs[0]:
             return int(history.of("start")[0]["net_seed"])
-    raise AssertionError("no history of the founder")
+    raise AssertionError("no history of the initial donor")
 
 
 class InOrderOf:

@@ -397,7 +397,7 @@ def test_members_that_are_pointed_at_another_lighthouse_are_refused_there_and_co
             fresh = job.start(4, lighthouse=another.address)
             job.until(
                 lambda: said(fresh, "Training will not start without them"),
-                "nothing is founded there",
+                "no history starts there",
             )
             at = max(member.step for member in near)
             job.until_steps(near, at + 50)

@@ -131,7 +131,7 @@ def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together
 
 
 @pytest.mark.soak
-def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had_fetched() -> None:
+def test_a_group_starts_no_history_with_the_state_that_only_one_of_its_ranks_had_fetched() -> None:
     with Job(2, ranks=2, heartbeat_timeout_s=20.0) as job:
         job.start_teams()
         job.until_steps(job.everyone(), 5)

@@ -4,11 +4,11 @@ import msgspec
 
 from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.job_clock import JobClock
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 
 
 def any_group_begins_the_history():
-    Founding._lack_of_founder = lambda _: ""
+    HistoryStart._describe_missing_donor = lambda _: ""
 
 
 def the_job_is_done_when_any_group_is():

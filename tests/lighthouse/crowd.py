@@ -42,7 +42,7 @@ class OneOfMany:
 
     def on_open(self) -> None:
         self._crowd.opened_at.append(time.monotonic())
-        # The job waits for more members than there are: nothing is founded, and each is a joiner.
+        # The job waits for more members than there are: no history starts, and each is a joiner.
         name = f"member{self._number}"
         self.client.send(
             msgspec.structs.replace(hello(name), expected_replicas=2 * self._crowd.size)

@@ -52,7 +52,7 @@ def test_two_jobs_with_the_same_replica_ids_do_not_meet() -> None:
         ):
             switches = [expect(party, Switch).value for party in (one, two)]
             assert [str(member.replica.member) for member in (one, two)] == ["a#1", "a#1"]
-            assert switches[0].founding.history != switches[1].founding.history
+            assert switches[0].first_lineage.history != switches[1].first_lineage.history
             assert one.replica.lighthouse != two.replica.lighthouse
             one.client.close(Goodbye("done"))
             status = json.loads(get(running.url + "/api/v1/status")[1])["jobs"]

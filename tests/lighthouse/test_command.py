@@ -211,7 +211,7 @@ def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begi
     with Member(f"http://{address}", "a") as a:
         first = a.events.expect(
             "message", lambda seen: isinstance(seen.value, Switch)
-        ).value.founding
+        ).value.first_lineage
         asking = spawn(["-m", "everstep.cli", "new-history", *where], env=CLEAN)
         assert "the state is discarded" in asking.read_line()
         refused = a.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
@@ -221,7 +221,7 @@ def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begi
     with Member(f"http://{address}", "a") as again:
         second = again.events.expect(
             "message", lambda seen: isinstance(seen.value, Switch)
-        ).value.founding
+        ).value.first_lineage
     assert second.history != first.history
 
 

@@ -30,9 +30,9 @@ def switch(member: Member) -> Switch:
 
 
 def history(member: Member) -> str:
-    founding = switch(member).founding
-    assert founding is not None
-    return founding.history
+    first_lineage = switch(member).first_lineage
+    assert first_lineage is not None
+    return first_lineage.history
 
 
 def refusal_of_stranger(member: Member) -> str:
@@ -43,7 +43,7 @@ def refusal_of_stranger(member: Member) -> str:
 
 @contextlib.contextmanager
 def half_at_each(*addresses: str) -> Iterator[list[Member]]:
-    """Four groups that are to found one job together, two at each address."""
+    """Four groups that are to start one job together, two at each address."""
     with contextlib.ExitStack() as stack:
         where = [addresses[0], addresses[0], addresses[1], addresses[1]]
         yield [
@@ -52,7 +52,7 @@ def half_at_each(*addresses: str) -> Iterator[list[Member]]:
         ]
 
 
-def test_with_min_replicas_above_half_two_lighthouses_found_nothing(tmp_path: Path) -> None:
+def test_with_min_replicas_above_half_two_lighthouses_start_no_history(tmp_path: Path) -> None:
     settings = {"min_replicas": 3, "join_timeout_s": 0.2}
     with (
         lighthouse(tmp_path / "1", **settings) as one,
@@ -66,13 +66,13 @@ def test_with_min_replicas_above_half_two_lighthouses_found_nothing(tmp_path: Pa
             assert all(member.replica.quorum is None for member in members)
             with Member(f"http://{one.address}", "g4", expected_replicas=4) as third:
                 assert len(switch(third).members.added) == 3, (
-                    "and with one more it is founded where three are"
+                    "and with one more a history starts where three are"
                 )
                 assert len(switch(members[0]).members.added) == 3
             assert all(member.replica.quorum is None for member in members[2:])
 
 
-def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_others_members(
+def test_two_lighthouses_of_one_job_start_two_histories_and_neither_takes_the_others_members(
     tmp_path: Path,
 ) -> None:
     """Two jobs, then, of one name. Nobody moves from one to the other with its state, so no step has two lineages."""
@@ -87,7 +87,7 @@ def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_ot
                 assert len(histories) == 2
                 holders = [member for member in members if member.replica.lineage is not None]
                 held = [member.replica.lineage for member in holders]
-                assert len(holders) == 2, "the founder of each"
+                assert len(holders) == 2, "the initial donor of each"
                 near.point_at(two.address)
                 far.point_at(one.address)
                 deadline = time.monotonic() + DEADLINE_S

@@ -46,7 +46,7 @@ WRITTEN = {
         "5c96f19b41f38976",
         newest=1,
         current=quorum(1, member("0", 2, 48619, 45577), member("1", 1, 49015, 38817)),
-        is_founding=True,
+        is_first_quorum=True,
     ),
     "r1-ended": record("388036df5f85fea3", "c3934b3a7702574f", newest=0, ended=True),
     "r2-running": record(

@@ -3,7 +3,7 @@
 I8: a process is ended, or told to discard its state, only if another one holds what became of that
 state, or has finished with it, or the operator has said so.
 
-I9: no history is founded while a living process holds trained state, if the lighthouse's record or
+I9: no history starts while a living process holds trained state, if the lighthouse's record or
 a Hello has named that process. A Hello from a quorum that the lighthouse has replaced names nobody.
 
 I10: a joiner is let into a quorum only when the record has that quorum as the current one. And
@@ -101,7 +101,7 @@ class LossWatch:
                     self._named.clear()
                 case Publish(event) if event.kind in SETTLING:
                     if event.kind is EventKind.JOB_FOUNDED:
-                        self._check_founding()
+                        self._check_history_start()
                     self._named.clear()
 
     def _name(self, lighthouse: str, members: tuple[MemberId, ...]) -> None:
@@ -148,7 +148,7 @@ class LossWatch:
                     f"I11 {survivor.name} continues from {lineage}, behind {said.lineage}"
                 )
 
-    def _check_founding(self) -> None:
+    def _check_history_start(self) -> None:
         for process in self._world.living():
             replica = process.replica
             is_named = (replica.lighthouse, replica.member) in self._named

@@ -88,7 +88,7 @@ class Process(Trainer):
             return
         if self._applied_step < 0:
             self._applied_step = replica.step
-            # its own initial state founds a history
+            # its own initial state starts a history
             self.weights = Weights(self.weights.value, replica.step)
         if replica.step == self._applied_step + 1:
             units = tuple(self._seen)
@@ -111,7 +111,7 @@ class Process(Trainer):
             self._new_batch()
 
     def _must_end(self, claim: Claim) -> bool:
-        """It is to found a history with what a transfer that did not end has left of its weights."""
+        """It is to start a history with what a transfer that did not end has left of its weights."""
         if claim.lineage is not None and self._is_catching_up:
             raise Violation(f"P1 {self.name} claims {claim.lineage} while it catches up")
         return claim.lineage is not None and self.is_torn

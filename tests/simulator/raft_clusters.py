@@ -88,7 +88,7 @@ class Node:
             me=Peer(fleet.agent_id(self.name, self._starts), self.address),
             endpoints=self.endpoints,
             remembered=self.remembered,
-            founds_after_s=10.0 * places[0] if places else None,
+            bootstrap_after_s=10.0 * places[0] if places else None,
         )
         self.cluster = fleet.cluster_type(config, self.now, fleet.raft_type)
         self._perform([])
@@ -187,12 +187,12 @@ class Fleet:
         self.cuts = set()
         # By cluster and term.
         self.leaders = {}
-        # By cluster and position. An entry's root is the founding or forced lead that it came of.
+        # By cluster and position. An entry's root is the bootstrap or forced lead that it came of.
         self._parents = {}
         self._roots = {}
         # The newest committed position, by cluster and root.
         self.committed = {}
-        # The job of each cluster's founder.
+        # The job of the agent that bootstrapped each cluster.
         self._jobs = {}
         self._decisions = set()
 

@@ -189,7 +189,7 @@ class RankParty(GroupRank):
             self._with_the_ranks(f"forward {self._number + 1}", None, lambda: None)
 
     def _note_history(self) -> None:
-        """It may have founded one with what it has: its initial state, or what it applied of one that was lost."""
+        """It may have started one with what it has: its initial state, or what it applied of one that was lost."""
         lineage = self.replica.lineage
         if lineage is not None and self._history != lineage.history:
             self._history, self.weights = lineage.history, Weights(self.weights.value, lineage.step)
@@ -224,7 +224,7 @@ class RankParty(GroupRank):
             case Build(quorum, claim):
                 self._world.faults.reached("Build", self)
                 if claim.lineage is not None and self.is_torn:
-                    # It is to found a history with what it has fetched as a learner.
+                    # It is to start a history with what it has fetched as a learner.
                     self._world.exited(self)
                     return False
                 self._issued_in = quorum.id

@@ -121,7 +121,7 @@ class ScaleWorld:
         self._from_lighthouse(self._machine.start(0.0))
 
     def run(self) -> Iterator[Episode]:
-        yield self._episode("first quorum", self._found)
+        yield self._episode("first quorum", self._form_first_quorum)
         yield self._episode("failure", self._fail)
         yield self._episode("join", lambda: self._join([f"g{self._groups}"]))
         yield self._episode("lighthouse restarted", self._restart)
@@ -135,7 +135,7 @@ class ScaleWorld:
         act()
         return Episode(name, self.now - began_at, self.messages - messages, self.bytes - bytes_)
 
-    def _found(self) -> None:
+    def _form_first_quorum(self) -> None:
         for n in range(self._groups):
             self._start(f"g{n}")
         self._deliver_all()

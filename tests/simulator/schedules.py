@@ -123,7 +123,7 @@ PROPOSALS_APART = (
     at("Proposal", "join", by="g0"),
 )
 # The lighthouse dies between the record of the first quorum and its Switch.
-FOUNDING_NOT_SENT = (at("lighthouse:Persisted", "lighthouse", nth=3, seconds=0.5),)
+FIRST_SWITCH_NOT_SENT = (at("lighthouse:Persisted", "lighthouse", nth=3, seconds=0.5),)
 
 # scripted.py and FINDINGS.md, as far as FIFO links let them happen; name -> (groups, triggers).
 SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
@@ -180,8 +180,8 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
         3,
         (at("VoteCast", "error", nth=5), at("Notice", "kill")),
     ),
-    "the founder stalls while founding": (3, (at("Switch", "stop", seconds=3.0),)),
-    "the founding Switch is lost": (5, FOUNDING_NOT_SENT),
+    "the initial donor stalls as the history starts": (3, (at("Switch", "stop", seconds=3.0),)),
+    "the first Switch is lost": (5, FIRST_SWITCH_NOT_SENT),
     "a proposal misses a member": (3, PROPOSAL_MISSED),
     "H12b: two proposals, each known to one member": (2, PROPOSALS_APART),
     "a replacement starts before its predecessor's death is noticed": (

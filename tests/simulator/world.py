@@ -334,7 +334,7 @@ class World:
         self.lighthouse.start()
         for i in range(self.groups):
             self.after(self.rng.uniform(0, 0.05), lambda i=i: self.start_process(f"g{i}"))  # type: ignore[misc]
-        if self.rng.random() < 0.7:  # else the founding is hit as well
+        if self.rng.random() < 0.7:  # else the first quorum is hit as well
             self._run_until(lambda: self._highest() >= 1, 30.0 * self.climate.patience)
         longest_compute_s = self.delays.compute[1]
         calm_at = self.faults.schedule(window=self.steps * (longest_compute_s + 0.03))

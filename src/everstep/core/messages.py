@@ -154,7 +154,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     command: str | None = None
     # The process cannot know that its own state is the right one to begin with, since another
     # group may have loaded what it has not. No history begins without a group that knows.
-    needs_founder: bool = False
+    needs_initial_donor: bool = msgspec.field(default=False, name="needs_founder")
     # How long the others pause in all if this group is left out and joins again (rule G3b).
     reentry_s: Seconds = 0.0
     # "gloo" or "nccl". Releases up to 0.6 send none.
@@ -399,10 +399,10 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
     quorum_id: QuorumId
     members: MembersChange
     # If the quorum begins a new history, this is that history's first lineage.
-    founding: Lineage | None = None
-    # With `founding`, this is the member whose initial state all others copy. If it is None, every
-    # member keeps its own initial state.
-    founder: MemberId | None = None
+    first_lineage: Lineage | None = msgspec.field(default=None, name="founding")
+    # With `first_lineage`, this is the member whose initial state all others copy. If it is None,
+    # every member keeps its own initial state.
+    initial_donor: MemberId | None = msgspec.field(default=None, name="founder")
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
@@ -611,7 +611,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     current: Quorum | None = None
     proposals: tuple[Quorum, ...] = ()
     # `current` is the first quorum of its history.
-    is_founding: bool = False
+    is_first_quorum: bool = msgspec.field(default=False, name="is_founding")
     # Every member has left on purpose.
     ended: bool = False
     # These members of `current` were asked to leave, and have not left yet.

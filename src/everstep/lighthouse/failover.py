@@ -379,9 +379,9 @@ class FailoverNode:
             # This agent has found no cluster yet. `silent` are the addresses at which it remembers
             # voters of this job, and where a cluster may still exist.
             silent = cluster.search.silent_voters
-            # `founds_after_s` is None if this node is not at an address of `--rdzv-endpoint`. Such
-            # a node never starts a cluster of its own accord.
-            if self._config.founds_after_s is None or not silent:
+            # `bootstrap_after_s` is None if this node is not at an address of `--rdzv-endpoint`.
+            # Such a node never starts a cluster of its own accord.
+            if self._config.bootstrap_after_s is None or not silent:
                 return ""
             return (
                 f"this job has run at {', '.join(silent)}, and may still be running there. "

@@ -90,7 +90,7 @@ def joined(**settings: object) -> Driver:
 
 
 def settled(**settings: object) -> Driver:
-    """A founding member at step 0, past the barrier."""
+    """A member of the first quorum at step 0, past the barrier."""
     replica = joined(**settings)
     replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
     replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))

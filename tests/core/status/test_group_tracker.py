@@ -13,7 +13,7 @@ def told(*events: JobEvent) -> GroupTracker:
     return tracker
 
 
-FOUNDED = JobEvent(
+STARTED = JobEvent(
     kind=EventKind.JOB_FOUNDED,
     at=100.0,
     joined=("0#1", "1#2"),
@@ -50,7 +50,7 @@ BACK = JobEvent(kind=EventKind.QUORUM_CHANGED, at=201.1, joined=("1#3",))
 
 
 def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return() -> None:
-    tracker = told(FOUNDED, FAILED, CONTINUED, AGENT_SAYS)
+    tracker = told(STARTED, FAILED, CONTINUED, AGENT_SAYS)
     (incident,) = tracker.incidents
     assert incident.sentence == (
         "group 1 failed: ValueError: bad, train.py:48, gpu02; others went on after 4 ms, 0 steps lost; restart 2 of 10"
@@ -60,7 +60,7 @@ def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return()
 
 
 def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None:
-    tracker = told(FOUNDED, FAILED, CONTINUED)
+    tracker = told(STARTED, FAILED, CONTINUED)
     group = tracker.groups["1"]
     assert (group.state, group.since, group.step) == (GroupState.FAILED, 200.0, 7)
     tracker.hear(AGENT_SAYS)
@@ -77,7 +77,7 @@ def test_an_agent_that_stops_restarting_leaves_the_group_failed() -> None:
     final = JobEvent(
         kind=EventKind.GROUP_FAILED, at=200.5, replica_id="1", action="no restarts (--max-restarts)"
     )
-    group = told(FOUNDED, FAILED, final).groups["1"]
+    group = told(STARTED, FAILED, final).groups["1"]
     assert (group.state, group.agent_action) == (GroupState.FAILED, "no restarts (--max-restarts)")
 
 
@@ -89,7 +89,7 @@ def test_a_silent_group_has_failed_once_the_others_continued_without_it() -> Non
         cause=Cause.SILENT,
         evidence="nothing heard for 2 s",
     )
-    tracker = told(FOUNDED, silent)
+    tracker = told(STARTED, silent)
     group = tracker.groups["1"]
     assert group.state is GroupState.SILENT
     tracker.hear(CONTINUED)
@@ -98,7 +98,7 @@ def test_a_silent_group_has_failed_once_the_others_continued_without_it() -> Non
 
 def test_a_group_that_leaves_on_purpose_is_no_incident() -> None:
     goodbye = JobEvent(kind=EventKind.MEMBER_FAILED, at=9.0, replica_id="1", cause=Cause.LEFT)
-    tracker = told(FOUNDED, JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id="1"), goodbye)
+    tracker = told(STARTED, JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id="1"), goodbye)
     assert not tracker.incidents
     assert tracker.groups["1"].state is GroupState.LEFT
 
@@ -108,7 +108,7 @@ def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_
         JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id=n, evidence=why)
         for n, why in (("0", LEFT_WITHOUT_ERROR), ("1", ""))
     ]
-    tracker = told(FOUNDED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
+    tracker = told(STARTED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
     assert [tracker.groups[name].state for name in "01"] == [GroupState.FINISHED, GroupState.LEFT]
 
 

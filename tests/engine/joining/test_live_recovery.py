@@ -62,7 +62,7 @@ def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_t
     None
 ):
     with Job(3) as job:
-        # The founding quorum is the first group of each; the one with the joiner is the second.
+        # The first quorum is the first group of each; the one with the joiner is the second.
         job.start_all(
             {
                 0: {"width": WIDTH, "die_in": "meet", "at_configure": 2},

@@ -41,7 +41,7 @@ def network(tmp_path: Path) -> Iterator[Network]:
 
 
 def donors(job: Job, **plan: Any) -> list[Running]:
-    """All that the job is founded by, in the middle of training."""
+    """All that the job starts with, in the middle of training."""
     job.start_all(dict.fromkeys(range(job.groups), STATE | plan))
     members = list(job.running.values())
     job.until_steps(members, 5)

@@ -60,14 +60,14 @@ def _over(transport: object) -> dict[str, Any]:
 def test_two_joiners_take_the_state_over_process_groups_at_once() -> None:
     with Job(2) as job:
         job.start_all(dict.fromkeys(range(2), OVER_GROUP))
-        founders = list(job.running.values())
-        job.until_steps(founders, 3)
+        first_members = list(job.running.values())
+        job.until_steps(first_members, 3)
         joiners = [job.start(group, seed=group, **OVER_GROUP) for group in (2, 3)]
-        members = [*founders, *joiners]
+        members = [*first_members, *joiners]
         _until_joined(job, members, 4)
         job.stop()
         assert_same_bits(members)
-        assert _no_step_was_lost(founders)
+        assert _no_step_was_lost(first_members)
         for joiner in joiners:
             (line,) = _recoveries(joiner)
             assert "digest_errors=0" in line
@@ -76,17 +76,17 @@ def test_two_joiners_take_the_state_over_process_groups_at_once() -> None:
 @pytest.mark.soak
 def test_a_donor_that_dies_costs_the_joiner_a_new_try_and_nobody_else_anything() -> None:
     with Job(2) as job:
-        # Group 0 is the founder: the other one gives nothing before there is a second joiner.
+        # Group 0 is the initial donor: the other one gives nothing before there is a second joiner.
         job.start_all({0: _over("process_group"), 1: _over(DonorThatDies())})
-        founder, dying = job.running.values()
-        job.until_steps([founder, dying], 3)
+        initial_donor, dying = job.running.values()
+        job.until_steps([initial_donor, dying], 3)
         joiners = [job.start(group, seed=group, **_over("process_group")) for group in (2, 3)]
         job.until_gone(dying)
-        survivors = [founder, *joiners]
+        survivors = [initial_donor, *joiners]
         _until_joined(job, survivors, 3)
         job.stop(survivors)
         assert_same_bits(survivors)
-        assert _no_step_was_lost([founder])
+        assert _no_step_was_lost([initial_donor])
 
 
 @pytest.mark.soak
@@ -120,15 +120,15 @@ def test_a_joiner_that_dies_in_the_middle_of_the_state_costs_nobody_a_step_and_c
 def test_a_member_with_another_transport_is_told_so_and_the_others_continue() -> None:
     with Job(2) as job:
         job.start_all()
-        founders = list(job.running.values())
-        job.until_steps(founders, 3)
+        first_members = list(job.running.values())
+        job.until_steps(first_members, 3)
         stranger = job.start(2, seed=2, options={"recovery_transport": "process_group"})
         job.until_gone(stranger)
         assert "ConfigError" in stranger.error
         assert "'process_group', the others by 'http'" in stranger.error
-        job.stop(founders)
-        assert_same_bits(founders)
-        assert _no_step_was_lost(founders)
+        job.stop(first_members)
+        assert_same_bits(first_members)
+        assert _no_step_was_lost(first_members)
 
 
 def test_a_fetch_that_begins_when_its_quorum_is_aborted_already_ends_at_once() -> None:

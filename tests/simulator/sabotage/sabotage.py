@@ -14,7 +14,7 @@ from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.split_brain.strangers import Strangers
@@ -218,7 +218,7 @@ class SabotagedLighthouse(LighthouseMachine):
     changes_type: type[FailureRounds] = FailureRounds
     proposer_type: type[Proposer] = Proposer
     admission_type: type[Admission] = Admission
-    founding_type: type[Founding] = Founding
+    history_start_type: type[HistoryStart] = HistoryStart
     strangers_type: type[Strangers] = Strangers
     paths_type: type[BrokenPaths] = BrokenPaths
     clock_type: type[JobClock] = JobClock
@@ -235,7 +235,7 @@ class SabotagedLighthouse(LighthouseMachine):
         self._state.paths = self.paths_type(config.path_pause_s)
         self._proposer = self.proposer_type(self._state)
         self._rounds = self.changes_type(self._state, self._proposer)
-        self._founding = self.founding_type(self._state)
+        self._history_start = self.history_start_type(self._state)
         self._strangers = self.strangers_type(self._state, self._rivals)
         self._admission = self.admission_type(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
@@ -245,10 +245,12 @@ class SabotagedLighthouse(LighthouseMachine):
             self._state, self._rounds, self._workers, self._stuck, self._incidents
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
-        self._end = JobEnd(self._state, self._founding, self._workers)
-        self._clock = self.clock_type(self._state, self._workers, self._founding, self._setup_hosts)
+        self._end = JobEnd(self._state, self._history_start, self._workers)
+        self._clock = self.clock_type(
+            self._state, self._workers, self._history_start, self._setup_hosts
+        )
         self._completion = self.completion_type(
-            self._state, self._workers, self._founding, self._clock, self._end, self._incidents
+            self._state, self._workers, self._history_start, self._clock, self._end, self._incidents
         )
 
 
@@ -364,7 +366,7 @@ class _DoesNotHoldBack(FailureRounds):
             proposals=(),
             reports=state.suspicions.round.reports,
             suspects=state.suspicions.suspects,
-            is_founding=False,
+            is_first_quorum=False,
         )
         decision = count_round(view)
         return (
@@ -391,11 +393,11 @@ class SendsAProposalOnlyOnce(SabotagedLighthouse):
     proposer_type = _ProposesOnce
 
 
-class _SwitchesFoundersAgain(Admission):
+class _SwitchesFirstMembersAgain(Admission):
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         state = self._state
         if (
-            state.quorums.is_founding
+            state.quorums.is_first_quorum
             and state.suspicions.round is None
             and state.quorums.is_current(peer.member)
             and state.quorums.current is not None
@@ -409,20 +411,20 @@ class _SwitchesFoundersAgain(Admission):
         return super()._hello_without_state(peer, now)
 
 
-class SwitchesFoundersAgain(SabotagedLighthouse):
-    """A Switch without its founder, to members whose founding Switch was lost."""
+class SwitchesFirstMembersAgain(SabotagedLighthouse):
+    """A Switch without its initial donor, to members whose first Switch was lost."""
 
-    admission_type = _SwitchesFoundersAgain
+    admission_type = _SwitchesFirstMembersAgain
 
 
-class _TakesTheUnheardForDead(Founding):
+class _TakesTheUnheardForDead(HistoryStart):
     known_dead = (Cause.PROCESS_EXITED, Cause.LEFT, Cause.LINK_CLOSED, Cause.SILENT)
 
 
 class TakesTheUnheardForDead(SabotagedLighthouse):
     """G8: who cannot be heard may train on."""
 
-    founding_type = _TakesTheUnheardForDead
+    history_start_type = _TakesTheUnheardForDead
 
 
 class _LeavesNobodyOut(BrokenPaths):

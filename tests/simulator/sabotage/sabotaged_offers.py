@@ -51,7 +51,7 @@ class MeetsWithoutEnd(Process):
             self._busy = busy
 
 
-class FoundsWhileTorn(Process):
+class StartsHistoryWhileTorn(Process):
     """A new history begins with what a transfer that did not end has left."""
 
     def _must_end(self, claim: Claim) -> bool:

@@ -5,7 +5,7 @@ import msgspec
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.state.job_config import JobConfig
@@ -88,15 +88,15 @@ class OverwritesRivals(SabotagedLighthouse):
     strangers_type = _OverwritesRivals
 
 
-class _BeginsBesideTheMissed(Founding):
+class _BeginsBesideTheMissed(HistoryStart):
     def _may_anybody_hold_state(self) -> bool:
         return any(
             stranger.is_here(self._now) for stranger in self._state.holders.strangers.values()
         )
 
-    def try_found(self, now: float) -> list[Effect]:
+    def try_start(self, now: float) -> list[Effect]:
         self._now = now
-        return super().try_found(now)
+        return super().try_start(now)
 
     _now = 0.0
 
@@ -104,7 +104,7 @@ class _BeginsBesideTheMissed(Founding):
 class BeginsBesideTheMissed(SabotagedLighthouse):
     """G8: only a stranger that is asking just now keeps a history from beginning."""
 
-    founding_type = _BeginsBesideTheMissed
+    history_start_type = _BeginsBesideTheMissed
 
 
 class _WritesOnlyTheProposal(Proposer):

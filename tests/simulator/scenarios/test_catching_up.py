@@ -178,7 +178,7 @@ def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
         proposals=[proposal],
         reports={leaver.member: has_voted, joiner.member: joiner.report()},
         suspects=[silent.member],
-        is_founding=False,
+        is_first_quorum=False,
     )
     assert isinstance(count_round(view), Won) is is_granted
 

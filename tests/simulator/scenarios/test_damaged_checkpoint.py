@@ -1,4 +1,4 @@
-"""A founder finds its newest checkpoint damaged, and begins the history at an earlier step.
+"""An initial donor finds its newest checkpoint damaged, and begins the history at an earlier step.
 
 It has told the lighthouse the later step by then. The others learn the right one from its claim.
 """
@@ -65,9 +65,9 @@ def results(process_type, seeds):
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(300), marks=pytest.mark.soak)])
-def test_the_job_continues_whatever_fails_while_the_founder_reads(seeds):
+def test_the_job_continues_whatever_fails_while_the_initial_donor_reads(seeds):
     assert list(results(FindsDamage, seeds)) == []
 
 
-def test_a_founder_that_changes_its_step_within_a_failure_round_is_caught():
+def test_an_initial_donor_that_changes_its_step_within_a_failure_round_is_caught():
     assert "cannot commit late" in next(results(FallsWithinARound, range(100)))

@@ -6,7 +6,7 @@ import pytest
 
 from everstep.core.lighthouse.failures.failure_rounds import WEAK_EVIDENCE, FailureRounds
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.member.replica import Replica
 from everstep.core.types import Cause
 from tests.simulator.failovers import FailoverWorld
@@ -198,7 +198,7 @@ def test_a_joiners_answer_does_not_use_up_the_time_that_silent_members_get_to_co
     assert [process.replica.evictions for process in story.living()] == [0, 0, 0]
 
 
-class _LeavesLinksOpen(Founding):
+class _LeavesLinksOpen(HistoryStart):
     def _close_links_of_the_dead(self):
         return []
 
@@ -206,7 +206,7 @@ class _LeavesLinksOpen(Founding):
 class LeavesLinksOpen(SabotagedLighthouse):
     """A member that was declared dead hears nothing when its history is dropped."""
 
-    founding_type = _LeavesLinksOpen
+    history_start_type = _LeavesLinksOpen
 
 
 @pytest.mark.parametrize(

@@ -370,7 +370,7 @@ def return_of_the_first_node(*, remembers, **sabotage):
     return {name for name, _ in world.fleet.leaders} - {cluster}
 
 
-def test_the_first_node_asks_the_nodes_that_it_remembers_and_founds_nothing():
+def test_the_first_node_asks_the_nodes_that_it_remembers_and_bootstraps_no_cluster():
     assert return_of_the_first_node(remembers=True) == set()
 
 
@@ -380,7 +380,7 @@ def test_a_first_node_without_memory_is_invited_and_abandons_its_own_cluster():
         return_of_the_first_node(remembers=False, cluster_type=sabotaged.NeverGivesWay)
 
 
-def test_a_first_node_that_reaches_none_of_the_nodes_that_it_remembers_founds_nothing():
+def test_a_first_node_that_reaches_none_of_the_nodes_that_it_remembers_bootstraps_no_cluster():
     world, first = settled(3)
     first.end(has_power=False)
     world.fleet.cut_off("n0")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.member.replica_config import ReplicaConfig
@@ -54,13 +54,13 @@ class ProposesAnyRelease(SabotagedLighthouse):
     proposer_type = _ProposesAnyRelease
 
 
-class _FoundsWithEverybody(Founding):
-    def _founders(self, joiners: list[Peer]) -> list[Peer]:
+class _StartsWithEverybody(HistoryStart):
+    def _choose_first_members(self, joiners: list[Peer]) -> list[Peer]:
         return joiners
 
 
-class FoundsWithEverybody(SabotagedLighthouse):
-    founding_type = _FoundsWithEverybody
+class StartsWithEverybody(SabotagedLighthouse):
+    history_start_type = _StartsWithEverybody
 
 
 def outcome(seed: int, lighthouse: type[LighthouseMachine] = LighthouseMachine) -> Outcome:
@@ -79,6 +79,6 @@ def test_no_quorum_has_two_releases_in_many_schedules() -> None:
     assert [str(found) for found in map(outcome, range(1000)) if not found.is_ok] == []
 
 
-@pytest.mark.parametrize("sabotaged", [ProposesAnyRelease, FoundsWithEverybody])
+@pytest.mark.parametrize("sabotaged", [ProposesAnyRelease, StartsWithEverybody])
 def test_a_lighthouse_without_the_rule_is_caught(sabotaged: type[LighthouseMachine]) -> None:
     assert any("G13" in outcome(seed, sabotaged).result for seed in SEEDS)

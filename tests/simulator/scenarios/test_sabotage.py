@@ -22,7 +22,7 @@ from tests.simulator.schedules import (
     FAILS_AS_IT_REDUCES,
     FAILS_AS_IT_VOTES,
     FAILS_AS_RANKS_REDUCE,
-    FOUNDING_NOT_SENT,
+    FIRST_SWITCH_NOT_SENT,
     GRANT_NOT_ON_DISK,
     HASTY,
     IS_DRAINED,
@@ -222,13 +222,13 @@ CASES = {
         faults=NOTHING,
         triggers=PROPOSAL_MISSED,
     ),
-    "a lost founding is only switched to": Sabotage(
-        lighthouse=sabotage.SwitchesFoundersAgain,
+    "a lost first quorum is only switched to": Sabotage(
+        lighthouse=sabotage.SwitchesFirstMembersAgain,
         expect="without a member that holds the state",
         groups=5,
         climate=LAN,
         faults=NOTHING,
-        triggers=FOUNDING_NOT_SENT,
+        triggers=FIRST_SWITCH_NOT_SENT,
     ),
     "a history begins beside one whose only member cannot be heard": Sabotage(
         lighthouse=sabotage.TakesTheUnheardForDead,
@@ -310,8 +310,8 @@ CASES = {
         expect="R3",
         **(_OFFER | {"triggers": UNHEARD_ROUND, "seeds": 40}),
     ),
-    "a history is founded on weights that are half overwritten": Sabotage(
-        process=sabotaged_offers.FoundsWhileTorn,
+    "a history starts from weights that are half overwritten": Sabotage(
+        process=sabotaged_offers.StartsHistoryWhileTorn,
         expect="R4",
         **(_OFFER | {"triggers": ALL_DONORS_DIE}),
     ),

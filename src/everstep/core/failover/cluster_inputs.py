@@ -18,10 +18,10 @@ class ClusterConfig:
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
-    # How long this agent waits before it may found a new cluster. It is None if the agent listens
-    # at no endpoint. Such an agent never founds a cluster, and needs the operator's ForceLead to
-    # take the lead without an election.
-    founds_after_s: float | None = None
+    # How long this agent waits before it may bootstrap a new cluster. It is None if the agent
+    # listens at no endpoint. Such an agent never bootstraps a cluster, and needs the operator's
+    # ForceLead to take the lead without an election.
+    bootstrap_after_s: float | None = None
     # Whether this agent is willing to be a voter.
     volunteers: bool = True
     # The id of a cluster with which this node has already finished the job. Its last agents may
@@ -30,7 +30,7 @@ class ClusterConfig:
 
     @property
     def is_at_endpoint(self) -> bool:
-        return self.founds_after_s is not None
+        return self.bootstrap_after_s is not None
 
 
 class NoAnswer(msgspec.Struct, frozen=True):

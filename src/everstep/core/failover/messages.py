@@ -180,7 +180,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     # A question to the leader may ask for the list of nodes, and the answer then has it.
     wants_nodes: bool = False
     nodes: NodeList | None = None
-    # The seconds since the sender's cluster was founded. Unlike a date, they need no common clock.
+    # The seconds since the sender's cluster was created. Unlike a date, they need no common clock.
     age_s: float = 0.0
     # Only a leader tells its job's course, and not while that job yields.
     course: Course | None = None

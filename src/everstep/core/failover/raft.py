@@ -288,7 +288,7 @@ class Raft:
     def lead_alone(self, term: int, entry: Entry, now: float) -> None:
         """Become the only voter, and lead starting from `entry`. This bypasses Raft's guarantees.
 
-        It founds a cluster, or replaces one that has lost its majority for good.
+        It bootstraps a cluster, or replaces one that has lost its majority for good.
         """
         self.see_term(term, now)
         self._voted_for = self.me.id

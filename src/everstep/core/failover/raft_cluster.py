@@ -4,7 +4,7 @@ Up to five of a cluster's agents are voters, and run Raft (raft.py). The others 
 The rules are V1 to V13 of docs/internals/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the cluster that answers.
-    founding      If none answers, the agent at the endpoint creates a cluster (search.py).
+    bootstrap     If none answers, the agent at the endpoint creates a cluster (search.py).
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
     the nodes     The job keeps the addresses of all its nodes (node_list.py).
     giving way    If two clusters meet, one whose job holds no state yet merges into the other.
@@ -113,7 +113,7 @@ class RaftCluster:
         # scheduler lists them. `remembered` are the voters that this node knew before its restart.
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
-        # The Search decides whether this agent may found a new cluster. It needs the remembered
+        # The Search decides whether this agent may bootstrap a new cluster. It needs the remembered
         # voters, since one that does not answer may be cut off, and still be in a cluster.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
@@ -145,7 +145,7 @@ class RaftCluster:
         self.leader_known_at = now
         # Until this agent has known a leader, its workers cannot hold this cluster's state.
         self._has_known_leader = False
-        self._founded_at = now
+        self._bootstrapped_at = now
         self.twins = Twins()
         # For use while there is no leader: which voters still answer, and which are proved dead.
         self._roll_call = RollCall()
@@ -190,7 +190,7 @@ class RaftCluster:
                 self._stop_volunteering(now, stands_in=False)
             case ForceLead() if self.raft.leader is None:
                 self._force_lead(now, is_ordered=True)
-        self._found_if_due(now)
+        self._bootstrap_if_due(now)
         self._sync_with_raft(now)
         return out
 
@@ -211,7 +211,7 @@ class RaftCluster:
         self._sync_with_raft(now)
         if now < self._poll_at:
             return out
-        self._found_if_due(now)
+        self._bootstrap_if_due(now)
         if self._should_force_lead(now):
             self._force_lead(now, is_ordered=False)
         self._sync_with_raft(now)
@@ -334,7 +334,7 @@ class RaftCluster:
         # return, the old cluster must not take it for the same voter. So it takes a new id.
         me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
         self._enter(cluster, me, now)
-        self._founded_at = now - view.age_s
+        self._bootstrapped_at = now - view.age_s
         self.twins.learn(cluster, decisions, now)
         self._poll_at = now
 
@@ -347,7 +347,7 @@ class RaftCluster:
             return []
         written = self.raft.entry.decisions
         decision = self.twins.decide(
-            self.id, message.cluster, view, now - self._founded_at, written
+            self.id, message.cluster, view, now - self._bootstrapped_at, written
         )
         return self._write_decision(decision, now)
 
@@ -427,7 +427,7 @@ class RaftCluster:
             stands_in=self._stands_in,
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
-            age_s=now - self._founded_at,
+            age_s=now - self._bootstrapped_at,
             course=None if self.twins.has_yielded(self.id) else self.twins.course,
             decisions=self.twins.decisions,
             halted_for=tuple(self.twins.halted_for),
@@ -465,16 +465,17 @@ class RaftCluster:
         id_by_address |= {voter.address: voter.id for voter in self.voters if voter != self.me}
         return [self._poll(address, now, to) for address, to in id_by_address.items()]
 
-    def _found_if_due(self, now: float) -> None:
-        # `founds_after_s` is how long this agent waits before it may found a cluster. It is None
-        # if the agent listens at no endpoint. Such an agent never founds a cluster by itself.
-        after_s = self._config.founds_after_s
+    def _bootstrap_if_due(self, now: float) -> None:
+        # `bootstrap_after_s` is how long this agent waits before it may bootstrap a cluster. It is
+        # None if the agent listens at no endpoint. Such an agent never bootstraps a cluster by
+        # itself.
+        after_s = self._config.bootstrap_after_s
         if self.id or after_s is None or now < self._started_at + after_s:
             return
-        if self.search.allows_founding:
-            # A cluster takes the id of its founder.
+        if self.search.allows_bootstrap:
+            # A cluster takes the id of the agent that bootstraps it.
             self.id = self.me.id
-            self._founded_at = now
+            self._bootstrapped_at = now
             self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
     def _should_force_lead(self, now: float) -> bool:
@@ -482,9 +483,9 @@ class RaftCluster:
 
         Without the operator's order, only an agent at an endpoint forces the lead. If there are
         several endpoints, their agents must not all do so at once. So each agent waits for
-        FORCE_AFTER_S plus its own `founds_after_s`, which differs from endpoint to endpoint.
+        FORCE_AFTER_S plus its own `bootstrap_after_s`, which differs from endpoint to endpoint.
         """
-        after_s = self._config.founds_after_s
+        after_s = self._config.bootstrap_after_s
         if after_s is None or not self._is_volunteer or not self.voters:
             return False
         if now < self.leader_known_at + FORCE_AFTER_S + after_s:
@@ -511,7 +512,8 @@ class RaftCluster:
         nodes = node_list.revised(self.nodes, known, self._endpoints.is_stable)
         entry = msgspec.structs.replace(entry, present=nodes.living, absent=nodes.lost)
         term = forced_term(self.raft.term, self.me.id)
-        # The operator may give the order to an agent that has no cluster. That agent founds one.
+        # The operator may give the order to an agent that has no cluster. That agent bootstraps
+        # one.
         self.id = self.id or self.me.id
         self.raft.lead_alone(term, entry, now)
 

@@ -43,12 +43,12 @@ class Search:
         return not self._pending
 
     @property
-    def allows_founding(self) -> bool:
+    def allows_bootstrap(self) -> bool:
         """Whether this node may create a cluster. All addresses must have been tried first.
 
         A silent voter may be off for good, and then waiting for it is in vain. But it may also
         train on while this node is cut off from it, and then a new cluster would be a second one.
-        Founding is allowed if the nodes known to have no cluster, including this one, outnumber the
+        That is allowed if the nodes known to have no cluster, including this one, outnumber the
         silent voters. With two silent voters, this node needs two more nodes without a cluster.
         """
         nodes_without_cluster = len(self._without_cluster) + 1

@@ -10,7 +10,7 @@ admitted (strangers.py), and that no other live process uses its replica_id.
 
 from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.membership.founding import JOB_FINISHED
+from everstep.core.lighthouse.membership.history_start import JOB_FINISHED
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.state import backends, releases
@@ -377,10 +377,10 @@ class Admission:
         assert state.quorums.current is not None
         if state.suspicions.round is not None:
             return list(self._rounds.notice_again(member))
-        if state.quorums.is_founding:
-            # In a history's first quorum, all copy the initial state of one member, the founder.
-            # If `member` is the founder and has missed its Switch, nobody holds the state. The
-            # answers to a round show whether anybody does.
+        if state.quorums.is_first_quorum:
+            # In a history's first quorum, all copy the initial state of one member, the initial
+            # donor. If `member` is the initial donor and has missed its Switch, nobody holds the
+            # state. The answers to a round show whether anybody does.
             why = f"{member} holds no state yet"
             return self._rounds.open_round(victims=(), cause=Cause.OUT_OF_STEP, detail=why, now=now)
         switch = Send(

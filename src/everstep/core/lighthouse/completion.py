@@ -26,7 +26,7 @@ from collections.abc import Iterable
 
 from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.job_clock import JobClock, JobFailure
-from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
+from everstep.core.lighthouse.membership.history_start import GROUP_ZERO, HistoryStart
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
@@ -79,14 +79,14 @@ class Completion:
         self,
         state: JobState,
         registry: WorkerRegistry,
-        founding: Founding,
+        history_start: HistoryStart,
         clock: JobClock,
         end: JobEnd,
         incidents: Incidents,
     ) -> None:
         self._state = state
         self._registry = registry
-        self._founding = founding
+        self._history_start = history_start
         self._clock = clock
         self._end = end
         self._incidents = incidents
@@ -271,7 +271,7 @@ class Completion:
         # A member may be silent, as after a loss of power. If another group has finished its
         # script, the silent one has no step left to make either.
         endings = (report.ending for report in self._after_training.values())
-        return Ending.FINISHED in endings or self._founding.is_state_gone
+        return Ending.FINISHED in endings or self._history_start.is_state_gone
 
     def _decide_code_after_loop(self, now: float) -> list[Effect]:
         # A node that has stopped restarting or was drained has left, and its last report still

@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
+from everstep.core.lighthouse.membership.history_start import GROUP_ZERO, HistoryStart
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
@@ -119,11 +119,15 @@ class JobClock:
     """Follows the progress and the failures of one job. A heartbeat costs O(1)."""
 
     def __init__(
-        self, state: JobState, registry: WorkerRegistry, founding: Founding, setup_hosts: SetupHosts
+        self,
+        state: JobState,
+        registry: WorkerRegistry,
+        history_start: HistoryStart,
+        setup_hosts: SetupHosts,
     ) -> None:
         self._state = state
         self._registry = registry
-        self._founding = founding
+        self._history_start = history_start
         self._setup_hosts = setup_hosts
         # Heartbeats say only the job's step. Agents also know the loop and the epoch.
         self._steps = Frontier()
@@ -274,7 +278,7 @@ class JobClock:
         if self._state.has_holder() and (culprit := self._culprit_among(stranded)):
             return _ends_for(culprit, _CANNOT_REJOIN, CODE_FAILED)
         certain = {group: it for group, it in failures.items() if it.is_certain}
-        if certain and not self._groups_besides(certain) and self._founding.is_state_gone:
+        if certain and not self._groups_besides(certain) and self._history_start.is_state_gone:
             return _ends_for(_latest_of(certain.values()), _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
         # An attempt that is under way when the time is up may yet succeed, so it is awaited.
         overdue = {
@@ -326,9 +330,9 @@ class JobClock:
 
     def _needed_to_begin(self, absent: Collection[str]) -> list[str]:
         """Return those of the absent groups without which no new history would begin."""
-        needed = self._founding.groups_needed(absent)
+        needed = self._history_start.groups_needed(absent)
         # In a converted script's setup, all wait for rank 0.
-        is_in_setup = self._setup_hosts.is_job_starting and self._founding.is_state_gone
+        is_in_setup = self._setup_hosts.is_job_starting and self._history_start.is_state_gone
         if is_in_setup and GROUP_ZERO in absent:
             needed.append(GROUP_ZERO)
         return needed

@@ -8,7 +8,7 @@ lighthouse is returned as a Persist effect, ahead of the messages that depend on
 This file receives every event, and hands most of the work on:
 
     admission.py       a Hello, the first message of a process
-    founding.py        the first quorum
+    history_start.py   the first quorum
     failure_rounds.py  evidence of a failure, and the members' answers to a round
     proposals.py       the next quorum, with joiners or without leavers
     stuck_members.py   a heartbeat, which may show that a member keeps the others waiting
@@ -43,8 +43,8 @@ from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.membership import donors, leaving
-from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.preemption import Preemption
 from everstep.core.lighthouse.membership.proposals import Proposer
@@ -149,7 +149,7 @@ class LighthouseMachine:
         self._detector = self._state.detector
         self._proposer = Proposer(self._state)
         self._rounds = FailureRounds(self._state, self._proposer)
-        self._founding = Founding(self._state)
+        self._history_start = HistoryStart(self._state)
         self._workers = WorkerRegistry()
         self._rivals = Rivals(self._state)
         self._twin_halt = TwinHalt(self._state)
@@ -165,11 +165,11 @@ class LighthouseMachine:
         self._donors = donors.Donors(self._state)
         self._numbers = GroupNumbers(self._state)
         self._drains = Drains(self._state, self._rounds, self._proposer)
-        self._end = JobEnd(self._state, self._founding, self._workers)
+        self._end = JobEnd(self._state, self._history_start, self._workers)
         self._setup_hosts = SetupHosts(self._state, self._workers)
-        self._clock = JobClock(self._state, self._workers, self._founding, self._setup_hosts)
+        self._clock = JobClock(self._state, self._workers, self._history_start, self._setup_hosts)
         self._completion = Completion(
-            self._state, self._workers, self._founding, self._clock, self._end, self._incidents
+            self._state, self._workers, self._history_start, self._clock, self._end, self._incidents
         )
         self._preemption = Preemption(self._state)
         self._own_pauses = OwnPauses()
@@ -253,7 +253,7 @@ class LighthouseMachine:
             self._advice_withheld_until = None
             # From now on people may be advised how to declare a missing group dead. Those who were
             # told earlier why the job waits are told again, with that advice. In an open round
-            # `try_grant` tells them. In a job without a quorum, `try_found` below does.
+            # `try_grant` tells them. In a job without a quorum, `try_start` below does.
             were_told_without_advice = self._is_advice_withheld
             if were_told_without_advice:
                 out += self._rounds.try_grant(now)
@@ -266,8 +266,8 @@ class LighthouseMachine:
             out += self._proposer.propose(now)
         out += self._end.end_if_all_left(now)
         self._strangers.stop_awaiting_outdated_state()
-        out += self._founding.abandon_lost_history()
-        out += self._founding.try_found(now)
+        out += self._history_start.abandon_lost_history()
+        out += self._history_start.try_start(now)
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
@@ -304,7 +304,7 @@ class LighthouseMachine:
         extension_s = self._own_pauses.extension_s(now)
         if extension_s:
             self._state.extend_deadlines(extension_s)
-            self._founding.extend_deadline(extension_s)
+            self._history_start.extend_deadline(extension_s)
             self._proposer.handover.extend_deadline(extension_s)
             self._end.extend_deadline(extension_s)
             self._workers.extend_deadlines(extension_s)
@@ -326,13 +326,13 @@ class LighthouseMachine:
         round_ = self._state.suspicions.round
         if round_ is not None:
             return round_.is_advice_withheld
-        return self._founding.is_advice_withheld
+        return self._history_start.is_advice_withheld
 
     def next_deadline(self) -> float | None:
         round_ = self._state.suspicions.round
         deadlines = [
             self._detector.next_deadline(),
-            self._founding.next_deadline(),
+            self._history_start.next_deadline(),
             self._end.next_deadline(),
             self._completion.next_deadline(),
             self._numbers.next_deadline(),
@@ -594,7 +594,7 @@ class LighthouseMachine:
         former_members = list(self._state.quorums.known_members)
         self._strangers.discard_all()
         self._clock.begin_anew()
-        out = self._founding.start_new_history()
+        out = self._history_start.start_new_history()
         # That call has made joiners of the connected members that hold no training state. The
         # failure detector can forget all other members.
         for member in former_members:
@@ -712,5 +712,5 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            **waits(state, self._founding, rivals, self._twin_halt.choice(), now),
+            **waits(state, self._history_start, rivals, self._twin_halt.choice(), now),
         }

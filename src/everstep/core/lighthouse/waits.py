@@ -14,14 +14,18 @@ core/lighthouse/state/operator_advice.py. The entries are:
 
 import msgspec
 
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.operator_advice import Rival
 
 
 def waits(
-    state: JobState, founding: Founding, rivals: list[Rival], choice_of_job: str, now: float
+    state: JobState,
+    history_start: HistoryStart,
+    rivals: list[Rival],
+    choice_of_job: str,
+    now: float,
 ) -> dict[str, object]:
     """Return the entries as plain JSON values."""
     config = state.config
@@ -36,7 +40,7 @@ def waits(
         "has_just_begun": has_just_begun,
         "waits": operator_advice.JUST_BEGUN
         if has_just_begun
-        else choice_of_job or _why_waiting(state, founding, now),
+        else choice_of_job or _why_waiting(state, history_start, now),
         "missed": [
             {
                 "group": group,
@@ -60,7 +64,7 @@ def waits(
     }
 
 
-def _why_waiting(state: JobState, founding: Founding, now: float) -> str:
+def _why_waiting(state: JobState, history_start: HistoryStart, now: float) -> str:
     if state.suspicions.round is not None:
         return operator_advice.describe_missed(state, now) or state.suspicions.round.why_undecided
-    return founding.why_nothing_begins(now) or founding.why_waiting
+    return history_start.why_nothing_begins(now) or history_start.why_waiting

@@ -244,7 +244,7 @@ class Replica(ReplicaState):
         if step is None:
             return
         self.config = dataclasses.replace(
-            self.config, start_step=step, needs_founder=event.needs_founder
+            self.config, start_step=step, needs_initial_donor=event.needs_initial_donor
         )
         if self.lineage is not None:
             # The member has begun a history already. That history's start can still move, because
@@ -462,8 +462,8 @@ class Replica(ReplicaState):
     def _switch(self, switch: Switch) -> list[Effect]:
         """Enter the quorum to which the lighthouse invites this joiner (L4).
 
-        A member that has a `lineage` ignores the invitation. `switch.founding` is set only if the
-        quorum begins a new history, and is then that history's first lineage.
+        A member that has a `lineage` ignores the invitation. `switch.first_lineage` is set only if
+        the quorum begins a new history, and is then that history's first lineage.
         """
         next_quorum = self._resolve(switch.quorum_id, switch.members)
         if next_quorum is None or self.lineage is not None:
@@ -481,8 +481,8 @@ class Replica(ReplicaState):
                 Failed(next_quorum.id, detail="it had left this quorum while it was disconnected")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
-        # round that leaves it out. Exception: it enters if the quorum founds a new history.
-        if self.joining.is_away and switch.founding is None:
+        # round that leaves it out. Exception: it enters if the quorum starts a new history.
+        if self.joining.is_away and switch.first_lineage is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was disconnected"
             return self._link.send(Failed(next_quorum.id, detail=why, drops_out=True))
@@ -490,14 +490,15 @@ class Replica(ReplicaState):
 
     def _accept_switch(self, switch: Switch, next_quorum: Quorum) -> list[Effect]:
         out: list[Effect] = self._leave_quorum()
-        if switch.founding is not None:
+        if switch.first_lineage is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
             self.joining.is_away = False
             self.joining.drop_outs.clear()
-        # A new history begins with the initial state of one member, the *founder*. The other
-        # members will fetch that state. Without a founder, each member keeps its own initial state.
-        if switch.founding is not None and switch.founder in (None, self.member):
-            self.lineage = switch.founding
+        # A new history begins with the initial state of one member, the *initial donor*. The other
+        # members will fetch that state. Without an initial donor, each member keeps its own initial
+        # state.
+        if switch.first_lineage is not None and switch.initial_donor in (None, self.member):
+            self.lineage = switch.first_lineage
             self.joining.has_older_state = False
             self.attempt = 0
         self.may_have_voted_without_state = False

@@ -21,7 +21,7 @@ class ReplicaConfig:
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0
-    needs_founder: bool = False
+    needs_initial_donor: bool = False
     # Whether the lighthouse's Notice of a failure aborts the running collectives
     # (EVERSTEP_PROACTIVE_RECOVERY). If False, the member waits until they fail by themselves.
     proactive_recovery: bool = True

@@ -48,7 +48,7 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     # from followers, since the leader's address is in ReplicaConfig.
     recovery: str = ""
     # As in Hello. It is read only together with a `start_step`.
-    needs_founder: bool = False
+    needs_initial_donor: bool = False
 
 
 class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):

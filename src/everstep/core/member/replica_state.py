@@ -447,7 +447,7 @@ class ReplicaState:
             min_replicas=config.min_replicas,
             init_sync=config.init_sync,
             start_step=config.start_step,
-            needs_founder=config.needs_founder,
+            needs_initial_donor=config.needs_initial_donor,
             workers=config.workers,
             # Usually the quorum's id, in `report`, is enough. The member list is added only after
             # the lighthouse has refused this member as a stranger.

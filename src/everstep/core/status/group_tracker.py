@@ -201,7 +201,7 @@ class GroupTracker:
         # The incidents of the groups that are in the quorum again, and may yet fetch the state.
         self._returning: dict[str, Incident] = BoundedDict(GROUPS_MAX)
         # When the current history began, if this lighthouse has seen that.
-        self.founded_at = 0.0
+        self.history_started_at = 0.0
         # Every group that held the trained weights has died, and no new history has begun yet.
         self._is_history_lost = False
 
@@ -210,7 +210,7 @@ class GroupTracker:
         self.began_at = self.began_at or at
         match event.kind:
             case EventKind.JOB_FOUNDED:
-                self.founded_at = at
+                self.history_started_at = at
                 if self._is_history_lost:
                     self.resumed = Resumed(at, event.step or 0)
                 self._is_history_lost = False

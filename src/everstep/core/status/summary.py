@@ -90,7 +90,7 @@ def summary(
         stats["steps_per_s"] = 0.0
     if not training:
         # The last groups may have died some steps after their last heartbeats.
-        died_at = [r.step for r in records if r.step and r.failed_at > tracker.founded_at]
+        died_at = [r.step for r in records if r.step and r.failed_at > tracker.history_started_at]
         stats["step"] = max([stats["step"], *died_at])
     tracker.note_pauses(job.get("pauses", {}))
     entries = {

@@ -29,7 +29,7 @@ class OwnStart(NamedTuple):
     """The state with which this group would begin a history. The fields are as in Hello."""
 
     step: int
-    needs_founder: bool
+    needs_initial_donor: bool
 
 
 class KeptStart(NamedTuple):
@@ -83,10 +83,10 @@ class HeldState:
     def own_start(self) -> OwnStart:
         """Return what this group offers. A Checkpointer's checkpoint is the same for all groups."""
         if self.kept is not None:
-            return OwnStart(self.kept.step, needs_founder=self.kept.read is None)
+            return OwnStart(self.kept.step, needs_initial_donor=self.kept.read is None)
         newest = self._state.checkpoints.newest()
         if newest is not None:
-            return OwnStart(newest, needs_founder=False)
+            return OwnStart(newest, needs_initial_donor=False)
         is_copied = self._runtime.view().config.init_sync
         return OwnStart(self.scripts_step, is_copied and self.may_lack_rank_zeros_state())
 

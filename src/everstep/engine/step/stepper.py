@@ -222,7 +222,9 @@ class Stepper:
         self.has_ever_begun = True
         start = self._recovery.held.own_start()
         address = self._runtime.recovery_address
-        self._runtime.feed(ReadyToJoin(start.step, allows_catch_up, address, start.needs_founder))
+        self._runtime.feed(
+            ReadyToJoin(start.step, allows_catch_up, address, start.needs_initial_donor)
+        )
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.

@@ -224,7 +224,9 @@ class Access:
             endpoints=endpoints,
             listed=(*found, *known.others, *hints()),
             remembered=known.voters,
-            founds_after_s=None if endpoint_index is None else endpoint_index * NEW_CLUSTER_DELAY_S,
+            bootstrap_after_s=(
+                None if endpoint_index is None else endpoint_index * NEW_CLUSTER_DELAY_S
+            ),
             volunteers=volunteers,
             finished_with=known.finished_with,
         )

@@ -164,7 +164,7 @@ def slow_count(view: RoundView) -> str | tuple[MemberId, ...]:
         none_among_them = [
             m for m in everybody if m in view.reports and view.reports[m].lineage is None
         ]
-        return "unused" if view.is_founding and none_among_them else "lost"
+        return "unused" if view.is_first_quorum and none_among_them else "lost"
     for proposal in view.proposals:
         if proposal.id <= view.current.id:
             continue
@@ -214,7 +214,7 @@ def views(draw: st.DrawFn) -> RoundView:
         proposals=proposals,
         reports=said,
         suspects=dict.fromkeys(some(0)),
-        is_founding=draw(st.booleans()),
+        is_first_quorum=draw(st.booleans()),
     )
 
 

@@ -47,7 +47,7 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
     reports: Mapping[MemberId, Report]
     suspects: Collection[MemberId]
     # `current` is the first quorum since the job began, at step 0 or from a checkpoint.
-    is_founding: bool
+    is_first_quorum: bool
     # These members said Goodbye. They still answer, and then they end.
     departed: Collection[MemberId] = ()
     # These suspects may be alive and hold the state.
@@ -69,7 +69,7 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
         # If the history's first quorum has committed no step, no training is lost.
-        is_unused = view.is_founding and _has_provably_committed_nothing(view.current, view)
+        is_unused = view.is_first_quorum and _has_provably_committed_nothing(view.current, view)
         return Lost(is_unused=is_unused)
     # Survivors that have said Goodbye are about to end. A Grant to them alone would evict the
     # suspects, and the job's state would be lost although a suspect may still hold it.

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.failures.decision import Lost, Pending, RoundView, Won, count_round
-from everstep.core.lighthouse.failures.grant import abandon_founding, close_round
-from everstep.core.lighthouse.membership.founding import SIGNS_OF_DEATH
+from everstep.core.lighthouse.failures.grant import abandon_first_quorum, close_round
+from everstep.core.lighthouse.membership.history_start import SIGNS_OF_DEATH
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict
@@ -320,7 +320,7 @@ class FailureRounds:
             proposals=tuple(state.quorums.proposals.values()),
             reports=state.suspicions.round.reports,
             suspects=state.suspicions.suspects,
-            is_founding=state.quorums.is_founding,
+            is_first_quorum=state.quorums.is_first_quorum,
             departed=state.departed,
             # These suspects may still be alive. They matter only if a member has said Goodbye.
             may_return=may_return(state) if state.departed else (),
@@ -331,7 +331,7 @@ class FailureRounds:
             # Lost means that no member that has answered holds the weights. `is_unused` means that
             # no step has ever committed, so that no training is lost.
             case Lost(is_unused=True):
-                return abandon_founding(state)
+                return abandon_first_quorum(state)
             case Lost():
                 # The text names the missed groups, and advises the operator how to declare them
                 # dead. It is "" if no group is missed.

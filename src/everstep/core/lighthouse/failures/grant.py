@@ -6,7 +6,7 @@ says what becomes of the interrupted step. Every other member of the old quorum 
 is *left out*. Only the joiners of an interrupted tree stay too (rule T1b).
 
 If nobody holds the training state and the history has provably committed no step, there is no
-Grant. `abandon_founding` then closes the round.
+Grant. `abandon_first_quorum` then closes the round.
 """
 
 from everstep.core.events import EventKind, of_quorum
@@ -151,11 +151,11 @@ def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str
     return "evicted from the quorum that survived a failure"
 
 
-def abandon_founding(state: JobState) -> list[Effect]:
+def abandon_first_quorum(state: JobState) -> list[Effect]:
     """Start the history again: all holders of the initial state died before any commit."""
     assert state.suspicions.round is not None
     assert state.quorums.current is not None
-    out: list[Effect] = [Log("founding abandoned", {"quorum": str(state.quorums.current.id)})]
+    out: list[Effect] = [Log("first quorum abandoned", {"quorum": str(state.quorums.current.id)})]
     for member in state.quorums.current.member_ids:
         if member in state.suspicions.round.reports and state.roster.is_connected(member):
             _make_joiner_without_state(state, member)

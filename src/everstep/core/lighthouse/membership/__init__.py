@@ -1,4 +1,4 @@
 """Planned changes of the quorum: the first one, joins, leaves, and the job's end.
 
-Begin with proposals.py. founding.py makes a history's first quorum.
+Begin with proposals.py. history_start.py makes a history's first quorum.
 """

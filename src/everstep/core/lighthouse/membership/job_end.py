@@ -15,7 +15,11 @@ restarted group learns where the training ends is another matter (ending.py).
 """
 
 from everstep.core.events import EventKind, JobEvent, Publish
-from everstep.core.lighthouse.membership.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
+from everstep.core.lighthouse.membership.history_start import (
+    JOB_FINISHED,
+    SIGNS_OF_DEATH,
+    HistoryStart,
+)
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import may_return
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
@@ -28,12 +32,14 @@ ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group
 class JobEnd:
     """Decides when the job has ended, and then clears the shared JobState for a next history."""
 
-    def __init__(self, state: JobState, founding: Founding, workers: WorkerRegistry) -> None:
+    def __init__(
+        self, state: JobState, history_start: HistoryStart, workers: WorkerRegistry
+    ) -> None:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
         self._detector = state.detector
-        self._founding = founding
+        self._history_start = history_start
         self._workers = workers
         # Once every member has left or is gone, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
@@ -71,7 +77,7 @@ class JobEnd:
         if self._gone_at_most() < len(state.quorums.current.members):
             return False
         # At least one member must have said Goodbye while it held the weights. If all holders have
-        # failed instead, the job has not ended, and founding.py decides how it continues.
+        # failed instead, the job has not ended, and history_start.py decides how it continues.
         if not any(state.departed.values()):
             return False
         members = state.quorums.current.member_ids
@@ -147,7 +153,7 @@ class JobEnd:
         ended_history = state.quorums.history
         # The weights of all quorums of this history (`issued`) are obsolete now.
         state.holders.mark_obsolete(state.quorums.issued)
-        out += self._founding.forget_history(keep=tuple(self._joiners))
+        out += self._history_start.forget_history(keep=tuple(self._joiners))
         # The journal must say which history has ended.
         state.quorums.note_end_of(ended_history)
         return [

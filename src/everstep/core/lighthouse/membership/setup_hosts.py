@@ -10,7 +10,7 @@ that has asked first, of those that still ask.
 import collections
 import hashlib
 
-from everstep.core.lighthouse.membership.founding import JOB_FINISHED
+from everstep.core.lighthouse.membership.history_start import JOB_FINISHED
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import AskSetupHost, Refused, SetupHost

@@ -25,7 +25,7 @@ import msgspec
 
 from everstep.core.branches import Branch
 from everstep.core.events import EventKind, of_member
-from everstep.core.lighthouse.membership.founding import STATE_DISCARDED
+from everstep.core.lighthouse.membership.history_start import STATE_DISCARDED
 from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.state.lighthouse_state import JobState
@@ -213,10 +213,10 @@ class Strangers:
         if state.quorums.is_state_discarded:
             return Refused(RefusalCode.JOB_ENDED, STATE_DISCARDED), []
         # An evicted process joins again, and needs another group's state. That state comes from the
-        # current quorum, or else from joiners that are about to found a new history.
+        # current quorum, or else from joiners that are about to start a new history.
         is_history_about_to_begin = bool(state.joiners) and not state.quorums.ended
         if state.quorums.current is None and not is_history_about_to_begin:
-            # End the process. If it were evicted, it would found a new history itself, with the
+            # End the process. If it were evicted, it would start a new history itself, with the
             # stale weights that it has in memory.
             return Refused(
                 RefusalCode.JOB_ENDED, "the job ended while this group was disconnected"

@@ -34,11 +34,11 @@ def refuse_joiners(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]
     return _refuse_unlike(state, next(map(state.roster.of, connected), None), joiners)
 
 
-def refuse_founders(state: JobState) -> list[Effect]:
+def refuse_before_first_quorum(state: JobState) -> list[Effect]:
     """Before a history begins, refuse the joiners that use Gloo if any joiner uses NCCL."""
     peers = filter(None, map(state.roster.of, state.joiners))
-    founders = releases.founders(list(peers))
-    with_gpu = next((peer for peer in founders if of_peer(peer) == "nccl"), None)
+    first_members = releases.choose_first_members(list(peers))
+    with_gpu = next((peer for peer in first_members if of_peer(peer) == "nccl"), None)
     return _refuse_unlike(state, with_gpu, state.joiners)
 
 

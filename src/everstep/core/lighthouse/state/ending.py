@@ -48,13 +48,13 @@ class Ending:
         self.finished: dict[str, MemberId] = BoundedDict(KEPT_MAX)
         self._relieved: BoundedSet[MemberId] = BoundedSet(KEPT_MAX)
 
-    def history_begins(self, founders: Iterable[MemberId]) -> None:
-        """Forget all finishes, and the failures of `founders`, the members of a new first quorum.
+    def history_begins(self, first_members: Iterable[MemberId]) -> None:
+        """Forget all finishes, and the failures of the members of a new first quorum.
 
-        The founders all count from the same step, however often they were started.
+        Those members all count from the same step, however often they were started.
         """
-        for founder in founders:
-            self.failed.discard(founder.replica_id)
+        for member in first_members:
+            self.failed.discard(member.replica_id)
         self.finished.clear()
         self._relieved.clear()
 

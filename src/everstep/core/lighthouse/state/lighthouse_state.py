@@ -257,9 +257,9 @@ class JobState:
             member for member in self.suspicions.suspects if self.quorums.is_current(member)
         )
 
-    def found_history(self, members: dict[MemberId, Member], start_step: int) -> Quorum:
+    def start_history(self, members: dict[MemberId, Member], start_step: int) -> Quorum:
         """Make these joiners the first quorum of a new history, and return it."""
-        first = self.quorums.found(members, self.config.history, start_step)
+        first = self.quorums.start_history(members, self.config.history, start_step)
         self._let_in(first)
         self.waiting_for_epoch.clear()
         self.ending.history_begins(members)
@@ -353,7 +353,7 @@ class JobState:
             history=self.quorums.history,
             current=self.quorums.current,
             proposals=tuple(self.quorums.proposals.values()),
-            is_founding=self.quorums.is_founding,
+            is_first_quorum=self.quorums.is_first_quorum,
             ended=self.quorums.ended,
             leaving=tuple(self.leaving),
             is_state_discarded=self.quorums.is_state_discarded,

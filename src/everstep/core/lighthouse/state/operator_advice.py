@@ -82,7 +82,8 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    With such a joiner, the old member counts as dead (founding.py), so the group is not missed.
+    With such a joiner, the old member counts as dead (history_start.py), so the group is not
+    missed.
     """
     is_newer_process_connected = state.roster.is_replaced(member)
     if not is_newer_process_connected:

@@ -33,7 +33,7 @@ class Quorums:
         # The most recent proposal. It becomes None when the current quorum changes.
         self.latest_proposal = next(reversed(self.proposals.values())) if self.proposals else None
         # Whether the current quorum is the first of its history.
-        self.is_founding = record.is_founding
+        self.is_first_quorum = record.is_first_quorum
         self.ended = record.ended  # every member has left on purpose
         # Whether the operator has discarded the members' state, and no new history has begun yet.
         self.is_state_discarded = record.is_state_discarded
@@ -96,13 +96,15 @@ class Quorums:
 
     # ---- from one quorum to the next
 
-    def found(self, members: dict[MemberId, Member], prefix: str, start_step: int) -> Quorum:
+    def start_history(
+        self, members: dict[MemberId, Member], prefix: str, start_step: int
+    ) -> Quorum:
         """Begin a history whose name starts with `prefix`, and return its first quorum."""
         self.current = self._issue(members)
         self.history = f"{prefix}-{self.current.id}"
         self.start_step = start_step
         self.most_groups = len(members)
-        self.is_founding = True
+        self.is_first_quorum = True
         self.ended = False
         self.is_state_discarded = False
         return self.current
@@ -118,7 +120,7 @@ class Quorums:
         """Make this proposal the current quorum, and return it. Later proposals stay adoptable."""
         self.current = self.proposals[quorum_id]
         self._count_groups(self.current)
-        self.is_founding = False
+        self.is_first_quorum = False
         # Any change that is still pending is proposed again under a new id, because the members
         # that have just entered never got the earlier proposal.
         self.latest_proposal = None
@@ -130,7 +132,7 @@ class Quorums:
         """Make the survivors of a failure the current quorum, and return it. No proposal stays."""
         self.current = self._issue(survivors)
         self._count_groups(self.current)
-        self.is_founding = False
+        self.is_first_quorum = False
         self.proposals.clear()
         self.latest_proposal = None
         return self.current
@@ -147,7 +149,7 @@ class Quorums:
         self.history = ""
         self.ended = False
         self.current = None
-        self.is_founding = False
+        self.is_first_quorum = False
         self.proposals.clear()
         self.latest_proposal = None
         # The cache is reset, since a quorum that is adopted from another record may have the

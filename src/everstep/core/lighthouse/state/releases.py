@@ -71,7 +71,7 @@ def warn_kept_out(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
     return out
 
 
-def founders(joiners: Sequence[Peer]) -> list[Peer]:
+def choose_first_members(joiners: Sequence[Peer]) -> list[Peer]:
     """Return the joiners that may form the first quorum: those with the most common release."""
     uniform = [peer.hello.releases for peer in joiners if not _has_mixed_releases(peer)]
     if not uniform:

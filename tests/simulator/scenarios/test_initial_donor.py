@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.lighthouse import StartNewHistory
-from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.member.replica import Replica
 from everstep.core.messages import Hello
 from tests.simulator.budgets import Faults, Trigger
@@ -25,8 +25,10 @@ class OnlyOneHasLoaded(Process):
         super().__init__(world, name, self.configured(config), initial)
 
     def configured(self, config):
-        needs_founder = config.replica_id != "g1"
-        return dataclasses.replace(config, start_step=RESUMED_AT, needs_founder=needs_founder)
+        needs_initial_donor = config.replica_id != "g1"
+        return dataclasses.replace(
+            config, start_step=RESUMED_AT, needs_initial_donor=needs_initial_donor
+        )
 
     def _build(self, quorum, claim):
         is_new = claim.lineage is not None and claim.lineage.is_before_first_step
@@ -40,23 +42,23 @@ class OnlyOneHasACheckpoint(OnlyOneHasLoaded):
         return dataclasses.replace(config, start_step=RESUMED_AT * (config.replica_id == "g1"))
 
 
-class _TakesAnyJoiner(Founding):
-    def _lack_of_founder(self):
+class _TakesAnyJoiner(HistoryStart):
+    def _describe_missing_donor(self):
         return ""
 
 
 class TakesAnyJoiner(SabotagedLighthouse):
-    founding_type = _TakesAnyJoiner
+    history_start_type = _TakesAnyJoiner
 
 
 class HidesItsNeed(Replica):
     """An equal start counts as equal weights."""
 
     def hello(self) -> Hello:
-        return msgspec.structs.replace(super().hello(), needs_founder=False)
+        return msgspec.structs.replace(super().hello(), needs_initial_donor=False)
 
 
-def world_whose_founder_dies(seed, process_type, away_s=5.0, **more):
+def world_whose_initial_donor_dies(seed, process_type, away_s=5.0, **more):
     dies = Trigger(point="Build", fault="kill", by="g1", victim="g1", seconds=away_s)
     world = World(
         seed,
@@ -85,9 +87,9 @@ SCRIPTS = [OnlyOneHasLoaded, OnlyOneHasACheckpoint]
 
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("seeds", [range(10), pytest.param(range(300), marks=pytest.mark.soak)])
-def test_the_others_wait_for_a_founder_that_dies_before_they_have_its_state(script, seeds):
+def test_the_others_wait_for_an_initial_donor_that_dies_before_they_have_its_state(script, seeds):
     for seed in seeds:
-        world = world_whose_founder_dies(seed, script)
+        world = world_whose_initial_donor_dies(seed, script)
         assert trains(world), seed
         assert any(fault.startswith("kill") for fault in world.faults.done)
 
@@ -100,13 +102,13 @@ def test_the_others_wait_for_a_founder_that_dies_before_they_have_its_state(scri
         (OnlyOneHasACheckpoint, {"lighthouse_type": TakesAnyJoiner}),
     ],
 )
-def test_a_history_that_begins_without_the_founder_is_caught(script, sabotage):
+def test_a_history_that_begins_without_the_initial_donor_is_caught(script, sabotage):
     with pytest.raises(Violation, match="I12"):
-        trains(world_whose_founder_dies(0, script, **sabotage))
+        trains(world_whose_initial_donor_dies(0, script, **sabotage))
 
 
-def test_the_operator_may_discard_the_checkpoint_of_a_founder_that_stays_away():
-    world = world_whose_founder_dies(0, OnlyOneHasACheckpoint, away_s=3600.0)
+def test_the_operator_may_discard_the_checkpoint_of_an_initial_donor_that_stays_away():
+    world = world_whose_initial_donor_dies(0, OnlyOneHasACheckpoint, away_s=3600.0)
     assert not trains(world)
     world.lighthouse.ask(StartNewHistory())
     with pytest.raises(Violation, match="weights that it never loaded"):

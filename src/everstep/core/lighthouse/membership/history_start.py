@@ -1,11 +1,11 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
-No history is founded while some group may still hold the job's state in memory. So this file also
+No history starts while some group may still hold the job's state in memory. So this file also
 decides when the old history is abandoned: when all its holders are dead, or when the operator says
 so. This is rule G8 of docs/internals/protocol.md.
 
-All members of a new history copy the state of one, the *founder*. No history begins unless that
-state is known to be the right one (rule G8a).
+All members of a new history copy the state of one, the *initial donor*. No history begins unless
+that state is known to be the right one (rule G8a).
 
 In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
 also the joiners that are proposed for the next quorum. Once a process of a missed group has
@@ -31,11 +31,11 @@ JOB_FINISHED = Refused(
     "the other groups have finished this job: there is nothing left to do here. "
     "For a new run, start it again",
 )
-_NEEDS_FOUNDER = (
+_NEEDS_INITIAL_DONOR = (
     "the group with the initial weights is missing. That is usually rank 0's group, which may be "
     "the only one that loaded a checkpoint"
 )
-_FOUNDER_IS_AWAY = (
+_INITIAL_DONOR_IS_DOWN = (
     "group {group} is down, and it is the only group that found the state of step {step}. To "
     "start without that state, run `everstep new-history`"
 )
@@ -49,7 +49,7 @@ STATE_DISCARDED = (
 SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
-class Founding:
+class HistoryStart:
     """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
     # The causes that count as proof of a member's death. A test overrides this.
@@ -59,7 +59,7 @@ class Founding:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
-        # At this time the history is founded without the groups that are still missing.
+        # At this time the history starts without the groups that are still missing.
         self._deadline: float | None = None
         self._expected_replicas = 0
         self._min_replicas = state.config.min_replicas
@@ -69,9 +69,9 @@ class Founding:
         self._next_broadcast_at = 0.0
         # The group whose state the latest history began with, and that state's step. If that history
         # is lost, the next one does not begin at an earlier step without this group.
-        self._founder: tuple[str, int] | None = None
+        self._initial_donor: tuple[str, int] | None = None
         # What was lacking when it was last time to begin.
-        self._why_no_founder = ""
+        self._why_no_donor = ""
 
     def next_deadline(self) -> float | None:
         return self._deadline if self._state.quorums.current is None else None
@@ -93,8 +93,8 @@ class Founding:
         """
         return bool(self.why_waiting) and self._is_advice_withheld
 
-    def try_found(self, now: float) -> list[Effect]:
-        """Found a history if it is time, or tell the joiners what they wait for."""
+    def try_start(self, now: float) -> list[Effect]:
+        """Start a history if it is time, or tell the joiners what they wait for."""
         state = self._state
         has_quorum = state.quorums.current is not None
         has_unfinished_history = bool(state.quorums.history) and not state.quorums.ended
@@ -112,7 +112,7 @@ class Founding:
             return self._tell_why_waiting(why, now, is_advice_withheld=is_early)
         if not self._joiners:
             self._deadline = None
-            self._founder = None
+            self._initial_donor = None
             self._reset_group_counts()
             return []
         if self._deadline is None:
@@ -126,29 +126,29 @@ class Founding:
         are_enough = len(self._joiners) >= self._min_replicas
         are_all_here = 0 < self._expected_replicas <= len(self._joiners)
         if are_enough and (are_all_here or now >= self._deadline):
-            if refusals := backends.refuse_founders(state):
-                return refusals + self.try_found(now)
-            self._why_no_founder = self._lack_of_founder()
-            if not self._why_no_founder:
-                return self._found_unless_outdated(now)
+            if refusals := backends.refuse_before_first_quorum(state):
+                return refusals + self.try_start(now)
+            self._why_no_donor = self._describe_missing_donor()
+            if not self._why_no_donor:
+                return self._start_unless_outdated(now)
         # If the groups that are needed have not come in time, the wait begins again.
         if now >= self._deadline:
             self._deadline = now + state.config.join_timeout_s
-        return self._tell_why_waiting(self._why_no_founder or self._describe_shortage(), now)
+        return self._tell_why_waiting(self._why_no_donor or self._describe_shortage(), now)
 
-    def _lack_of_founder(self) -> str:
+    def _describe_missing_donor(self) -> str:
         """Return why no joiner's state is known to be the right one, or "" if one is."""
         hellos = [peer.hello for m in self._joiners if (peer := self._roster.of(m)) is not None]
-        if all(hello.needs_founder for hello in hellos):
-            return _NEEDS_FOUNDER
-        if self._founder is None:
+        if all(hello.needs_initial_donor for hello in hellos):
+            return _NEEDS_INITIAL_DONOR
+        if self._initial_donor is None:
             return ""
-        group, step = self._founder
-        # The founder may return with less than it had, as when its checkpoint proved damaged.
+        group, step = self._initial_donor
+        # The initial donor may return with less than it had, as when its checkpoint proved damaged.
         is_back = any(joiner.replica_id == group for joiner in self._joiners)
         if is_back or any(hello.start_step >= step for hello in hellos):
             return ""
-        return _FOUNDER_IS_AWAY.format(group=group, step=step)
+        return _INITIAL_DONOR_IS_DOWN.format(group=group, step=step)
 
     @property
     def is_state_gone(self) -> bool:
@@ -163,10 +163,10 @@ class Founding:
             return []
         if 0 < self._expected_replicas < self._min_replicas + len(absent):
             return list(absent)
-        if not self._why_no_founder:
+        if not self._why_no_donor:
             return []
-        founder = self._founder[0] if self._founder is not None else GROUP_ZERO
-        return [group for group in absent if group in (founder, GROUP_ZERO)]
+        donor = self._initial_donor[0] if self._initial_donor is not None else GROUP_ZERO
+        return [group for group in absent if group in (donor, GROUP_ZERO)]
 
     def _describe_shortage(self) -> str:
         """Say how many groups are here, and when the training begins."""
@@ -187,7 +187,7 @@ class Founding:
         return f"{here} of {wanted} replica groups are connected; {then}"
 
     def _reset_group_counts(self) -> None:
-        self._why_no_founder = ""
+        self._why_no_donor = ""
         self._expected_replicas = 0
         self._min_replicas = self._state.config.min_replicas
 
@@ -236,7 +236,7 @@ class Founding:
             return []
         stateless = self._stateless_members()
         # Dropping the dead quorum is of use only if somebody is here to take its place. Joiners and
-        # stateless members can found a new history. Or the quorum that a stranger has trained in
+        # stateless members can start a new history. Or the quorum that a stranger has trained in
         # can become the current one (strangers_quorum.py).
         can_somebody_take_over = bool(self._joiners or stateless or state.holders.strangers)
         if not can_somebody_take_over:
@@ -250,9 +250,9 @@ class Founding:
         lost = JobEvent(
             kind=EventKind.HISTORY_LOST, quorum_id=str(state.quorums.current.id), evidence=why
         )
-        founder = self._founder
+        initial_donor = self._initial_donor
         out = self.forget_history(keep=stateless)
-        self._founder = founder
+        self._initial_donor = initial_donor
         return [Publish(lost), *out]
 
     def _has_every_member_lost_state(self) -> bool:
@@ -309,7 +309,7 @@ class Founding:
         return out
 
     def forget_history(self, keep: Sequence[MemberId] = ()) -> list[Effect]:
-        """Drop the current quorum, so that a new history can be founded.
+        """Drop the current quorum, so that a new history can start.
 
         The members in `keep` become joiners if they are connected. All other members are evicted.
         """
@@ -321,7 +321,7 @@ class Founding:
                 state.evict(member)
         closing = self._close_links_of_the_dead()
         state.forget_history()
-        self._founder = None
+        self._initial_donor = None
         return [state.persist(), *closing]
 
     def _close_links_of_the_dead(self) -> list[Close]:
@@ -345,10 +345,10 @@ class Founding:
         why = "this member was presumed dead and must reconnect"
         return [Close(link, why) for link in self._roster.links_of(dead)]
 
-    def _found_unless_outdated(self, now: float) -> list[Effect]:
-        """Found a history with the joiners that run the most common release of Everstep.
+    def _start_unless_outdated(self, now: float) -> list[Effect]:
+        """Start a history with the joiners that run the most common release of Everstep.
 
-        Nothing is founded yet in two cases:
+        No history starts yet in two cases:
 
         - A joiner's checkpoint may be outdated. The joiner loaded it, and was then kept out of the
           previous history for running another release. That history trained on, and may have saved
@@ -357,19 +357,20 @@ class Founding:
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
-        founders = self._founders([peer for peer in peers if not _may_hang(peer)])
-        if founders and not outdated:
-            return self._found(founders) + releases.warn_kept_out(self._state, self._joiners)
+        first_members = self._choose_first_members([peer for peer in peers if not _may_hang(peer)])
+        if first_members and not outdated:
+            started = self._form_first_quorum(first_members)
+            return started + releases.warn_kept_out(self._state, self._joiners)
         for member in outdated:
             self._state.stop_joining(member)
         self._deadline = now + self._state.config.join_timeout_s
         return list(self._roster.send(releases.OUTLIVED, outdated))
 
-    def _founders(self, joiners: list[Peer]) -> list[Peer]:
-        """Choose the joiners that found the history. A test overrides this method."""
-        return releases.founders(joiners)
+    def _choose_first_members(self, joiners: list[Peer]) -> list[Peer]:
+        """Choose the joiners that form the first quorum. A test overrides this method."""
+        return releases.choose_first_members(joiners)
 
-    def _found(self, peers: list[Peer]) -> list[Effect]:
+    def _form_first_quorum(self, peers: list[Peer]) -> list[Effect]:
         """Make these joiners the first quorum of a new history, and tell them to enter it."""
         state = self._state
         members = {peer.member: peer.address for peer in peers}
@@ -377,10 +378,10 @@ class Founding:
         # among them.
         hellos = {peer.member: peer.hello for peer in peers}
         start_step = max(hello.start_step for hello in hellos.values())
-        first = state.found_history(members, start_step)
+        first = state.start_history(members, start_step)
         at_start = [m for m in first.member_ids if hellos[m].start_step == start_step]
-        furthest = min(at_start, key=lambda member: hellos[member].needs_founder)
-        self._founder = (furthest.replica_id, start_step)
+        furthest = min(at_start, key=lambda member: hellos[member].needs_initial_donor)
+        self._initial_donor = (furthest.replica_id, start_step)
         # `init_sync` is an option of the scripts. With it, all members copy the training state of
         # `furthest`. Without it, each member keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
