@@ -204,7 +204,8 @@ def test_a_spare_renews_a_standby_that_has_died_or_predates_an_installation(tmp_
                 pool.renew()
                 return set(pool.pids) - {old_pid}
 
-            return wait_until(find, DEADLINE_S).pop()
+            wait_until(find, DEADLINE_S)
+            return find().pop()
 
         pool.warm_spare([environment()], ImportPlan())
         first = standby_after(None)
