@@ -45,7 +45,7 @@ class Check:
     command: tuple[str, ...]
     takes_device: bool = True
     needs_gpu: bool = False
-    package: str = ""  # without it the check is left out
+    package: str = ""  # without it the check is skipped
     # With --slow these arguments follow the command.
     smaller: tuple[str, ...] = ()
     variables: dict[str, str] = dataclasses.field(default_factory=dict)

@@ -1,7 +1,7 @@
 """Runs in-memory checkpoints on many simulated nodes, and measures one node's work for a save.
 
 Each node is a process with the real es.MemoryCheckpointer and the agent's real MemoryServer. They
-connect over loopback. Only the script's collectives are left out. The nodes save, replace one node
+connect over loopback. Only the script's collectives are omitted. The nodes save, replace one node
 and resume from memory, write a checkpoint to a directory, and resume from that with new servers.
 
     python bench/memory_scale.py [--nodes 16 256] [--json]

@@ -168,7 +168,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=64)
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--torch-times", type=int, default=1)
-    parser.add_argument("--without-torch", action="store_true", help="leave the c10d backend out")
+    parser.add_argument("--without-torch", action="store_true", help="skip the c10d backend")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     found = measure(args.nodes, args.times, 0 if args.without_torch else args.torch_times)

@@ -11,7 +11,7 @@ loses two groups to SIGKILL one after the other, saves and ends. Then all groups
 
 Each number of `--nodes` is a job of made-up nodes, which talk to a real lighthouse and to real
 stores but do not train. The rows have those servers' bytes in both directions, and their processor
-time. Either option may be given without numbers, which leaves that part out.
+time. Either option may be given without numbers, which skips that part.
 """
 
 import argparse

@@ -164,7 +164,7 @@ class Record:
             environment["PYTEST_ADDOPTS"] = shlex.join(["-k", keywords])
         command = list(part.command)
         if part.seed is not None:
-            # A new sample could leave out a test that has failed.
+            # A new sample could omit a test that has failed.
             entry = {"result": "begun", "seed": part.seed, **self.parts.get(part.name, {})}
             self.note(part, entry)
             command.append(f"--seed={entry['seed']}")

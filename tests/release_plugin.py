@@ -1,4 +1,4 @@
-"""Records the tests' results for `make release-check`, and leaves out those that have passed."""
+"""Records the tests' results for `make release-check`, and skips those that have passed."""
 
 import os
 from pathlib import Path
@@ -16,9 +16,9 @@ class Memory:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config, items):
-        left_out = [item for item in items if _name_of(item.nodeid) in self._passed]
+        deselected = [item for item in items if _name_of(item.nodeid) in self._passed]
         items[:] = [item for item in items if _name_of(item.nodeid) not in self._passed]
-        config.hook.pytest_deselected(items=left_out)
+        config.hook.pytest_deselected(items=deselected)
 
     def pytest_collectreport(self, report):
         self._note_skip(report)

@@ -74,7 +74,7 @@ def test_the_results_outlive_their_host(group):
     assert together(lambda: again.sum(0.5), lambda: other.sum(-2.0)) == [[-1.5]] * 2
 
 
-def test_a_group_may_leave_a_barrier_out(group):
+def test_a_group_may_skip_a_barrier(group):
     prepared, waiting = group(0), group(1)
     assert (
         together(lambda: prepared.sum(1), lambda: waiting.barrier() or waiting.sum(2)) == [[3]] * 2

@@ -35,6 +35,6 @@ def test_any_name_comes_through_the_shell_and_the_parser(name: str) -> None:
     assert (said.order, said.node, said.job) == ("admit", name, name)
 
 
-def test_options_without_a_value_are_left_out_and_the_script_comes_last() -> None:
+def test_options_without_a_value_are_omitted_and_the_script_comes_last() -> None:
     line = everstep_command("run", "a.py", lighthouse=None, role="", standalone=True, node_rank=0)
     assert line == "everstep run --standalone --node-rank 0 a.py"

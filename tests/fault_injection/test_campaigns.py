@@ -118,7 +118,7 @@ def test_a_bad_sample_costs_one_batch_and_a_bad_gpu_one_restart(meet_nan, source
     found = details(meet_nan(source, code=0, ranks=ranks))
     assert found[checks.SAMPLES_ONCE].endswith(f"and {skipped} reported as skipped")
     assert found[checks.SKIPS_BAD] == "1 skips for 1 bad samples"
-    assert found[checks.LEAVES_OUT_BAD] == "1 excluded for 1 bad GPUs"
+    assert found[checks.EXCLUDES_BAD] == "1 excluded for 1 bad GPUs"
 
 
 def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(meet_nan):
@@ -130,11 +130,11 @@ def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(
 def test_a_script_with_its_own_loader_survives_and_is_told_what_it_lacks(meet_nan):
     found = details(meet_nan("own-loader", code=0))
     assert "es.DistributedSampler" in found[checks.SKIPS_BAD]
-    assert found[checks.LEAVES_OUT_BAD] == "1 excluded for 1 bad GPUs"
+    assert found[checks.EXCLUDES_BAD] == "1 excluded for 1 bad GPUs"
 
 
 def test_the_checker_finds_a_batch_and_a_group_that_are_blamed_without_its_doing(meet_nan):
-    assert claims(meet_nan("own-nans", code=1), False) == {checks.SKIPS_BAD, checks.LEAVES_OUT_BAD}
+    assert claims(meet_nan("own-nans", code=1), False) == {checks.SKIPS_BAD, checks.EXCLUDES_BAD}
 
 
 def test_a_script_that_does_not_start_ends_the_campaign_with_its_error(spawn, tmp_path):

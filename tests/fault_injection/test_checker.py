@@ -17,7 +17,7 @@ from everstep.fault_injection.checker.records import (
     Abort,
     Batch,
     Failure,
-    LeftOut,
+    GroupExcluded,
     Logged,
     Shown,
     Skip,
@@ -193,7 +193,7 @@ def test_a_dead_workers_last_batch_counts_if_the_others_say_so(run, contributors
     assert batches_of(history_of(records.steps).main_line, records)[-1] == batches
 
 
-def test_a_line_that_a_kill_has_cut_short_is_left_out(run):
+def test_a_line_that_a_kill_has_cut_short_is_ignored(run):
     with (run.folder / "events.jsonl").open("ab") as file:
         file.write(b'{"type":"Step","at"')
     assert run.result.curve[-1].step == 5
@@ -257,22 +257,22 @@ def test_skipping_a_batch_without_a_bad_sample_is_a_violation(run):
 
 
 @pytest.mark.parametrize(
-    ("is_bad_gpu", "left_out", "holds"),
+    ("is_bad_gpu", "excluded", "holds"),
     [(True, "a:1", True), (True, "a:2", False), (False, "a:1", False)],
     ids=["the bad one", "its next life", "one that drew a bad sample"],
 )
-def test_leaving_a_healthy_group_out_is_a_violation(run, is_bad_gpu, left_out, holds):
+def test_excluding_a_healthy_group_is_a_violation(run, is_bad_gpu, excluded, holds):
     run.write(Spoilt(run.now, "a:1", is_bad_gpu))
-    run.write(LeftOut(run.now, "a", left_out))
-    assert (checks.LEAVES_OUT_BAD not in run.broken) is holds
+    run.write(GroupExcluded(run.now, "a", excluded))
+    assert (checks.EXCLUDES_BAD not in run.broken) is holds
 
 
 def test_a_bad_gpu_does_not_excuse_a_later_member_of_the_same_name(run):
     run.write(Spoilt(run.now, "a:1", is_bad_gpu=True))
     run.fail("everything", "abc")
     run.train(6, 7)
-    run.write(LeftOut(run.now, "a", "a:1"))
-    assert run.broken == {checks.LEAVES_OUT_BAD: "a healthy group on a was excluded"}
+    run.write(GroupExcluded(run.now, "a", "a:1"))
+    assert run.broken == {checks.EXCLUDES_BAD: "a healthy group on a was excluded"}
 
 
 @pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not reported")])
@@ -285,7 +285,7 @@ def test_a_bad_sample_that_was_not_skipped_is_not_said_to_be(run, sample, said):
 
 def test_a_campaign_that_makes_no_nan_does_not_check_whom_the_job_blames(run):
     run.write(Skip(run.now, 5, ["data 9"], "failed"))
-    run.write(LeftOut(run.now, "a", "a:1"))
+    run.write(GroupExcluded(run.now, "a", "a:1"))
     assert run.broken == {}
 
 
@@ -403,7 +403,7 @@ def test_the_status_must_have_the_step_the_goodput_and_the_restarts(run, wrong):
 
 
 @pytest.mark.parametrize(("restarts", "is_true"), [(1, True), (2, False)])
-def test_a_group_that_is_left_out_for_the_scripts_own_nan_may_restart(run, restarts, is_true):
-    run.write(LeftOut(run.now, "c", "2#1"))
+def test_a_group_that_is_excluded_for_the_scripts_own_nan_may_restart(run, restarts, is_true):
+    run.write(GroupExcluded(run.now, "c", "2#1"))
     run.write(Shown(run.now, run.now, step=5, goodput=None, wall_s=5.0, restarts={"c": restarts}))
     assert (SAYS_TRUE not in run.broken) == is_true

@@ -91,7 +91,7 @@ def test_a_call_that_holds_the_gil_past_the_timeout_evicts_nobody_whom_an_agent_
 
 
 @pytest.mark.timed
-def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
+def test_a_stopped_process_is_evicted_in_time_and_ended_by_its_agent() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job, StandInAgent(job.address) as agent:
         everyone = start_with_tokens(job)
         agent.watch(*everyone)
@@ -117,7 +117,7 @@ def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
 
 
 @pytest.mark.soak
-def test_a_process_that_was_left_out_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> (
+def test_a_process_that_was_evicted_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> (
     None
 ):
     with Job(2, heartbeat_timeout_s=1.0) as job:

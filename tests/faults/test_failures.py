@@ -39,7 +39,7 @@ def is_accounted_for(job: Job) -> bool:
 
 
 @pytest.mark.timed
-def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued() -> None:
+def test_a_stopped_group_is_evicted_in_time_and_comes_back_when_it_is_continued() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job:
         job.start_all()
         everyone = list(job.running.values())

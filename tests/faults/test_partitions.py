@@ -69,34 +69,36 @@ def of_kind(events: list[JobEvent], kind: EventKind) -> list[JobEvent]:
     return [event for event in events if event.kind is kind]
 
 
-def assert_one_side_continued(job: Job, left_out: list[Running], others: list[Running]) -> None:
-    """The others lost nothing, whoever was left out was so once, and nothing flapped; I1 to I5, I8."""
+def assert_one_side_continued(
+    job: Job, evicted_groups: list[Running], others: list[Running]
+) -> None:
+    """The others lost nothing, nobody was evicted more than once, and nothing flapped; I1 to I5, I8."""
     events = job.events()
     assert job.violations() == []
     assert_nothing_lost(others)
-    names = sorted(m.plan.group for m in left_out)
+    names = sorted(m.plan.group for m in evicted_groups)
     failed = of_kind(events, EventKind.MEMBER_FAILED)
     assert sorted(int(e.replica_id) for e in failed) == names
     assert {e.cause for e in failed} <= {Cause.SILENT, Cause.NO_READY}
     evicted = [int(e.replica_id) for e in of_kind(events, EventKind.MEMBER_EVICTED)]
     assert sorted(set(evicted)) == names
-    assert all(sum(line.startswith("evicted") for line in m.logs) == 1 for m in left_out)
+    assert all(sum(line.startswith("evicted") for line in m.logs) == 1 for m in evicted_groups)
     assert len(of_kind(events, EventKind.ROUND_OPENED)) == 1
     # The Grant without them, and one proposal for each that comes back at most.
-    assert len(of_kind(events, EventKind.QUORUM_CHANGED)) <= 1 + len(left_out)
+    assert len(of_kind(events, EventKind.QUORUM_CHANGED)) <= 1 + len(evicted_groups)
 
 
 def run_partition(
     network: Network,
     groups: int,
-    left_out: list[int],
+    evicted_groups: list[int],
     partition: Callable[[], None],
     lasts_s: float = 4.0,
 ) -> None:
-    """Let these groups be left out by `partition`, which then lasts; the others continue; then heal it."""
+    """Let these groups be evicted by `partition`, which then lasts; the others continue; then heal it."""
     with Job(groups, network=network, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S) as job:
         everyone = started(job)
-        out = [everyone[group] for group in left_out]
+        out = [everyone[group] for group in evicted_groups]
         others = [m for m in everyone if m not in out]
         partition()
         cut_at = time.monotonic()
@@ -132,7 +134,7 @@ def test_a_majority_without_the_lighthouse_commits_nothing(network: Network) -> 
 
 @pytest.mark.parametrize("to", ["lighthouse", "all"])
 @pytest.mark.parametrize("way", ["out", "in"])
-def test_a_group_whose_packets_are_lost_one_way_is_left_out_once(
+def test_a_group_whose_packets_are_lost_one_way_is_evicted_once(
     network: Network, way: str, to: str
 ) -> None:
     hosts = network.hosts
@@ -144,7 +146,7 @@ def test_a_group_whose_packets_are_lost_one_way_is_left_out_once(
     run_partition(network, 3, [1], partition)
 
 
-def test_a_group_that_reaches_its_peers_but_not_the_lighthouse_is_left_out_once(
+def test_a_group_that_reaches_its_peers_but_not_the_lighthouse_is_evicted_once(
     network: Network,
 ) -> None:
     run_partition(network, 3, [1], lambda: network.hosts.cut(["1"], ["lighthouse"]))
@@ -199,7 +201,7 @@ def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_wa
         others = [m for m in everyone if m is not out]
         assert everyone[1] in others
         at = max(m.step for m in others)
-        # It is tried again, once, and left out again, for longer.
+        # It is tried again, once, and evicted again, for longer.
         job.until(
             lambda: sum(line.startswith("evicted") for line in out.logs) == 2,
             "it is tried again",

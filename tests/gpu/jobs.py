@@ -32,7 +32,7 @@ class Report:
     at: float
     step: int
     committed: bool
-    is_left_out: bool
+    is_evicted: bool
     participants: int
     probe: float
     digest: str
@@ -154,7 +154,7 @@ class Job:
         excused = self._victims | self._evicted
         # The others do not wait for a newcomer whose first step is slow (rule G3b).
         firsts = {report.pid: report for report in reversed(self.reports)}.values()
-        left_behind = [report for report in firsts if report.is_left_out]
+        left_behind = [report for report in firsts if report.is_evicted]
         aborted = [r for r in self.reports if not r.committed and r not in left_behind]
         lost = [report for report in aborted if report.pid not in excused]
         assert lost == [], self.agent.output()

@@ -177,7 +177,7 @@ def main() -> None:
                     "at": began_at,
                     "step": result.step,
                     "committed": result.committed,
-                    "is_left_out": result.is_left_out,
+                    "is_evicted": result.is_left_out,
                     "participants": result.participants,
                     "probe": local_part(net.probe.grad)[0].item() if result.committed else 0.0,
                     "digest": digest_of(net, optimizer),

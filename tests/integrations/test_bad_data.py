@@ -43,7 +43,7 @@ def test_a_sample_that_cannot_be_read_costs_one_batch(train):
     assert "skipped at step" in log
 
 
-def test_a_group_that_computes_nan_is_left_out_and_costs_no_sample(train):
+def test_a_group_that_computes_nan_is_excluded_and_costs_no_sample(train):
     untrained, log = train("machine", groups=2)
     assert not untrained, log
     assert "group 0 is excluded" in log

@@ -13,7 +13,7 @@ STEPS = SAMPLES * EPOCHS // (2 * BATCH)
 
 def told(folder: Path, what: str) -> list[list[dict[str, Any]]]:
     """The lines of this kind, for each group."""
-    # A group may be writing right now, so what follows the last newline is left out.
+    # A group may be writing right now, so what follows the last newline is ignored.
     lines = [
         [json.loads(line) for line in (folder / f"{g}.jsonl").read_text().split("\n")[:-1]]
         for g in (0, 1)

@@ -18,7 +18,7 @@ __all__ = ["LOOPS", "TOLERANCE"]
 
 @loop
 def training_in_eval_mode(strategy: Strategy) -> None:
-    """To leave out dropout and keep BatchNorm's statistics; the forward pass comes first."""
+    """To disable dropout and keep BatchNorm's statistics; the forward pass comes first."""
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 3))
     model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     model.eval()

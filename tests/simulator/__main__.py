@@ -153,7 +153,7 @@ def _refuse_unused_options(parser: argparse.ArgumentParser, args: argparse.Names
         kind, used = "replica groups", of_members | {"ranks", "steps", "minutes"}
     for name, value in vars(args).items():
         if name not in used and value != parser.get_default(name):
-            parser.error(f"--{name.replace('_', '-')} does not combine with {kind}: leave it out")
+            parser.error(f"--{name.replace('_', '-')} does not combine with {kind}: omit it")
 
 
 def _run_chunks(run_chunk: RunChunk, args: argparse.Namespace) -> int:

@@ -87,7 +87,8 @@ LEAVER_SURVIVES_ALONE = (
     at("VoteCast", "error", by="g0", nth=4),
     at("Proposal", "kill", by="g1", after_s=0.2, seconds=0.5),
 )
-# g2 is left out while it is away; the record of that Grant is still being written when the lighthouse dies.
+# g2 is evicted while it is away; the record of that Grant is still being written when the
+# lighthouse dies.
 GRANT_NOT_ON_DISK = (
     at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),
     at("lighthouse:Persist", "lighthouse", nth=4, after_s=0.3, seconds=0.01),
@@ -107,8 +108,8 @@ FAILS_AS_RANKS_REDUCE = tuple(at("RankUnitReduced", "error", nth=n) for n in (6,
 # Everybody is frozen and answers; nobody is dead; the lighthouse forgets the round.
 ROUND_FORGOTTEN = (at("lighthouse:Ready", "lighthouse", seconds=0.01),)
 
-# g2 is left out while its link is down, and the others continue.
-LEFT_OUT_WHILE_AWAY = (at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),)
+# g2 is evicted while its link is down, and the others continue.
+EVICTED_WHILE_AWAY = (at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),)
 # A proposal misses the member whose link is just then down for a moment.
 PROPOSAL_MISSED = (
     at("VoteEnded", "join", nth=4),
@@ -243,13 +244,13 @@ OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
         3,
         (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=6.0)),
     ),
-    "a donor is left out": (3, (_G0_RETURNS, _in_the_middle("stall", "g1", seconds=6.0))),
+    "a donor is evicted": (3, (_G0_RETURNS, _in_the_middle("stall", "g1", seconds=6.0))),
     "a donor is asked to leave": (3, (_G0_RETURNS, at("Served", "drain", by="g1"))),
-    "a donor is asked to leave, and left out": (
+    "a donor is asked to leave, and evicted": (
         4,
         (_G0_RETURNS, at("Served", "drain", by="g1"), _in_the_middle("link", "g1", seconds=1.0)),
     ),
-    "the joiner is asked to leave, and left out": (
+    "the joiner is asked to leave, and evicted": (
         3,
         (_G0_RETURNS, at("Recover", "drain", by="g0"), _in_the_middle("link", seconds=1.0)),
     ),

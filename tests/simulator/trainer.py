@@ -353,7 +353,7 @@ class Trainer(Party):
         self._in_buffers.clear()
 
     def _take_turn(self, *, is_evicted: bool) -> None:
-        """The next step's optimizer. Who was left out skips what is left of its iteration."""
+        """The next step's optimizer. Who was evicted skips what is left of its iteration."""
         self._turn = 0 if is_evicted else (self._turn + 1) % self._world.script.optimizers
         if self._world.script.has_epochs:
             self._loop.take_turn(

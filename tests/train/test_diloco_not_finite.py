@@ -1,4 +1,4 @@
-"""A group whose weights are not finite is left out of the average, and takes the others' weights."""
+"""A group whose weights are not finite is excluded from the average, and takes the others' weights."""
 
 import pytest
 import torch
@@ -93,7 +93,7 @@ def spoils_one_shard(manager, group):
 
 
 @pytest.mark.soak
-def test_a_group_is_left_out_as_a_whole_if_one_ranks_shard_is_not_finite():
+def test_a_group_is_excluded_as_a_whole_if_one_ranks_shard_is_not_finite():
     results = run_groups(2, spoils_one_shard, on=Processes(ranks=2, has_process_group=True))
     for weights, parameter in results:
         assert weights == [1, 0]

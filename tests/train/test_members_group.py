@@ -12,7 +12,7 @@ import everstep as es
 from tests.kit.groups import DEADLINE_S, Crash, run_groups
 
 
-def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> (
+def test_who_fails_is_excluded_from_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> (
     None
 ):
     has_crashed = threading.Event()

@@ -72,7 +72,7 @@ def find_sockets(
 def find_without_duplicates(
     matches: Callable[[Ends], bool], among: Iterable[OpenSocket]
 ) -> list[OpenSocket]:
-    """Do as `find_sockets`, but leave out short-lived duplicates.
+    """Do as `find_sockets`, but ignore short-lived duplicates.
 
     Suppose another thread inspects a socket through a `dup()` at this instant. Then we find two
     descriptors with one inode. If the caller kept both, it would see one of them close a moment

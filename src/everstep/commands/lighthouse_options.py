@@ -134,7 +134,7 @@ def lighthouse_settings(args: Namespace, environ: Mapping[str, str]) -> "Lightho
     from everstep.settings.config import LighthouseSettings, job_token
 
     # Most options are named like a field of LighthouseSettings. An option that was not given is
-    # None, and is left out so that the field's default applies.
+    # None, and is omitted so that the field's default applies.
     given = {name: value for name, value in vars(args).items() if value is not None}
     if ticks := [f"--{name}" for name in _TORCHFT_TICKS if name in given]:
         logging.getLogger("everstep").warning(

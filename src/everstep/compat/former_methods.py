@@ -1,7 +1,7 @@
 """Former methods of the Manager, which now live in its Engine. Each one forwards the call.
 
-Releases 0.1.0 and 0.2.0 had them as public methods, so they keep working. `help(es.Manager)` leaves
-them out, and Everstep itself does not call them.
+Releases 0.1.0 and 0.2.0 had them as public methods, so they keep working. `help(es.Manager)` omits
+them, and Everstep itself does not call them.
 """
 
 from collections.abc import Callable, Iterable

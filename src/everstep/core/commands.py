@@ -16,7 +16,7 @@ def shell_command(*words: object) -> str:
 def everstep_command(name: str, /, *arguments: object, **options: object) -> str:
     """Return the line for `everstep NAME` with these arguments and options.
 
-    An option whose value is None, False or "" is left out. True makes a flag without a value.
+    An option whose value is None, False or "" is omitted. True makes a flag without a value.
 
     >>> everstep_command("drain", 0, job="night run", token_file=None)
     "everstep drain 0 --job 'night run'"

@@ -18,7 +18,7 @@ import msgspec
 
 from everstep.core.types import NAMES_MAX, Cause, FailureRound, Log, MemberId, Quorum
 
-# `JobEvent.line` leaves these fields out.
+# `JobEvent.line` omits these fields.
 _NOT_LOGGED = (
     "kind",
     "job_id",

@@ -110,7 +110,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     If those 3 groups charge the second to an account other than TRAINING, the 0.75 s go into
     `disturbed_s` instead.
 
-    These three totals may add up to less than the wall time. They leave out the time in which the
+    These three totals may add up to less than the wall time. They exclude the time in which the
     whole job was down, and the time of steps that a restart has lost. The method `lost` reports
     that remainder as "restarts of the whole job".
     """

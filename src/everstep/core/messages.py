@@ -155,7 +155,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # The process cannot know that its own state is the right one to begin with, since another
     # group may have loaded what it has not. No history begins without a group that knows.
     needs_initial_donor: bool = msgspec.field(default=False, name="needs_founder")
-    # How long the others pause in all if this group is left out and joins again (rule G3b).
+    # How long the others pause in all if this group is evicted and joins again (rule G3b).
     reentry_s: Seconds = 0.0
     # "gloo" or "nccl". Releases up to 0.6 send none.
     backend: str = ""
@@ -229,7 +229,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     is_unreachable: bool = False
     # True marks a second use of this message, in which no collective has failed. The sender is a
     # joiner that was let into the quorum, but has not fetched the state. The joiner asks for a
-    # round that leaves it out (member/learners.py).
+    # round that evicts it (member/learners.py).
     drops_out: bool = msgspec.field(default=False, name="steps_aside")
     # The quorum's process group could not be built.
     is_of_build: bool = False

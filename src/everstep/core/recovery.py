@@ -223,7 +223,7 @@ class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     total_bytes: int = 0
     bytes_per_s: int = 0
     seconds: Seconds = 0.0
-    # These members serve the state, as `replica_id#incarnation`. Lost donors are left out.
+    # These members serve the state, as `replica_id#incarnation`. Lost donors are omitted.
     donors: tuple[str, ...] = ()
     # The number of connections that failed and were reopened.
     retries: int = 0

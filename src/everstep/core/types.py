@@ -339,7 +339,7 @@ class RefusalCode(str, enum.Enum):
     After EVICTED, BUSY and STRANGER the process continues.
     """
 
-    # A Grant left the member out. The process continues under a new incarnation, without state.
+    # A Grant evicted the member. The process continues under a new incarnation, without state.
     EVICTED = "evicted"
     # Another live process has this replica_id.
     REPLICA_ID_TAKEN = "replica-id-taken"

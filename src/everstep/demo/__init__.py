@@ -228,7 +228,7 @@ def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     training = Training(manager)
     losses: list[float] = []
     for result, loss in training.steps():
-        # After its restart, the killed group first catches up, and may be left out again if it is
+        # After its restart, the killed group first catches up, and may be evicted again if it is
         # slow. The others commit those steps without it, so the killed group counts them neither as
         # committed nor as lost.
         has_contributed = bool(losses)

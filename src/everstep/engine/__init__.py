@@ -8,7 +8,7 @@ Manager, and decides its steps. script_loop.py begins them. Each folder says its
   where state is sent to joiners, or fetched.
 - A step is *open* once the script has reduced gradients or a tensor of its own in it. An open step
   ends only with a vote.
-- A group is *left out* if it has lost its place in the quorum. It has *returned* once it has joined
+- A group has *returned* once it has joined
   again after a failure.
 - A *machine* is a state machine of core/: the member's (core/member/), or the loop's (core/loop/).
 """

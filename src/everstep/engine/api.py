@@ -30,7 +30,7 @@ from everstep.engine.member.script_status import ScriptStatus
 from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.range_loop import Unit as Unit
 from everstep.engine.ranks.copies import Copies
-from everstep.engine.reductions.sample_sources import LeftOut, Samples
+from everstep.engine.reductions.sample_sources import Samples, SkippedData
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.script_exit import leave_at_exit, was_asked_to_end
 from everstep.engine.state.late_entries import LateEntries
@@ -117,7 +117,7 @@ class CheckpointTools:
     # This is `Comparison.prove_checkpoint`, among the groups and among the copies.
     prove: Callable[[int, Callable[[Sequence[int]], None]], frozenset[int]]
     # This has all samplers move on past the data of some steps, after a rollback to a step.
-    leave_out: Callable[[int, int], dict[str, LeftOut]]
+    skip_steps: Callable[[int, int], dict[str, SkippedData]]
 
 
 class EngineApi:
@@ -442,7 +442,7 @@ class EngineApi:
             engine.rank_layout.has_copies,
             self._participant.whereabouts,
             self._prove_checkpoint,
-            lambda steps, at_step: engine.samples.leave_out(steps, at_step=at_step),
+            lambda steps, at_step: engine.samples.skip_steps(steps, at_step=at_step),
         )
 
     def _prove_checkpoint(

@@ -511,7 +511,7 @@ class Engine:
         A non-empty `objection` makes this group vote no, and says why the script skips the update.
         An aborted step's samples are normally drawn again. But after an `objection` they count
         toward the next step instead, and are recorded as used if that step commits.
-        Exception: if this group is left out, the step is handled like any other aborted step.
+        Exception: if this group is evicted, the step is handled like any other aborted step.
 
         `turn` says whose step it is (core/loop/turns.py). `needs_gradients` is False where no
         member can have made a backward pass.
@@ -575,7 +575,7 @@ class Engine:
             step=self.participant.known_step(),
             participants=0,
             why=_TAKES_NO_PART,
-            is_left_out=self._machine.phase is Phase.LEFT_OUT,
+            is_left_out=self._machine.phase is Phase.EVICTED,
         )
 
     def _end_step(self, step: DecidedStep) -> None:

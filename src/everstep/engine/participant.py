@@ -113,7 +113,7 @@ class Participant:
             self.times.step_committed(groups / max(groups, self.announced_groups), groups)
             self.main_rank.step_committed(self.session.runtime, tuple(decision.contributions))
         elif decision.is_left_out:
-            self.main_rank.left_out()
+            self.main_rank.note_evicted()
 
     # ---- this process's progress
 
@@ -128,8 +128,8 @@ class Participant:
         return self._latest is not None and self._latest.stepper.has_ever_begun
 
     @property
-    def finds_itself_left_out(self) -> bool:
-        return self.has_ever_begun and self.session.finds_itself_left_out
+    def finds_itself_evicted(self) -> bool:
+        return self.has_ever_begun and self.session.finds_itself_evicted
 
     @property
     def is_catching_up(self) -> bool:

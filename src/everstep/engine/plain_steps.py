@@ -67,7 +67,7 @@ class PlainSteps:
         if self._registry.wrapped_optimizers or self._rank_layout.has_wrapped_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
-        # optimizer's state. That is no training, so such parameter groups are left out.
+        # optimizer's state. That is no training, so such parameter groups are ignored.
         groups = [group for group in optimizer.param_groups if not has_zero_rate(group)]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
         modules = self._registry.modules.values()

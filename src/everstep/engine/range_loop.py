@@ -372,11 +372,11 @@ class RangeLoop(Listener):
         if self.unit is Unit.EPOCH:
             self.progress.epoch_begins(self._participant.known_step(), has_one_ended=True)
 
-    def check_keeps_place(self, *, is_left_out: bool = False) -> None:
+    def check_keeps_place(self, *, is_evicted: bool = False) -> None:
         """Raise GroupFailed if this group has lost the job's state since it has entered."""
         if self._loads_at_entry is None:
             return
-        has_lost_state = is_left_out or self._participant.session.stepper.has_no_lineage
+        has_lost_state = is_evicted or self._participant.session.stepper.has_no_lineage
         if has_lost_state or self._live_state.loads != self._loads_at_entry:
             raise GroupFailed(_HAS_LOST_PLACE)
 
@@ -400,7 +400,7 @@ class RangeLoop(Listener):
     def step_decided(self, step: DecidedStep) -> None:
         result = step.result
         if result.is_left_out:
-            self.check_keeps_place(is_left_out=True)
+            self.check_keeps_place(is_evicted=True)
         if self._shows_replay:
             self._show_progress()
         if not result.committed:

@@ -284,7 +284,7 @@ class ScriptLoop:
     def on_step_decided(self, turn: str, result: StepResult) -> None:
         machine = self.machine
         if result.is_left_out:
-            machine.left_out()
+            machine.note_evicted()
         machine.on_step_decided(
             turn, is_committed=result.committed, is_entry_vote_due=result.is_entry_vote_due
         )
@@ -313,8 +313,8 @@ class ScriptLoop:
             self._tell(Listener.may_save)
         is_new_step = not session.stepper.is_in_step
         if machine.takes_part and is_new_step:
-            if session.finds_itself_left_out:
-                machine.left_out_between_steps()
+            if session.finds_itself_evicted:
+                machine.note_evicted_between_steps()
             self._tell(Listener.before_step_begins)
             if machine.takes_part:
                 self._begin_attempt()

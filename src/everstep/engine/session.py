@@ -31,13 +31,13 @@ class Session:
         return self.runtime.has_lighthouse and type(self.runtime.transport) is HttpTransport
 
     @property
-    def finds_itself_left_out(self) -> bool:
+    def finds_itself_evicted(self) -> bool:
         """Whether this group has lost its place, even if no vote has said so yet.
 
         In a group of several ranks this is always False. The ranks would notice the eviction at
         different times, so they all learn of it from `decide` instead.
         """
-        return self.runtime.group_size == 1 and self.stepper.is_left_out
+        return self.runtime.group_size == 1 and self.stepper.is_evicted
 
 
 def connect(

@@ -74,7 +74,7 @@ class Job:
         self.steps_seen = 0
         self._folder = folder
         # For each node and local rank, the last step to which that worker has contributed. A worker
-        # that is still catching up records steps too, but those are left out here.
+        # that is still catching up records steps too, but those are excluded here.
         self._last_step_of: dict[tuple[str, int], Step] = {}
         self._recent_steps: collections.deque[_JobStep] = collections.deque(maxlen=RECENT_STEPS)
         # How many bytes of each log, and of each worker's file of steps, have been read.

@@ -63,7 +63,7 @@ class Plan:
     replay: Path | None = None
     # How long the job may take to recover.
     patience_s: float = 400.0
-    # Without replica groups: the result files to compare, and the names to leave out.
+    # Without replica groups: the result files to compare, and the names to exclude.
     compare: tuple[str, ...] = ()
     ignore: tuple[str, ...] = ()
 

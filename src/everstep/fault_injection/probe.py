@@ -11,7 +11,7 @@ text is one of these:
     hang           never return from the next `backward()`
     raise          raise an exception in the next `backward()`
     lag SECONDS    sleep in each `backward()`, for as long as the file exists
-    nan            compute NaN in each `backward()`, until the worker's group is left out
+    nan            compute NaN in each `backward()`, until the worker's group is excluded
     spoil          make a sample of the next `backward()` give NaN, on whichever worker draws it
     keep           save the weights after each step, if the campaign has `--replay`
 """
@@ -79,7 +79,7 @@ class Vote(NamedTuple):
     # How many groups contribute to the step.
     groups: int = 1
     is_committed: bool = True
-    # False while the worker contributes nothing: it is catching up, or was left out of the quorum.
+    # False while the worker contributes nothing: it is catching up, or was evicted from the quorum.
     counts: bool = True
 
 
@@ -186,7 +186,7 @@ class Probe:
 
     def watch_blame(self, diagnosis: Any) -> None:
         # A bad GPU stays with one life of a group, even if the process moves on to another.
-        self._suspects.watch_inquiries(diagnosis, on_left_out=self._drop_order)
+        self._suspects.watch_inquiries(diagnosis, on_excluded=self._drop_order)
 
     def note_batch(self, indices: list[int], dataset_size: int) -> None:
         self._samples += indices

@@ -36,7 +36,7 @@ class Results:
         """
         for name, retraining in self.retrainings.items():
             self.runs[name] = check_run(self.folder_of(name), retraining)
-        # A run that has not made a step yet has an empty curve, and is left out.
+        # A run that has not made a step yet has an empty curve, and is omitted.
         names = [name for name, run in self.runs.items() if run.curve]
         # The tables and the picture show Everstep first, whichever launcher ran first.
         names.sort(key=lambda name: (name != self._plan.everstep.name, name))

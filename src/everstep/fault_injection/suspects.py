@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.errors import SuspectMachine
-from everstep.fault_injection.checker.records import LeftOut, Skip, Spoilt, WorkerRecord
+from everstep.fault_injection.checker.records import GroupExcluded, Skip, Spoilt, WorkerRecord
 
 # While a sample is bad, this file among the orders has its name. All workers read it.
 BAD_SAMPLE_FILE = "bad-sample"
@@ -37,7 +37,7 @@ class Suspects:
         self.has_set_aside = False
         self.has_spoilt = False
 
-    def watch_inquiries(self, diagnosis: Any, on_left_out: Callable[[], None]) -> None:
+    def watch_inquiries(self, diagnosis: Any, on_excluded: Callable[[], None]) -> None:
         """Hook into the module engine/suspects/diagnosis.py."""
         add_source = diagnosis.Diagnosis.add_source
         hold = diagnosis.Diagnosis.hold
@@ -54,8 +54,8 @@ class Suspects:
             try:
                 hold(instance, runtime, stepper)
             except SuspectMachine:
-                self._write(LeftOut(time.monotonic(), self._node, self._member))
-                on_left_out()
+                self._write(GroupExcluded(time.monotonic(), self._node, self._member))
+                on_excluded()
                 raise
 
         @functools.wraps(carry_out)

@@ -27,7 +27,7 @@ def collect_garbage() -> None:
     """Collect all garbage, and make later collections quick if that is safe.
 
     A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
-    objects that survive are frozen (`gc.freeze`), and later collections leave them out.
+    objects that survive are frozen (`gc.freeze`), and later collections skip them.
 
     Suppose that a surviving object refers to a tensor, and becomes garbage in the next call of the
     restartable function. If it were frozen, no collection would free the tensor's memory. So we

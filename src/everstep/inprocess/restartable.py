@@ -85,7 +85,7 @@ class Attempt:
 
     - `number` counts the attempts from 0.
     - `rank` and `world_size` are the values of RANK and WORLD_SIZE. A *spare*, a process that
-      `rank_assignment` has left out, has rank -1 and does not call the function.
+      `rank_assignment` has excluded, has rank -1 and does not call the function.
     - `first_rank` is the rank that this process was started with.
     - `why` is the reason that the previous attempt ended.
     - `error` is what this rank's function has raised. It is set for `finalize` and `health_check`.

@@ -26,7 +26,7 @@ class SavedValues:
         self._tensors: list[tuple[weakref.ref[Any], tuple[int, ...]]] = []
         self._addresses: set[int] = set()
         self._copied_shapes: set[tuple[int, ...]] = set()
-        # These two leave out the optimizers and scalers that are registered as such.
+        # These two exclude the optimizers and scalers that are registered as such.
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
         # These are the keys in the states of objects that may have saved another's numbers.

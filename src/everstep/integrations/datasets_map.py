@@ -1,4 +1,4 @@
-"""A `map()` for streams of `datasets` that can leave out a sample for which its function raises.
+"""A `map()` for streams of `datasets` that can skip a sample for which its function raises.
 
 Only datasets_stream.py imports this file, and only for a script that has imported `datasets`.
 """
@@ -14,7 +14,7 @@ import msgspec
 
 _LibraryMap: Any = importlib.import_module("datasets.iterable_dataset").MappedExamplesIterable
 
-# A sample with this key is left out.
+# A sample with this key is skipped.
 _LOST = "===EVERSTEP LOST==="
 _SHOWN_CHARS_MAX = 100
 
@@ -30,7 +30,7 @@ def guarded_map(node: Any, fail: Fail) -> Any:
         return node
     function = _Function(node.function, node.remove_columns or (), fail)
     node.function = function.of_batch if node.batched else function.of_sample
-    return _leaving_out(node)
+    return _as_skipping_map(node)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,19 +79,19 @@ def _piece_of(sample: Any) -> str:
     return f"the sample {shown} (checksum {zlib.crc32(content):08x}) in map()"
 
 
-class _LeavingOut(_LibraryMap):  # type: ignore[misc]
+class _SkippingMap(_LibraryMap):  # type: ignore[misc]
     def __iter__(self) -> Iterator[Any]:
         return (pair for pair in super().__iter__() if _LOST not in pair[1])
 
     # The library makes new nodes for each epoch and each worker.
 
     def shuffle_data_sources(self, *args: Any, **kwargs: Any) -> Any:
-        return _leaving_out(super().shuffle_data_sources(*args, **kwargs))
+        return _as_skipping_map(super().shuffle_data_sources(*args, **kwargs))
 
     def shard_data_sources(self, *args: Any, **kwargs: Any) -> Any:
-        return _leaving_out(super().shard_data_sources(*args, **kwargs))
+        return _as_skipping_map(super().shard_data_sources(*args, **kwargs))
 
 
-def _leaving_out(node: Any) -> Any:
-    node.__class__ = _LeavingOut
+def _as_skipping_map(node: Any) -> Any:
+    node.__class__ = _SkippingMap
     return node

@@ -1,7 +1,7 @@
 """Copies a stream of Hugging Face's `datasets`, so that it resumes exactly and gets past bad files.
 
 A stream is a tree of *nodes*. Its leaves read one file after another, and the nodes above them map,
-mix and shuffle. The library has no public way to leave out a file in the middle of a pass, or to
+mix and shuffle. The library has no public way to skip a file in the middle of a pass, or to
 resume a shuffle. So this file, datasets_map.py and datasets_shuffle.py use its private attributes.
 They change only the copy, which yields what the script's stream yields. A stream that is built in
 another way than they expect stays as it is.

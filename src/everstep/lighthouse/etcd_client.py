@@ -55,7 +55,7 @@ class Etcd:
         self.where, _, path = place.partition("/")
         options = dict(parse_qsl(query, keep_blank_values=True))
         if "@" in self.where or {"user", "username", "password"} & set(options):
-            # The error message leaves the URL out, since it may hold a password.
+            # The error message omits the URL, since it may hold a password.
             raise ConfigError(
                 f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_LOGIN_ADVICE}"
             )

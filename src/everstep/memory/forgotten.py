@@ -124,7 +124,7 @@ def _ids_within(roots: Iterable[object]) -> set[int]:
 
 
 def _own_part(state: Any) -> object:
-    """Leave out an optimizer's parameters. Their module must still be passed, for its buffers."""
+    """Omit an optimizer's parameters. Their module must still be passed, for its buffers."""
     return state.content["state_dict"] if isinstance(state.tag, tags.OptimizerTag) else state
 
 

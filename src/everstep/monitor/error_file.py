@@ -54,7 +54,7 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
 def shown_frames(error: BaseException, trace: TracebackType | None) -> TracebackType | None:
     """Return the part of the traceback that helps the user.
 
-    A ConfigError says what to change in the script, so Everstep's own frames are left out.
+    A ConfigError says what to change in the script, so Everstep's own frames are omitted.
     """
     from everstep.errors import ConfigError
 

@@ -176,7 +176,7 @@ def dump(source: StackSource, deadline: float) -> str:
 
 
 def dump_all(sources: Sequence[StackSource], deadline: float) -> list[str]:
-    """Ask several ranks at once for their stacks, and return them. Children are left out."""
+    """Ask several ranks at once for their stacks, and return them. Children are skipped."""
     requests = [_request_dump(source.pid, source.fd) for source in sources]
     return [_await_dump(request, deadline) for request in requests]
 

@@ -1,7 +1,7 @@
 """The rule for when a loader continues from its `state_dict()`, and when it is read again.
 
-A state may be incomplete: a shuffled stream of the `datasets` library leaves its buffer out, and
-torchdata leaves out the workers' random number generators. So a state is stored with a checksum of
+A state may be incomplete: a shuffled stream of the `datasets` library omits its buffer, and
+torchdata omits the workers' random number generators. So a state is stored with a checksum of
 the batch that came next. seeker.py and memory/loaders/ both follow this rule.
 """
 

@@ -103,7 +103,7 @@ def warn_of_missing_ports(text: str, default_port: int, where: str) -> None:
     """Warn of a list like `a,b,c:29400`, in which `a` and `b` get `default_port`.
 
     --rdzv-endpoint gives all three the last port. Other lists cannot follow it, because they may
-    name servers on different ports, and leave out the usual one.
+    name servers on different ports, and omit the usual one.
     """
     parsed = []
     for entry in unquoted(text).split(","):

@@ -39,7 +39,7 @@ from everstep.train.checkpoints.ownership import Ownership, format_time
 from everstep.train.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.reading import Checkpoint
-from everstep.train.checkpoints.rollback import leave_out_data
+from everstep.train.checkpoints.rollback import skip_data
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.schedule import Schedule
 from everstep.train.checkpoints.slices import Exchange
@@ -147,7 +147,7 @@ class Checkpointer(Checkpoints):
         self._failure: str | None = None
         self._elections: Elections | None = None
         self._emergency_saves_begun = 0
-        # The data of this many steps are left out once the checkpoint that was read is loaded.
+        # The data of this many steps are skipped once the checkpoint that was read is loaded.
         self._skip_steps = 0
         self._resumed_subfolder = ""
         self.rescuer = self
@@ -260,9 +260,9 @@ class Checkpointer(Checkpoints):
         step = self._last_save_begun_step
         assert step is not None
         if self._skip_steps:
-            leave_out_data(
+            skip_data(
                 self._storage,
-                self._engine.checkpoint_tools().leave_out,
+                self._engine.checkpoint_tools().skip_steps,
                 self._resumed_subfolder,
                 step,
                 self._skip_steps,

@@ -62,7 +62,8 @@ class DiLoCo:
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
 
-    A group whose weights are not finite is left out of the average, and takes the others' weights.
+    A group whose weights are not finite is excluded from the average, and takes the others'
+    weights.
 
     Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
     buffers. A joining group fetches all state from one group, including the schedulers of both

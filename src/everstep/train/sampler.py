@@ -27,7 +27,7 @@ from everstep.core.loop.kinds import DRAWS, SAMPLER_EPOCHS, Start
 from everstep.engine.api import Trait
 from everstep.engine.loop.breaks import is_left_on_purpose
 from everstep.engine.reductions.header import Contribution, Contributions
-from everstep.engine.reductions.sample_sources import LeftOut
+from everstep.engine.reductions.sample_sources import SkippedData
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError, EverstepError
 from everstep.monitor.script_line import script_line
@@ -36,12 +36,12 @@ from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
 from everstep.train.data.batch_seeds import BatchSeeds
 from everstep.train.data.exactness import Exactness, load_without_option, record_in, state_of
-from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
 from everstep.train.data.reading_again import fails_alone
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sample_tracker import SampleTracker
 from everstep.train.data.sampler_progress import SamplerProgress
+from everstep.train.data.skip_steps import RECENT_STEPS, skip_samples
 from everstep.train.data.skipped import SkippedSamples
 from everstep.train.manager import Manager, engine_of
 from everstep.train.positions import check_position
@@ -707,14 +707,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, was_apart=was_apart)
 
-    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:
+    # This skips the data of `steps` steps for a rollback. Its name is public.
+    def leave_out(self, steps: int, *, at_step: int) -> SkippedData:
         # Release 0.3.0 has saved no sizes, so the job's average stands in.
         sizes = self._recent_sizes or [round(self._progress.stream.cursor / max(1, at_step))]
-        left_out = leave_out_samples(self._progress, self._order, steps, sizes)
+        skipped = skip_samples(self._progress, self._order, steps, sizes)
         self._blocks.progress_replaced()
         if self._exactness is not None:
             self._exactness.lose(f"a rollback to step {at_step} has skipped data")
-        return left_out
+        return skipped
 
     def _warn_if_groups_are_absent(self, contributions: Contributions) -> None:
         """Warn once that the epochs take more steps, if not all groups have made this step."""

@@ -25,18 +25,18 @@ from everstep.core.batches.read_trial import OUTAGE_MAX_S
 from everstep.core.loop.kinds import DRAWS, Start
 from everstep.engine.api import Trait
 from everstep.engine.reductions.header import IS_WAITING, Contribution, Contributions
-from everstep.engine.reductions.sample_sources import LeftOut
+from everstep.engine.reductions.sample_sources import SkippedData
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
-from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_batches
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import LoaderState, OpenShard
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.shard_readers import ShardReaders, Shelf
 from everstep.train.data.shard_tracker import Reading, ShardTracker
+from everstep.train.data.skip_steps import RECENT_STEPS, skip_batches
 from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
 from everstep.train.positions import check_position
@@ -292,7 +292,7 @@ class ShardedLoader(Generic[Shard]):
         self._drop_readers_after_resume()
         members, me = self._engine.members()
         readers = self._queue.slots(members)
-        # Usually this group is in that list. Exception: it has just been left out of the job. It
+        # Usually this group is in that list. Exception: it has just been evicted from the job. It
         # then keeps its old slot, and its batches will not count.
         if me in readers:
             self._slot = readers.index(me)
@@ -579,12 +579,13 @@ class ShardedLoader(Generic[Shard]):
         if prefetched:
             self._count_for_next_step(prefetched)
 
-    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:  # noqa: ARG002
+    # This skips the data of `steps` steps for a rollback. Its name is public.
+    def leave_out(self, steps: int, *, at_step: int) -> SkippedData:  # noqa: ARG002
         ranks = self._reading_ranks()
         # Release 0.3.0 has saved no sizes, so those of a plain loop stand in.
         usual_size = (self._batches_per_step or 0) // ranks or len(self._queue.readers)
         sizes = self._recent_sizes or [usual_size]
-        return leave_out_batches(self._queue, self._shard_readers.shelf.loader, steps, sizes, ranks)
+        return skip_batches(self._queue, self._shard_readers.shelf.loader, steps, sizes, ranks)
 
     def _count_for_next_step(self, prefetched: int) -> None:
         """Make the batches that the script has drawn ahead count for the next step, if possible.

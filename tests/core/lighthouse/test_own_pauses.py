@@ -10,7 +10,7 @@ from everstep.core.messages import Heartbeat, Persist
 from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
-from tests.core.lighthouse.split_brain.staged_job import Job, left_out_and_the_record_is_lost
+from tests.core.lighthouse.split_brain.staged_job import Job, evicted_and_the_record_is_lost
 from tests.core.stage import Stage
 
 PAUSE_S = 100.0
@@ -149,7 +149,7 @@ def test_the_last_member_still_waits_for_a_successor_after_a_pause():
 
 
 def test_after_a_lost_record_a_pause_does_not_end_the_wait_for_newer_state():
-    job = left_out_and_the_record_is_lost()
+    job = evicted_and_the_record_is_lost()
     pause(job)
     job.ask("b", "a'")
     assert job.record.current is None

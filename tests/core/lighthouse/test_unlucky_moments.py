@@ -95,7 +95,7 @@ def test_a_pause_of_the_whole_machine_makes_nobody_stuck() -> None:
     assert beat.activity_s < 2.0
 
 
-def test_a_member_whose_report_cannot_be_is_left_out_and_the_others_continue() -> None:
+def test_a_member_whose_report_cannot_be_is_evicted_and_the_others_continue() -> None:
     stage, _ = played(
         "groups 3\nlighthouse start\nstart a b c\nbuild a b c\nrecover b c\nstep a b c"
     )

@@ -260,12 +260,12 @@ def test_who_has_finished_says_its_last_step_with_its_goodbye() -> None:
     assert goodbye == Goodbye(LEFT_WITHOUT_ERROR, had_state=True)
 
 
-@pytest.mark.parametrize("how", ["left out", "out of time"])
+@pytest.mark.parametrize("how", ["evicted", "out of time"])
 def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
     """The meeting of those who serve live state has no deadline, and the others may be out of reach."""
     replica = settled()
     replica.tell(AskToLeave(grace_s=5.0))
-    if how == "left out":
+    if how == "evicted":
         effects = replica.tell(Refused(RefusalCode.EVICTED, "it was away", A, incarnation=7))
     else:
         effects = replica.tick(9.0)

@@ -192,7 +192,7 @@ def test_l4_a_process_group_that_it_aborted_is_not_entered_again() -> None:
 
 def test_l5_the_evicted_continues_as_another_incarnation_without_the_state() -> None:
     replica = voting()
-    refusal = Refused(RefusalCode.EVICTED, "left out", A, incarnation=9)
+    refusal = Refused(RefusalCode.EVICTED, "evicted", A, incarnation=9)
     (hello,) = sent(replica.tell(refusal))
     assert isinstance(hello, Hello)
     assert hello.report.member == MemberId("a", 9)
@@ -203,7 +203,7 @@ def test_l5_the_evicted_continues_as_another_incarnation_without_the_state() -> 
 
 def test_l5_a_welcome_from_before_the_eviction_does_not_bring_the_old_name_back() -> None:
     replica = settled()
-    replica.tell(Refused(RefusalCode.EVICTED, "left out", A, incarnation=9))
+    replica.tell(Refused(RefusalCode.EVICTED, "evicted", A, incarnation=9))
     assert not told(replica, welcome(A))
     assert replica.member == MemberId("a", 9)
 

@@ -195,7 +195,7 @@ def test_spares_take_the_places_of_a_group_that_died_and_not_of_one_that_left(jo
     assert job.trains() == {"0": ["a", "b"], "1": ["e", "f"]}
 
 
-def test_spares_take_the_places_of_nodes_that_are_left_out_the_first_at_once(job: Job) -> None:
+def test_spares_take_the_places_of_nodes_that_are_excluded_the_first_at_once(job: Job) -> None:
     for spare in "efg":
         job.start(spare, "0")
     job.exclude("d")

@@ -86,7 +86,7 @@ def until_joined(job: Job, members: list[Running]) -> None:
     )
 
 
-def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: int = 1) -> None:
+def end_well(job: Job, members: list[Running], evictions: int = 0, *, histories: int = 1) -> None:
     """The same bits everywhere, of one group's making, and no invariant broken."""
     job.stop(members)
     assert_same_bits(members)
@@ -101,7 +101,7 @@ def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: 
     assert len(set(loaded)) == 1
     assert loaded[0] is not None
     evicted = [event for event in job.events() if event.kind is EventKind.MEMBER_EVICTED]
-    assert len(evicted) >= left_out
+    assert len(evicted) >= evictions
 
 
 def test_a_transfer_longer_than_every_timeout_costs_nobody_his_place(network: Network) -> None:
@@ -169,7 +169,7 @@ def test_with_all_donors_but_one_killed_in_the_middle_the_last_one_gives_the_sta
         end_well(job, [survivor, joiner])
 
 
-def test_a_donor_stopped_in_the_middle_is_left_out_and_comes_back(network: Network) -> None:
+def test_a_donor_stopped_in_the_middle_is_evicted_and_comes_back(network: Network) -> None:
     with Job(3, network=network, heartbeat_timeout_s=1.0) as job:
         stopped, *others = donors(job)
         joiner = start_slow(job, network, 3)
@@ -179,7 +179,7 @@ def test_a_donor_stopped_in_the_middle_is_left_out_and_comes_back(network: Netwo
         os.kill(stopped.process.pid, signal.SIGCONT)
         until_joined(job, [stopped, *others, joiner])
         assert_nothing_lost(others)
-        end_well(job, [stopped, *others, joiner], left_out=1)
+        end_well(job, [stopped, *others, joiner], evictions=1)
 
 
 def test_a_joiner_killed_in_the_middle_costs_nobody_a_step_and_comes_back(network: Network) -> None:
@@ -220,7 +220,7 @@ def test_a_group_that_comes_during_a_failure_gets_in_after_it(network: Network) 
         os.kill(silent.process.pid, signal.SIGCONT)
         until_joined(job, [silent, *others, early, late])
         assert_nothing_lost(others)
-        end_well(job, [silent, *others, early, late], left_out=1)
+        end_well(job, [silent, *others, early, late], evictions=1)
 
 
 def until_ranks_are_in_the_middle(job: Job, network: Network, group: int) -> list[Running]:

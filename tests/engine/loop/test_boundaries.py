@@ -87,7 +87,7 @@ def test_a_stop_waits_for_the_top_so_that_the_resume_computes_no_step_twice(tmp_
     assert steps[0] == list(range(len(steps[0])))
 
 
-def test_a_resumed_script_that_leaves_out_its_warm_up_enters_the_main_loop():
+def test_a_resumed_script_that_skips_its_warm_up_enters_the_main_loop():
     saved = {"epoch": 0}
 
     def script(manager, group):

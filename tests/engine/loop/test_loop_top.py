@@ -168,20 +168,20 @@ def test_a_reduction_between_steps_does_not_send_the_gradients_again(iterations)
     assert reducing < 1.2 * plain
 
 
-def test_a_group_that_is_left_out_enters_again_at_the_next_iteration():
+def test_a_group_that_is_evicted_enters_again_at_the_next_iteration():
     def script(manager, group):
         net = torch.nn.Linear(4, 1)
         model, optimizer = wrap(manager, net)
-        left_out = 0
+        evictions = 0
         for step in manager.steps(12):
-            if (group, step, left_out) == (2, 6, 0):
+            if (group, step, evictions) == (2, 6, 0):
                 net.weight.data.add_(1.0)
             result = make_step(model, optimizer, torch.randn(4))
-            left_out += result.is_left_out
+            evictions += result.is_left_out
             if at_random(step) and step < 11:
                 manager.allreduce(torch.ones(1)).wait()
-        return weights_of(net), left_out
+        return weights_of(net), evictions
 
     results = run_groups(3, script, min_replicas=3, compare_within=1)
     assert_same_weights([weights for weights, _ in results])
-    assert [left_out for _, left_out in results] == [0, 0, 1]
+    assert [evictions for _, evictions in results] == [0, 0, 1]

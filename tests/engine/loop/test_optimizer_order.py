@@ -109,7 +109,7 @@ def test_an_optimizer_that_never_steps_keeps_nobody_out_for_ever() -> None:
     assert turns.ends_iteration()
 
 
-def test_a_group_that_is_left_out_within_an_iteration_comes_back_at_the_next() -> None:
+def test_a_group_that_is_evicted_within_an_iteration_comes_back_at_the_next() -> None:
     """A bit of its weights flips, and the vote on the first optimizer's step shows it."""
 
     def train(manager: es.Manager, group: int) -> tuple[dict[int, int], torch.Tensor]:

@@ -56,8 +56,8 @@ def test_a_group_that_is_evicted_in_that_step_contributes_no_gradients_of_its_ol
     assert_same_weights([weights for _, weights in results])
 
 
-def extra_step_when_left_out(manager, group):
-    """The weights of group 2 are damaged, so it is left out. It then makes a third step."""
+def extra_step_when_evicted(manager, group):
+    """The weights of group 2 are damaged, so it is evicted. It then makes a third step."""
     net = torch.nn.Linear(4, 1)
     model, optimizer = wrap(manager, net)
 
@@ -83,9 +83,9 @@ def extra_step_when_left_out(manager, group):
 
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
-def test_a_group_that_is_left_out_does_not_commit_that_step(ranks):
+def test_a_group_that_is_evicted_does_not_commit_that_step(ranks):
     on = Processes(ranks=ranks) if ranks > 1 else None
-    results = run_groups(3, extra_step_when_left_out, on=on, join="wait", min_replicas=3)
+    results = run_groups(3, extra_step_when_evicted, on=on, join="wait", min_replicas=3)
     assert results[-ranks:] == [False] * ranks
 
 

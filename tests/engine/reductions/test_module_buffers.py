@@ -105,7 +105,7 @@ def test_a_graph_that_is_kept_outlives_a_commit() -> None:
         assert optimizer.step()
 
 
-def test_a_group_that_leaves_out_a_backward_pass_has_the_history_of_the_others() -> None:
+def test_a_group_that_skips_a_backward_pass_has_the_history_of_the_others() -> None:
     def script(manager: es.Manager, group: int) -> list[str]:
         net = Net()
         model, optimizer = wrap(manager, net)

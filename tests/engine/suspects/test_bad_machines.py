@@ -1,4 +1,4 @@
-"""A fault that stays with its group is the machine's, and that group is left out."""
+"""A fault that stays with its group is the machine's, and that group is excluded."""
 
 import itertools
 import math
@@ -29,7 +29,7 @@ def computes_nan(manager, group, kind, bad_rank):
         pytest.param("sampler", 3, 1, marks=pytest.mark.soak),
     ],
 )
-def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, groups, ranks):
+def test_a_group_that_computes_nan_is_excluded_and_no_sample_is_lost(kind, groups, ranks):
     on = Processes(ranks=ranks, may_fail=True)
     results = run_groups(groups, computes_nan, kind, f"0/{ranks - 1}", on=on)
     assert any(
@@ -58,7 +58,7 @@ def test_groups_that_all_compute_nan_now_and_then_stay():
 
 
 @pytest.mark.soak
-def test_a_group_that_alone_computes_nan_now_and_then_is_left_out():
+def test_a_group_that_alone_computes_nan_now_and_then_is_excluded():
     with pytest.raises(
         es.SuspectMachine, match=r"failed 28 times .* other groups together 0 times"
     ):
@@ -72,10 +72,10 @@ def has_its_own_loader(manager, group):
     return manager.current_step()
 
 
-def test_without_a_sampler_a_group_is_left_out_that_alone_fails_again_and_again():
-    stayed, left_out = run_groups(2, has_its_own_loader, on=Processes(may_fail=True))
+def test_without_a_sampler_a_group_that_alone_fails_again_and_again_is_excluded():
+    stayed, excluded = run_groups(2, has_its_own_loader, on=Processes(may_fail=True))
     assert stayed == 5
-    assert "only this group has failed, in 10 attempts in a row" in left_out
+    assert "only this group has failed, in 10 attempts in a row" in excluded
 
 
 def test_a_script_that_reports_an_error_now_and_then_keeps_its_group():

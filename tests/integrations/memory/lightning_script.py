@@ -162,7 +162,7 @@ class Forgetful(pl.Callback):
 
 
 class DeepSpeedOnCpus(pl.strategies.DeepSpeedStrategy):
-    """This leaves out Lightning's checks for GPUs."""
+    """This skips Lightning's checks for GPUs."""
 
     setup_environment = pl.strategies.DDPStrategy.setup_environment
 

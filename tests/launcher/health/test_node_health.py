@@ -50,7 +50,7 @@ def test_too_many_failures_within_an_hour_are_a_reason_too() -> None:
     assert health.why_excluded() == "2 failures within an hour, the last: killed by SIGBUS"
 
 
-def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
+def test_quick_checks_exclude_a_node_for_what_is_new_and_stays() -> None:
     """Not for errors of GPUs from before the agent, nor for a clock, nor for what passes by itself."""
     errors, more = (
         Finding("GPU 3", f"{count} memory errors", "", is_fatal=True, subject=Subject.ONE_GPU)
@@ -100,7 +100,7 @@ def test_an_ill_node_does_not_join_where_another_can_take_its_place(is_alone: bo
 
 
 @pytest.mark.soak
-def test_an_ill_node_is_left_out_and_named_until_it_is_admitted(
+def test_an_ill_node_is_excluded_and_named_until_it_is_admitted(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)

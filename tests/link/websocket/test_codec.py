@@ -69,7 +69,7 @@ def test_a_members_message_survives_the_trip(message: ToLighthouse) -> None:
             0,
             Action.COMMIT,
         ),
-        Refused(RefusalCode.EVICTED, "left out", A, 4),
+        Refused(RefusalCode.EVICTED, "evicted", A, 4),
     ],
 )
 def test_a_lighthouses_message_survives_the_trip(message: ToMember) -> None:

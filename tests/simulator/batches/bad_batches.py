@@ -60,7 +60,7 @@ class BatchWorld:
         self.committed = set()
         self.skipped = set()
         self.deaths = 0
-        self.left_out = 0
+        self.excluded = 0
 
     def run(self):
         while min([self.stream.first_uncommitted, *self.stream.aside]) < SAMPLES:
@@ -151,10 +151,10 @@ class BatchWorld:
             raise Violation(f"B6 the job ends: {resolution.stop}")
         for skip in resolution.skips:
             self._skip(positions_in(skip.samples))
-        for member in resolution.left_out:
+        for member in resolution.excluded:
             if member.replica_id != self.bad_machine:
-                raise Violation(f"B5 {member} is left out, and its machine is good")
-            self.left_out += 1
+                raise Violation(f"B5 {member} is excluded, and its machine is good")
+            self.excluded += 1
             self._end(member)
         self.stream.set_aside(positions_in(resolution.set_aside))
         order = slots_of(self.order, list(map(str, self.members)))

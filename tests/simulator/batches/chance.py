@@ -25,7 +25,7 @@ class ChanceWorld:
         self.chance = chance
         self.bad_machines = {}
         self.step = 0
-        self.left_out = []
+        self.excluded = []
         self._numbers = iter(range(1 << 60))
         self.resize(groups)
 
@@ -37,7 +37,7 @@ class ChanceWorld:
         self.members[place] = self._new_member(place)
 
     def run(self, steps):
-        """Make so many steps, or fewer if the last bad machine is left out before."""
+        """Make so many steps, or fewer if the last bad machine is excluded before."""
         end = self.step + steps
         has_bad_machines = bool(self.bad_machines)
         while self.step < end and bool(self.bad_machines) == has_bad_machines:
@@ -88,9 +88,9 @@ class ChanceWorld:
         resolution = self.suspect_batches.hear(rank_reports, self.members, self.step)
         if resolution.stop:
             raise Violation(f"B6 the job ends: {resolution.stop}")
-        for member, why in resolution.left_out.items():
+        for member, why in resolution.excluded.items():
             place = self.members.index(member)
             if self.bad_machines.pop(place, None) is None:
-                raise Violation(f"B5 {member} is left out at step {self.step}, by chance: {why}")
-            self.left_out.append(place)
+                raise Violation(f"B5 {member} is excluded at step {self.step}, by chance: {why}")
+            self.excluded.append(place)
             self.restart(place)

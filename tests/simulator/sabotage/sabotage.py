@@ -427,7 +427,7 @@ class TakesTheUnheardForDead(SabotagedLighthouse):
     history_start_type = _TakesTheUnheardForDead
 
 
-class _LeavesNobodyOut(BrokenPaths):
+class _EvictsNobody(BrokenPaths):
     def check(self, *_: object, **__: object) -> dict[MemberId, str]:
         return {}
 
@@ -435,7 +435,7 @@ class _LeavesNobodyOut(BrokenPaths):
 class ToleratesBrokenPaths(SabotagedLighthouse):
     """Rounds without end, and no step (rule G3a)."""
 
-    paths_type = _LeavesNobodyOut
+    paths_type = _EvictsNobody
 
 
 class _LetsInAtOnce(BrokenPaths):

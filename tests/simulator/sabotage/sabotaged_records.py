@@ -44,7 +44,7 @@ class _EvictsForTheDead(Strangers):
 
 
 class EvictsForTheDead(SabotagedLighthouse):
-    """G10: who was left out gives way although nobody lives who continued."""
+    """G10: who was evicted gives way although nobody lives who continued."""
 
     strangers_type = _EvictsForTheDead
 

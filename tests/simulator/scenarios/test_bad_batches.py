@@ -14,7 +14,7 @@ def test_each_sample_is_committed_once_or_named_as_skipped(seeds):
     for seed in range(seeds):
         world = BatchWorld(seed).run()
         assert world.not_finite | world.fatal <= world.skipped, seed
-        assert bool(world.left_out) == bool(world.bad_machine), seed
+        assert bool(world.excluded) == bool(world.bad_machine), seed
         assert world.deaths <= 2 or world.draws > 1, seed
 
 

@@ -45,7 +45,7 @@ def through_changes(suspect_batches_type):
 
 
 def test_neither_a_change_of_that_chance_nor_of_the_members_blames_a_machine():
-    assert through_changes(SuspectBatches).left_out == []
+    assert through_changes(SuspectBatches).excluded == []
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_neither_a_change_of_that_chance_nor_of_the_members_blames_a_machine():
 def test_a_machine_that_goes_bad_is_found(groups, chance, bad_machines, within_steps):
     world = ChanceWorld(0, groups, chance).run(500)
     world.bad_machines = dict(bad_machines)
-    assert sorted(world.run(within_steps).left_out) == sorted(bad_machines)
+    assert sorted(world.run(within_steps).excluded) == sorted(bad_machines)
 
 
 def with_a_nan_each_week(suspect_batches_type):

@@ -94,7 +94,7 @@ def test_a_job_begins_anew_when_all_die_after_they_fell_silent_together(lighthou
     assert outcome.result == result, outcome
 
 
-def test_a_group_that_was_left_out_continues_when_all_others_die_after_they_fell_silent():
+def test_a_group_that_was_evicted_continues_when_all_others_die_after_they_fell_silent():
     def plot(story):
         story.processes["g2"].cut_off(15.0)
         until_logged(story, "member evicted")
@@ -109,7 +109,7 @@ def test_a_group_that_was_left_out_continues_when_all_others_die_after_they_fell
 
 
 def test_the_job_continues_when_the_last_member_loses_power_after_a_failover():
-    """In this schedule the former leader's group is left out, and then alone holds the state."""
+    """In this schedule the former leader's group is evicted, and then alone holds the state."""
     world = FailoverWorld(1335, groups=3, skew=2.0)
     outcome = world.run()
     assert outcome.result == "ok", outcome
@@ -146,7 +146,7 @@ def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
     assert outcome.result == "ok", outcome
 
 
-def all_die_while_a_newcomer_is_left_out(story):
+def all_die_while_a_newcomer_is_evicted(story):
     # The members first learn their step time.
     story.wait(8.0)
     story.die_and_return("g1")
@@ -159,8 +159,8 @@ def all_die_while_a_newcomer_is_left_out(story):
 @pytest.mark.parametrize(
     ("lighthouse", "result"), [(Lighthouse, "ok"), (KeepsANewcomerWarmingUp, "lost")]
 )
-def test_a_job_begins_anew_when_all_die_while_a_newcomer_is_left_out(lighthouse, result):
-    plot = all_die_while_a_newcomer_is_left_out
+def test_a_job_begins_anew_when_all_die_while_a_newcomer_is_evicted(lighthouse, result):
+    plot = all_die_while_a_newcomer_is_evicted
     outcome = Story(SEED, plot, groups=2, process_type=Compiles, lighthouse_type=lighthouse).run()
     assert outcome.result == result, outcome
 

@@ -31,7 +31,7 @@ class Hangs(Process):
 
 
 class ContinuesWithoutIt(LighthouseMachine):
-    """The group that hangs is soon left out, and is a joiner from then on."""
+    """The group that hangs is soon evicted, and is a joiner from then on."""
 
     def __init__(self, config: JobConfig, *args: Any, **more: Any) -> None:
         config = dataclasses.replace(

@@ -155,7 +155,7 @@ def test_a_drain_that_the_operator_asked_for_outlives_the_lighthouse() -> None:
         assert world.processes["g1"].replica.departure.has_left, "it was proposed back in"
 
 
-def test_a_group_whose_link_is_down_is_not_left_out_of_a_job_that_all_others_leave() -> None:
+def test_a_group_whose_link_is_down_is_not_evicted_from_a_job_that_all_others_leave() -> None:
     away = at("VoteEnded", "link", by="g1", nth=4, seconds=1.0)
     left = at("VoteEnded", "leave", by="g0", nth=4)
     for seed in range(8):

@@ -25,7 +25,7 @@ def after_a_return(journal: str, fates: tuple[str, ...]) -> Callable[[Story], No
     return plot
 
 
-def an_old_record_meets_who_was_left_out(others: str, restarts: int = 0) -> Callable[[Story], None]:
+def an_old_record_meets_who_was_evicted(others: str, restarts: int = 0) -> Callable[[Story], None]:
     def plot(story: Story) -> None:
         old = story.lighthouse.disk
         story.processes["g0"].cut_off(6.0)
@@ -66,8 +66,8 @@ def who_named_a_late_group_dies(story: Story) -> None:
     story.wait(26.0)
 
 
-A_FORK = an_old_record_meets_who_was_left_out("is heard late")
-A_FORK_AND_A_RESTART = an_old_record_meets_who_was_left_out("is heard late", restarts=1)
+A_FORK = an_old_record_meets_who_was_evicted("is heard late")
+A_FORK_AND_A_RESTART = an_old_record_meets_who_was_evicted("is heard late", restarts=1)
 THE_HOLDER_IS_LATE = after_a_return("behind", ("dies", "is heard late"))
 SABOTAGES = {
     sabotaged.TakesARestartForProof: (A_FORK, "I8"),
@@ -78,7 +78,7 @@ SABOTAGES = {
     sabotaged.BeginsBesideTheMissed: (who_named_a_late_group_dies, "I9"),
     sabotaged.OverwritesRivals: (A_FORK, "I8"),
     sabotaged.WritesOnlyTheProposal: (THE_HOLDER_IS_LATE, "I10"),
-    sabotaged.AlwaysTrustsRecord: (an_old_record_meets_who_was_left_out("is spared"), "I11"),
+    sabotaged.AlwaysTrustsRecord: (an_old_record_meets_who_was_evicted("is spared"), "I11"),
     sabotaged.KeepsTheWayOutToItself: (A_FORK, "STUCK"),
 }
 
@@ -97,15 +97,15 @@ def test_a_lighthouse_that_lets_the_record_beat_the_living_is_caught(
     pytest.fail("no seed catches it")
 
 
-def a_new_history_begins_beside_who_was_left_out(story: Story) -> None:
+def a_new_history_begins_beside_who_was_evicted(story: Story) -> None:
     story.processes["g1"].cut_off(12.0)
     story.wait(5.0)
     story.die_and_return("g0")
     story.wait(8.0)
 
 
-@pytest.mark.parametrize("plot", [the_survivors_die, a_new_history_begins_beside_who_was_left_out])
-def test_no_agent_ends_a_group_that_was_left_out_once_those_are_dead_that_continued(plot) -> None:
+@pytest.mark.parametrize("plot", [the_survivors_die, a_new_history_begins_beside_who_was_evicted])
+def test_no_agent_ends_a_group_that_was_evicted_once_those_are_dead_that_continued(plot) -> None:
     for seed in range(4):
         outcome = Story(seed, plot, groups=2, agents=True).run()
         assert outcome.result == "ok", str(outcome)

@@ -1,4 +1,4 @@
-"""`everstep rollback STEP --skip-steps K` leaves out what those steps had drawn, and only once."""
+"""`everstep rollback STEP --skip-steps K` skips what those steps had drawn, and only once."""
 
 import pytest
 import torch

@@ -11,7 +11,7 @@ public way to find that out is to make the whole `state_dict()`.
 
 `Module._load_from_state_dict`, `_load_state_dict_post_hooks` and `_IncompatibleKeys`:
 `load_state_dict` looks through all keys for each child of a module. With 10,000 children that takes
-half a minute, in which the other groups wait for a joiner. Nor can it leave a layer out.
+half a minute, in which the other groups wait for a joiner. Nor can it skip a layer.
 
 `Module._save_to_state_dict` and `_state_dict_hooks`: they tell which layers may save more than
 their parameters and buffers, without a call of each layer's `state_dict()`.

@@ -48,7 +48,7 @@ def upcoming_indices(iterator: Any, offset: int) -> list[Any]:
 
 
 def skip_indices(iterator: Any, count: int) -> None:
-    """Leave out the sampler's next batches. The loader's state counts them as read."""
+    """Skip the sampler's next batches. The loader's state counts them as read."""
     collections.deque(itertools.islice(iterator._sampler_iter, count), maxlen=0)
     iterator._sampler_iter_yielded += count
     iterator._num_yielded += count

@@ -39,9 +39,9 @@ class Guesser(Listener):
         self._top_of_loop: Line | None = None
         # The latest vote has admitted joiners, who wait for the next step to begin.
         self._are_joiners_waiting = False
-        # The result of the latest step says that this group is left out. If the group finds out
+        # The result of the latest step says that this group is evicted. If the group finds out
         # between two votes, this flag does not show that until the next step has a result.
-        self._was_left_out = False
+        self._was_evicted = False
         # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
         # script's next iteration start.
         self._awaits_start = False
@@ -67,7 +67,7 @@ class Guesser(Listener):
     def session_begins(self) -> None:
         """Forget any transfer that is still due from an earlier start of the Manager."""
         self._are_joiners_waiting = False
-        self._was_left_out = False
+        self._was_evicted = False
         self._awaits_start = False
 
     @property
@@ -182,9 +182,9 @@ class Guesser(Listener):
     @property
     def _is_transfer_due(self) -> bool:
         """Whether the next step begins with a transfer of state, from or to this group."""
-        if self._are_joiners_waiting or self._was_left_out:
+        if self._are_joiners_waiting or self._was_evicted:
             return True
-        return self._participant.finds_itself_left_out
+        return self._participant.finds_itself_evicted
 
     def _is_top_of_loop(self, place: Line | None) -> bool:
         """Return whether a step may begin at the `zero_grad()` in the script's line `place`.
@@ -211,10 +211,10 @@ class Guesser(Listener):
         if not self._awaits_start:
             return
         self._awaits_start = False
-        has_waited_to_send = self._are_joiners_waiting and not self._was_left_out
+        has_waited_to_send = self._are_joiners_waiting and not self._was_evicted
         if not has_waited_to_send and self._machine.takes_part:
             self._misses_one_step = True
-            self._machine.left_out()
+            self._machine.note_evicted()
 
     # ---- what it hears as a listener
 
@@ -223,7 +223,7 @@ class Guesser(Listener):
         if self._is_in_charge and self._machine.takes_part:
             self._awaits_start = False
             self._are_joiners_waiting = False
-            self._was_left_out = False
+            self._was_evicted = False
             self.iteration_starts.step_begins()
 
     def step_begun(self) -> None:
@@ -247,4 +247,4 @@ class Guesser(Listener):
             self._machine.may_rejoin()
         self._misses_one_step = False
         self._are_joiners_waiting = step.result.lets_in
-        self._was_left_out = step.result.is_left_out
+        self._was_evicted = step.result.is_left_out

@@ -75,7 +75,7 @@ class LoopTop:
 
     @property
     def is_between_iterations(self) -> bool:
-        """Whether this group may join again here, if it is left out."""
+        """Whether this group may join again here, if it is evicted."""
         return self._begins_iteration and self._place in (_Place.AT_TOP, _Place.AFTER_TOP)
 
     def arrive(self, start: Start, *, has_reduced: bool, may_prefetch: bool) -> bool:

@@ -21,7 +21,7 @@ from everstep.core.types import MemberId
 STRIKE_STEPS = 10_000
 # Every inquiry reads all strikes, and every joiner fetches them.
 STRIKES_KEPT_MAX = 1000
-# A strike may leave out a healthy group with about this probability. If no other group fails, it
+# A strike may exclude a healthy group with about this probability. If no other group fails, it
 # takes 28 strikes among 2 groups, 18 among 3, 6 among 64, and 4 among 1,000.
 CHANCE_MAX = 1e-8
 

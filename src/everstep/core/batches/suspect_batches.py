@@ -5,7 +5,7 @@ state, so it is the same everywhere. The lighthouse has no part in this.
 
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
     that group fails with it too    the batch is skipped (B3)
-    that group passes               the first group gets a strike, and too many leave it out (B5)
+    that group passes               the first group gets a strike, and too many exclude it (B5)
     a rank cannot read a stream     the job does what that rank asks for (B7, read_trial.py)
 """
 
@@ -36,7 +36,7 @@ from everstep.core.types import MemberId
 
 # The default of the Manager's `max_skips`.
 SKIPS_MAX = 100
-# A group is left out once it has kept the job from its next step this often. Chance does that in
+# A group is excluded once it has kept the job from its next step this often. Chance does that in
 # one of 10**9 steps, even if it spoils every tenth batch.
 FAILURES_IN_A_ROW_MAX = 10
 # With steps of a minute, a job that cannot get further ends within an hour. A GradScaler has
@@ -76,7 +76,7 @@ class Resolution:
     # These batches should go to other groups than the ones that have failed with them.
     trials: list[Case] = dataclasses.field(default_factory=list)
     # The members that must end, each with the reason.
-    left_out: dict[MemberId, str] = dataclasses.field(default_factory=dict)
+    excluded: dict[MemberId, str] = dataclasses.field(default_factory=dict)
     # Why the whole job must end, or "". If it must, the `skips` are only named, and not made.
     stop: str = ""
 
@@ -134,8 +134,8 @@ class SuspectBatches(msgspec.Struct):
             self._skip_untried(resolution, members)
         self._count_abort(resolution, rank_reports)
         self._count_skips(resolution, min((each.max_skips for each in rank_reports), default=0))
-        resolution.left_out = self._bad_machines(members, step)
-        groups = len(members) - len(resolution.left_out)
+        resolution.excluded = self._bad_machines(members, step)
+        groups = len(members) - len(resolution.excluded)
         waiting = [] if keeps_order else self._cases_to_set_aside(groups)
         resolution.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
         resolution.trials = [case for case in self.cases if case not in waiting]
@@ -248,7 +248,7 @@ class SuspectBatches(msgspec.Struct):
         ]
 
     def _bad_machines(self, members: Sequence[MemberId], step: int) -> dict[MemberId, str]:
-        """Return the members to leave out (B5). That is never all of them."""
+        """Return the members to exclude (B5). That is never all of them."""
         reasons = beyond_chance(self.strikes, len(members))
         # In a small job, a machine that always fails would end the job before its share shows it.
         of_this_step = collections.Counter(it.member for it in self.strikes if it.step == step)

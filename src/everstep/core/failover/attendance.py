@@ -130,9 +130,9 @@ class Attendance:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
         A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
-        With `drop_silent` it is left out at once.
+        With `drop_silent` it is excluded at once.
 
-        A silent voter is also left out at once while another voter wants to leave. Otherwise it
+        A silent voter is also excluded at once while another voter wants to leave. Otherwise it
         would still be a voter when the leaver exits. The voters that answer might then be too few
         for a majority.
         """

@@ -254,6 +254,6 @@ def name_ranks(ranks: Iterable[int]) -> str:
     grouped = itertools.groupby(enumerate(ordered), key=lambda it: it[1] - it[0])
     runs = [[rank for _, rank in run] for _, run in grouped]
     shown = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:RANGES_MAX]]
-    left_out = sum(map(len, runs[RANGES_MAX:]))
-    more = f" and {left_out} more" if left_out else ""
+    omitted = sum(map(len, runs[RANGES_MAX:]))
+    more = f" and {omitted} more" if omitted else ""
     return f"{'rank' if len(ordered) == 1 else 'ranks'} {', '.join(shown)}{more}"

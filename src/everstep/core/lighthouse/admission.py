@@ -90,7 +90,7 @@ class Admission:
             return _refuse(link, refusal)
         refusal, out = self._strangers.check(hello, now)
         if refusal is not None:
-            # If a Grant has left this process out, its agent may have an order to kill it. That
+            # If a Grant has evicted this process, its agent may have an order to kill it. That
             # is no longer needed, since the refusal tells the process what to do.
             self._workers.pardon(hello.workers)
             return out + _refuse(link, refusal)
@@ -233,7 +233,7 @@ class Admission:
         # An agent's report that one of the group's workers has ended may arrive before this Hello.
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
-        # A Grant may have left this process out, and ordered its agent to kill it. That order is
+        # A Grant may have evicted this process, and ordered its agent to kill it. That order is
         # cancelled, since the process evidently answers.
         self._workers.pardon(hello.workers)
         out: list[Effect] = []
@@ -311,7 +311,7 @@ class Admission:
                 self._state.expect_back(member, until)
 
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
-        """Take back a member that has connected again, or evict it if it was left out."""
+        """Take back a member that has connected again, or evict it if a Grant has excluded it."""
         state = self._state
         report = peer.hello.report
         member = peer.member

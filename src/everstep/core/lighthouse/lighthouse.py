@@ -38,7 +38,7 @@ from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.failures.fencing import fence_left_out
+from everstep.core.lighthouse.failures.fencing import fence_evicted
 from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.job_clock import JobClock
@@ -270,7 +270,7 @@ class LighthouseMachine:
         out += self._history_start.try_start(now)
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
-        out += fence_left_out(self._state, self._workers, self._incidents, now)
+        out += fence_evicted(self._state, self._workers, self._incidents, now)
         # If a failure ends the job, the line on that failure must not promise a restart.
         out += self._completion.check_failures(now)
         out += self._incidents.announce_failures(self._stats, now)
@@ -493,7 +493,7 @@ class LighthouseMachine:
         if not state.quorums.is_current(peer.member):
             return []
         # With `drops_out`, no collective has failed: a learner wants to leave the quorum.
-        # In the round it will answer that it holds no training state, so the Grant leaves it out.
+        # In the round it will answer that it holds no training state, so the Grant evicts it.
         # The cause WARMING_UP says that the member has not failed.
         if message.drops_out and state.suspicions.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)

@@ -33,9 +33,9 @@ from everstep.core.loop.phases import (
 from everstep.core.loop.position import LoaderState, Offset, Position, Range
 from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
 
-# A group that is left out rejoins after this many steps at the latest. Its script may repeat a step
+# A group that is evicted rejoins after this many steps at the latest. Its script may repeat a step
 # until that commits, and would never reach a boundary.
-LEFT_OUT_STEPS_MAX = 512
+EVICTED_STEPS_MAX = 512
 
 
 class VoteTerms(NamedTuple):
@@ -102,7 +102,7 @@ class LoopMachine:
         # The latest step took several batches, so batches left over at the end are not skipped.
         self._accumulates = False
         self._is_step_at_vote = False
-        self._steps_while_left_out = 0
+        self._steps_while_evicted = 0
         self._actions: list[Action] = []
 
     # ---- what is decided
@@ -422,9 +422,9 @@ class LoopMachine:
         self.since_vote = SinceVote()
         self.is_entry_vote_due = is_entry_vote_due
         self.is_between_epochs &= not is_committed
-        if self.phase is Phase.LEFT_OUT:
-            self._steps_while_left_out += 1
-            if self._steps_while_left_out > LEFT_OUT_STEPS_MAX:
+        if self.phase is Phase.EVICTED:
+            self._steps_while_evicted += 1
+            if self._steps_while_evicted > EVICTED_STEPS_MAX:
                 self.may_rejoin()
         is_own_position = self.phase not in OFF_POSITION
         if self.kind is NO_LOOP and is_own_position:
@@ -449,15 +449,15 @@ class LoopMachine:
 
     # ---- the group's place in the job
 
-    def left_out(self) -> None:
+    def note_evicted(self) -> None:
         """Note that the group has lost the job's state, and must not get it before a boundary."""
-        if self.phase is not Phase.LEFT_OUT:
-            self._steps_while_left_out = 0
-        self._fire(Event.LEFT_OUT)
+        if self.phase is not Phase.EVICTED:
+            self._steps_while_evicted = 0
+        self._fire(Event.EVICTED)
 
-    def left_out_between_steps(self) -> None:
+    def note_evicted_between_steps(self) -> None:
         if self.kind is not NO_LOOP or not self._belief.may_rejoin:
-            self.left_out()
+            self.note_evicted()
 
     def may_rejoin(self) -> None:
         self._fire(Event.MAY_REJOIN)

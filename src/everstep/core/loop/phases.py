@@ -3,8 +3,8 @@
 An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each step. The other
 phases are for a script that is not where the job is:
 
-- A group that is left out of the quorum must get the job's state again, and may do so only at a
-  boundary. Until then it is LEFT_OUT: its script continues, but nothing is reduced or voted on.
+- A group that is evicted from the quorum must get the job's state again, and may do so only at a
+  boundary. Until then it is EVICTED: its script continues, but nothing is reduced or voted on.
 - A group that has just got a state is LOADED. When its loop reports where the script is, the state's
   position may be further on: at a batch within this epoch, in a later epoch, or in a later loop.
   The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.
@@ -31,7 +31,7 @@ class Phase(enum.Enum):
     AT_BOUNDARY = enum.auto()
     # The state is due to be sent or fetched, and a guessed boundary is just ahead.
     DEFERRING = enum.auto()
-    LEFT_OUT = enum.auto()
+    EVICTED = enum.auto()
     LOADED = enum.auto()
     SEEKING = enum.auto()
     SEEKING_ALONE = enum.auto()
@@ -46,7 +46,7 @@ class Event(enum.Enum):
     BOUNDARY_PASSED = enum.auto()
     DEFERS = enum.auto()
     STEP_BEGINS = enum.auto()
-    LEFT_OUT = enum.auto()
+    EVICTED = enum.auto()
     MAY_REJOIN = enum.auto()
     STATE_LOADED = enum.auto()
     # These five compare the script's place with the position of the state that it has loaded.
@@ -68,7 +68,7 @@ class Action(enum.Enum):
     # Give the counters their values at the boundary, so that the script takes the same course.
     REWIND = enum.auto()
     DROP_COPY = enum.auto()
-    # Say that the lines between the script's place and the position are left out.
+    # Say that the lines between the script's place and the position are skipped.
     WARN = enum.auto()
 
 
@@ -80,7 +80,7 @@ class Transition(NamedTuple):
 _RUNS = Transition(Phase.RUNNING)
 _ARRIVES = Transition(Phase.RUNNING, (Action.RESTORE, Action.DROP_COPY))
 _ABANDONS_POSITION = Transition(Phase.RUNNING, (Action.DROP_COPY,))
-_LOSES_STATE = Transition(Phase.LEFT_OUT, (Action.DROP_COPY,))
+_LOSES_STATE = Transition(Phase.EVICTED, (Action.DROP_COPY,))
 _REPLAYS = Transition(Phase.REPLAYING, (Action.RESTORE, Action.REWIND))
 
 # An event that is not listed for a phase leaves that phase as it is.
@@ -97,7 +97,7 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
         Event.PREPARES: Transition(Phase.PREPARING),
         Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
         Event.DEFERS: Transition(Phase.DEFERRING),
-        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+        Event.EVICTED: Transition(Phase.EVICTED),
         Event.STATE_LOADED: Transition(Phase.LOADED),
     },
     Phase.AT_BOUNDARY: {
@@ -107,9 +107,9 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
     Phase.DEFERRING: {
         Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
         Event.STEP_BEGINS: _RUNS,
-        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+        Event.EVICTED: Transition(Phase.EVICTED),
     },
-    Phase.LEFT_OUT: {
+    Phase.EVICTED: {
         Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
         Event.MAY_REJOIN: _RUNS,
     },
@@ -119,13 +119,13 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
         Event.AT_START_OF_REPLAY: Transition(Phase.REPLAYING, (Action.COPY, Action.REWIND)),
         Event.ARRIVED: _RUNS,
         Event.OFF_COURSE: _RUNS,
-        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+        Event.EVICTED: Transition(Phase.EVICTED),
     },
     Phase.SEEKING: {
         Event.AT_START_OF_REPLAY: _REPLAYS,
         Event.ARRIVED: _ARRIVES,
         Event.OFF_COURSE: _ABANDONS_POSITION,
-        Event.LEFT_OUT: _LOSES_STATE,
+        Event.EVICTED: _LOSES_STATE,
     },
     Phase.SEEKING_ALONE: {
         Event.BEHIND_CHECKPOINT: Transition(Phase.SEEKING),
@@ -137,12 +137,12 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
         Event.PASSED_BY: Transition(Phase.RUNNING, (*_ARRIVES.actions, Action.WARN)),
         Event.ARRIVED: _ARRIVES,
         Event.OFF_COURSE: _ABANDONS_POSITION,
-        Event.LEFT_OUT: _LOSES_STATE,
+        Event.EVICTED: _LOSES_STATE,
     },
 }
 
 # In these phases nothing is reduced with other groups, no step begins, and no vote is held.
-APART = frozenset({Phase.SETUP, Phase.PREPARING, Phase.LEFT_OUT, Phase.SEEKING_ALONE})
+APART = frozenset({Phase.SETUP, Phase.PREPARING, Phase.EVICTED, Phase.SEEKING_ALONE})
 # In these the script has yet to reach the boundary of the state's position.
 BEFORE_POSITION = frozenset({Phase.LOADED, Phase.SEEKING, Phase.SEEKING_ALONE})
 # In these the position is not the script's own, so nothing that the script does moves it.

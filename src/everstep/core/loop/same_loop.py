@@ -1,6 +1,6 @@
 """Finds out which of the job's range loops the script has come to.
 
-Counting would not do. A script that has resumed by itself may leave out a loop that it finds
+Counting would not do. A script that has resumed by itself may skip a loop that it finds
 finished, such as a warm-up. So loops are known by their `stop` and their `name`. Their `start`
 depends on the script's checkpoint.
 """
@@ -19,7 +19,7 @@ _SEVERAL = (
     "this script reached a loop over {own}, but the job has run several loops with the same end. "
     f"The script may have skipped one, so Everstep cannot tell which loop this is. {_NAME_THEM}"
 )
-_LEFT_OUT = (
+_LOOP_SKIPPED = (
     "this script reached a loop over {own}, but the checkpoint has one over {job}, and a later "
     "one that matches. The script must enter all its loops; those completed before the checkpoint "
     f"are skipped automatically. If you have changed their lengths: {_NAME_THEM}"
@@ -50,7 +50,7 @@ def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) 
         return Refusal(_SEVERAL.format(**words))
     if not job.is_live:
         if may_be_edited and fitting and fitting[0] != passed and not own.name:
-            return Refusal(_LEFT_OUT.format(own=_describe(own), job=_describe(expected)))
+            return Refusal(_LOOP_SKIPPED.format(own=_describe(own), job=_describe(expected)))
         # The user may have changed the loop's length since.
         return fitting[0] if fitting else passed
     if fitting:

@@ -437,7 +437,7 @@ class Leader(Replica):
         known_quorum = self._last_sent_view.quorum if self._last_sent_view is not None else None
         self._last_sent_view = view
         if view.quorum == known_quorum:
-            # The followers have this quorum from an earlier view. Leave it out to save space.
+            # The followers have this quorum from an earlier view. Omit it to save space.
             view = msgspec.structs.replace(view, quorum=None)
         return [Tell(view)]
 

@@ -407,9 +407,7 @@ class Replica(ReplicaState):
             # from a frozen member makes the lighthouse hold another round.
             return self._link.send(self.hello())
         if not next_quorum.is_member(self.member):
-            raise LocalProtocolError(
-                f"grant {grant.quorum_id} leaves out its receiver {self.member}"
-            )
+            raise LocalProtocolError(f"grant {grant.quorum_id} omits its receiver {self.member}")
         action_name = self._apply_action(grant)
         # A group that was restarted after a failure may still be in its loop when the others finish
         # the job. The Grant then names the group as relieved (`_ends_with_job`).
@@ -481,7 +479,7 @@ class Replica(ReplicaState):
                 Failed(next_quorum.id, detail="it had left this quorum while it was disconnected")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
-        # round that leaves it out. Exception: it enters if the quorum starts a new history.
+        # round that evicts it. Exception: it enters if the quorum starts a new history.
         if self.joining.is_away and switch.first_lineage is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was disconnected"

@@ -212,7 +212,7 @@ class Stopwatch:
     def activity_at(self, now: float) -> tuple[Activity, float]:
         """Return the training thread's activity, and for how many seconds it has lasted.
 
-        If the whole process was paused during the activity, as by SIGSTOP, that time is left out.
+        If the whole process was paused during the activity, as by SIGSTOP, that time is excluded.
         Otherwise the lighthouse could conclude from it that this member, or one that it waits for,
         is stuck.
         """

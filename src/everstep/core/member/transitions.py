@@ -20,7 +20,7 @@ class Transition(enum.Enum):
         "L2: CONTINUE; what the script was given stands, and so does the vote, "
         "which is cast again in the new quorum"
     )
-    EVICTED = "L5: left out of the quorum, or found to differ from it; the state counts no more"
+    EVICTED = "L5: evicted from the quorum, or found to differ from it; the state counts no more"
 
 
 # This table has every transition between the phases of a step. Any other one is our own bug: it

@@ -1,6 +1,6 @@
 """Tells whether a member still waits for a tree of transfers (rule T1b of docs/internals/protocol.md).
 
-A failure round normally leaves the joiners out, since the members may be in the middle of a step.
+A failure round normally excludes the joiners, since the members may be in the middle of a step.
 That step then outdates all that the joiners have fetched. With a thousand nodes and transfers of
 half an hour, this could happen again and again. But members that wait for a tree have begun no
 step. They say so in the round, and the lighthouse keeps the joiners in the next quorum.

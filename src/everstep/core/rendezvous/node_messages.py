@@ -58,7 +58,7 @@ class NodeRefusal(str, enum.Enum):
     TIMEOUT = "timeout"
     # Another live process has this `node_id`.
     NODE_ID_TAKEN = "node-id-taken"
-    # The node's machine is left out until an operator admits it.
+    # The node's machine is excluded until an operator admits it.
     EXCLUDED = "excluded"
     # The node is sent to another group that lacks a node, since its own group is full or has too
     # few nodes for a round. `NodeRefused.needed_in` names the other group. `NodeRefused.detail`

@@ -31,7 +31,7 @@ def known_states(
     """
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     # Five loops fill `states`, and a later loop overwrites what an earlier one has set. A group
-    # that ends up with None is left out of the result, and keeps its state from the events.
+    # that ends up with None is omitted from the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
     for name, record in tracker.groups.items():
         # No event tells of the end of a stuck group that has no agent.

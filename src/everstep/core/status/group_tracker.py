@@ -320,7 +320,7 @@ class GroupTracker:
         return record
 
     def _on_quorum_changed(self, event: JobEvent) -> None:
-        """Mark joined groups as training. Record the step at which failed groups were left out."""
+        """Mark joined groups as training. Record the step at which failed groups were evicted."""
         for member in event.joined:
             self._note_training(_group_of(member), event.at)
         if len(event.joined) == NAMES_MAX:

@@ -80,7 +80,7 @@ def summary(
     state, why = _job_state(job, mode, records, training, tracker.groups.get(WORLD))
     is_finished = state is OverallState.FINISHED
     stats = dict(_stats_of(job))
-    # The summary leaves out the points of the graph. Readers get them from `history()` below.
+    # The summary omits the points of the graph. Readers get them from `history()` below.
     del stats["history"]
     job_time = JobTime(**stats.pop("time"))
     memory = job.get("agents", {}).get("memory")
@@ -234,7 +234,7 @@ def _groups_of(tracker: GroupTracker) -> list[GroupRecord]:
     """Return the groups' records.
 
     A job without replica groups has a single record, named WORLD. If the job's nodes later become
-    replica groups, that record stays in the tracker as FINISHED. It is then left out here.
+    replica groups, that record stays in the tracker as FINISHED. It is then omitted here.
     """
     records = list(tracker.groups.values())
     if len(records) == 1:

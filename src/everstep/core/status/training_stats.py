@@ -232,7 +232,7 @@ class TrainingStats:
 def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
     """Return the median steps per second, over the graph's points with the most groups.
 
-    Points with fewer groups are left out, so that a long shortage does not set the usual speed.
+    Points with fewer groups are ignored, so that a long shortage does not set the usual speed.
     """
     stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
     if len(stepping) < POINTS_MIN:

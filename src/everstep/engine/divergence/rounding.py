@@ -72,7 +72,7 @@ def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]
     Both come from an allreduce with MAX, which does not round, so all members get the same numbers.
 
     An infinity or NaN on one member, against a finite number on another, counts as a huge
-    difference. But it is left out of the magnitude. The callers' tolerance grows with the
+    difference. But it is excluded from the magnitude. The callers' tolerance grows with the
     magnitude, and would otherwise allow any difference.
     """
     # `nan_to_num` turns NaN and infinity into this number, and minus infinity into its negative.

@@ -71,7 +71,7 @@ class EmergencySaveListener(Listener):
         # If the group has left the job while its script has swapped in other weights, the script
         # finishes its iteration. That restores the weights for the last save.
         if self._runtime.view().has_left and self._state.obstacle() == WEIGHTS_CHANGED:
-            self._loop.left_out_between_steps()
+            self._loop.note_evicted_between_steps()
 
     def step_decided(self, step: DecidedStep) -> None:
         # The script proceeds to update its weights, or to its own code at the end of an iteration.

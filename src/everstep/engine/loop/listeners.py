@@ -35,7 +35,7 @@ class DecidedStep(NamedTuple):
     # The script itself has skipped the update, as a GradScaler does.
     is_skipped: bool
     has_script_reduction: bool
-    # This is None if the group has not taken part, or has been left out.
+    # This is None if the group has not taken part, or has been evicted.
     attempt: EndedAttempt | None
     # This is why this rank has voted no, if it has.
     complaint: Complaint

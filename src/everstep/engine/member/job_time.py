@@ -1,6 +1,6 @@
 """Adds up how the whole job has spent its time, in order to compute the goodput.
 
-The *goodput* is the fraction of the job's time that went into training. It leaves out failures,
+The *goodput* is the fraction of the job's time that went into training. It excludes failures,
 waits, and the steps that a restart has lost. While only 3 of 4 groups train, a second counts as
 0.75 s.
 

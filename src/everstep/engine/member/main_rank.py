@@ -27,9 +27,9 @@ class MainRank:
         self.is_first_group = False
         # This is None before this group's first step.
         self.is_main: bool | None = None
-        # True from when a step's result says that this group is left out, until it commits a step
+        # True from when a step's result says that this group is evicted, until it commits a step
         # again. The others may train on in that time, so `last_members` may be out of date.
-        self._is_left_out = False
+        self._is_evicted = False
 
     def step_begun(self, runtime: MemberRuntime, begun: Beginning) -> None:
         """Update `is_main` for the members with which the step begins."""
@@ -51,12 +51,12 @@ class MainRank:
     def first_among(self, runtime: MemberRuntime, members: Sequence[MemberId]) -> MemberId | None:
         """Return the first contributor that is among `members`, or None if none is known.
 
-        A new joiner knows no contributors, and gets None. So does a group with `_is_left_out` set.
+        A new joiner knows no contributors, and gets None. So does a group with `_is_evicted` set.
 
         The exception is a job that has made no step since it began or resumed. Such a job has no
         contributors yet, and the result is `members[0]`.
         """
-        contributors = () if self._is_left_out else self.last_members
+        contributors = () if self._is_evicted else self.last_members
         first = next((member for member in contributors if member in members), None)
         if first is None:
             with runtime.changed:
@@ -68,13 +68,13 @@ class MainRank:
     def step_committed(self, runtime: MemberRuntime, members: tuple[MemberId, ...]) -> None:
         """Record that `members` made the step."""
         self.last_members = members
-        self._is_left_out = False
+        self._is_evicted = False
         self.is_first_group = bool(members) and members[0] == runtime.replica.member
         self.is_main = self.is_first_group and runtime.group_rank == 0
 
-    def left_out(self) -> None:
+    def note_evicted(self) -> None:
         self.is_main = False
-        self._is_left_out = True
+        self._is_evicted = True
 
     def participating_rank(self, runtime: MemberRuntime) -> int | None:
         """Return this group's index among the contributors that are still in the quorum.

@@ -30,7 +30,7 @@ def gather(
     `reduce` makes one reduction and waits for it. `what` names the operations: members compare the
     name, and error messages may show it.
 
-    The ranks of a group must make equally many reductions. So the second one is left out for empty
+    The ranks of a group must make equally many reductions. So the second one is skipped for empty
     values only with `is_alike_in_group`, which says that all ranks of a group pass the same value.
     """
     lengths = Gather(len(own).to_bytes(_LENGTH_BYTES, "little"), me, what)

@@ -175,7 +175,7 @@ class Contributions(Mapping[MemberId, Contribution]):
             code, range(first.slot, first.slots, drawing_ranks)
         )
         # The first column has the digests of the members' samples, which always differ. Copy the
-        # actual ones, which leaves them out of the comparison.
+        # actual ones, which excludes them from the comparison.
         for limb in range(_LIMBS):
             expected[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
         return first if expected.tobytes() == self._content else None
@@ -244,7 +244,7 @@ class StepHeader:
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
         # Whether this is the header of a backward pass, rather than of some other reduction.
         self.is_of_backward = is_of_backward
-        # Whether this member's gradients are to be left out of the average.
+        # Whether this member's gradients are to be excluded from the average.
         self.is_weightless = own.weight == 0
         self._own_row = array.array(_INT64, _to_limbs(*own.columns))
         # This holds the matrix if the header is a reduction of its own.

@@ -59,7 +59,7 @@ class ModuleBuffers:
 
     A snapshot is a flat tensor of their bytes, so any dtype will do. It begins with one flag per
     tensor, which is 1 if the snapshot contains that tensor. A tensor whose shape or dtype has
-    changed since this object was made, such as a cache that grows, is left out and never written.
+    changed since this object was made, such as a cache that grows, is skipped and never written.
     """
 
     def __init__(self, places: Iterable[Place]) -> None:
@@ -79,8 +79,8 @@ class ModuleBuffers:
     def is_on_gpu(self) -> bool:
         return self._device.type == "cuda"
 
-    def without(self, left_out: Collection[Place]) -> "ModuleBuffers":
-        places = (place for place in self.places if place not in left_out)
+    def without(self, excluded: Collection[Place]) -> "ModuleBuffers":
+        places = (place for place in self.places if place not in excluded)
         return ModuleBuffers(place for place in places if place.tensor() is not None)
 
     def snapshot(self) -> torch.Tensor:

@@ -30,8 +30,8 @@ from everstep.engine.reductions.header import (
 from everstep.engine.reductions.step_result import StepResult
 
 
-class LeftOut(NamedTuple):
-    """What a source has left out for a rollback: a phrase for the log, and lines for a file."""
+class SkippedData(NamedTuple):
+    """What a source has skipped for a rollback: a phrase for the log, and lines for a file."""
 
     summary: str
     details: list[str]
@@ -56,8 +56,8 @@ class Samples(Protocol):
     def step_decided(self, decision: StepResult) -> None:
         """Move on past the samples that have committed."""
 
-    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:
-        """Move on past the data of this many steps. The checkpoint of `at_step` was just loaded."""
+    def leave_out(self, steps: int, *, at_step: int) -> SkippedData:
+        """Skip the data of this many steps. The checkpoint of `at_step` was just loaded."""
 
 
 class SourceHeaders:
@@ -185,7 +185,7 @@ class SampleSources:
                 source.step_decided(self._decision_for(name, decision))
         self._headers.clear()
 
-    def leave_out(self, steps: int, *, at_step: int) -> dict[str, LeftOut]:
+    def skip_steps(self, steps: int, *, at_step: int) -> dict[str, SkippedData]:
         return {name: it.leave_out(steps, at_step=at_step) for name, it in self._sources.items()}
 
     def _decision_for(self, name: str, decision: StepResult) -> StepResult:

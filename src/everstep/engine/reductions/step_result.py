@@ -36,7 +36,7 @@ class StepResult:
     )
     # A checkpoint is due.
     saves: bool = dataclasses.field(default=False, repr=False)
-    # This group has lost its place in the quorum, and no longer holds the job's state.
+    # This group was evicted from the quorum, and no longer holds the job's state.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
     # This public field stands here so that the older fields keep their positions.
     ran_along: bool = dataclasses.field(default=False, repr=False)

@@ -158,7 +158,7 @@ class Stepper:
         return self._begun is not None and bool(self._attempt.headers)
 
     @property
-    def is_left_out(self) -> bool:
+    def is_evicted(self) -> bool:
         """Whether this group has lost its state since its last step, and has not begun another."""
         return self.has_ever_begun and self._begun is None and self.has_no_lineage
 

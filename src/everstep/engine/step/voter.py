@@ -121,7 +121,7 @@ class Voter:
         stage: CatchUpStage,
     ) -> Ballot:
         """Return this rank's ballot, with a record of how the rank has computed the step."""
-        # `needed_units` leaves out the optional units, which broadcast a module's buffers before a
+        # `needed_units` excludes the optional units, which broadcast a module's buffers before a
         # forward pass.
         first_unit = reduction_log.needed_units[0]
         contributions = merge_headers(attempt.headers)

@@ -185,21 +185,21 @@ class Diagnosis:
         )
         self._log.note(resolution, step, runtime)
         runtime.status.note_troubles(skips=suspect_batches.skips)
-        if resolution.stop or resolution.left_out:
+        if resolution.stop or resolution.excluded:
             await_all(stepper)
         if resolution.stop:
             why = self._log.why_stopped(resolution, step)
             if runtime.group_rank == 0:
                 runtime.log.error("%s", why)
             raise CannotTrain(why)
-        if begun.member in resolution.left_out:
+        if begun.member in resolution.excluded:
             runtime.steps_file.disown_steps(begun.attempt_id.step)
             raise SuspectMachine(
-                f"this group is excluded: {resolution.left_out[begun.member]}. Test its GPUs and "
+                f"this group is excluded: {resolution.excluded[begun.member]}. Test its GPUs and "
                 "its memory"
             )
         self.probes.is_trial = any(case.is_measured for case in resolution.trials)
-        staying = tuple(member for member in hearing.members if member not in resolution.left_out)
+        staying = tuple(member for member in hearing.members if member not in resolution.excluded)
         self._order = _Order(resolution, step, staying, done=set())
 
     def _make_report(

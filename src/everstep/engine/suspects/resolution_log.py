@@ -48,7 +48,7 @@ class ResolutionLog:
             lines.append(f"postponed until another group rejoins: {self._describe(new)}")
         self._set_aside = resolution.set_aside
         lines += [
-            f"group {it.replica_id} is excluded: {why}" for it, why in resolution.left_out.items()
+            f"group {it.replica_id} is excluded: {why}" for it, why in resolution.excluded.items()
         ]
         if self._is_main():
             for line in lines:

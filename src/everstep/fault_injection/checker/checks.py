@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from .costs import Cost, steps_lost
 from .history import Commit, History
-from .records import LeftOut, Records, Spoilt, Usage
+from .records import GroupExcluded, Records, Spoilt, Usage
 
 # A replay's *error* is the distance between its weights and the job's, divided by how far the
 # weights have moved since the last comparison. Rounding stays far below this limit, and one wrong
@@ -52,7 +52,7 @@ REPLAYS = "The weights are those of a plain replay"
 LEARNS = "The validation loss is that of undisturbed runs"
 NO_LEAK = "Memory and descriptors do not grow"
 SKIPS_BAD = "Only batches with a bad sample are skipped"
-LEAVES_OUT_BAD = "Only groups with a bad GPU are left out"
+EXCLUDES_BAD = "Only groups with a bad GPU are excluded"
 
 # A run that breaks a claim in RESULTS has trained something other than it should have.
 RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
@@ -176,23 +176,23 @@ def skips_bad_samples(records: Records) -> Finding:
     return Finding(SKIPS_BAD, True, f"{len(skips)} skips for {len(bad)} bad samples")
 
 
-def leaves_out_bad_gpus(records: Records) -> Finding:
-    def member_of(record: Spoilt | LeftOut) -> tuple[int, str]:
+def excludes_bad_gpus(records: Records) -> Finding:
+    def member_of(record: Spoilt | GroupExcluded) -> tuple[int, str]:
         # Names come again once all nodes have restarted, so each holds within one failure only.
         return sum(failure.at < record.at for failure in records.failures), record.member
 
     bad = {member_of(it) for it in records.spoilt if it.is_bad_gpu}
-    node_of = {member_of(it): it.node for it in records.left_out}
+    node_of = {member_of(it): it.node for it in records.excluded}
     faults = [
         f"a healthy group on {node} was excluded"
         for member, node in node_of.items()
         if member not in bad
     ]
     if faults:
-        return Finding(LEAVES_OUT_BAD, False, summarize(faults))
+        return Finding(EXCLUDES_BAD, False, summarize(faults))
     if any(step.is_ruined for step in records.steps):
-        return Finding(LEAVES_OUT_BAD, None, _IS_RUINED)
-    return Finding(LEAVES_OUT_BAD, True, f"{len(node_of)} excluded for {len(bad)} bad GPUs")
+        return Finding(EXCLUDES_BAD, None, _IS_RUINED)
+    return Finding(EXCLUDES_BAD, True, f"{len(node_of)} excluded for {len(bad)} bad GPUs")
 
 
 def replays(errors: dict[int, float]) -> Finding:

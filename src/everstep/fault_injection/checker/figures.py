@@ -172,7 +172,7 @@ def _restarts(node: str, records: Records) -> tuple[int, int]:
             most += 1
             if failure.kind in RESTARTING_KINDS:
                 least += 1
-    # A group is also left out, and restarts, for a NaN that the campaign has not injected.
-    left_out = {it.member for it in records.left_out if it.node == node}
+    # A group is also excluded, and restarts, for a NaN that the campaign has not injected.
+    excluded = {it.member for it in records.excluded if it.node == node}
     bad_gpus = {it.member for it in records.spoilt if it.is_bad_gpu}
-    return least, most + len(left_out - bad_gpus)
+    return least, most + len(excluded - bad_gpus)

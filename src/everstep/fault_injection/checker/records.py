@@ -94,7 +94,7 @@ class Skip(msgspec.Struct, tag=True):
     why: str
 
 
-class LeftOut(msgspec.Struct, tag=True):
+class GroupExcluded(msgspec.Struct, tag="LeftOut"):
     """The job has ended a worker's group, because it takes the group's machine for bad."""
 
     at: float
@@ -156,7 +156,7 @@ class Shown(msgspec.Struct, tag=True):
     restarts: dict[str, int]
 
 
-WorkerRecord = Batch | Step | Abort | Spoilt | Skip | LeftOut
+WorkerRecord = Batch | Step | Abort | Spoilt | Skip | GroupExcluded
 Event = Failure | Usage | Trouble | Logged | Shown
 
 
@@ -169,7 +169,7 @@ class Records:
     aborts: list[Abort] = dataclasses.field(default_factory=list)
     spoilt: list[Spoilt] = dataclasses.field(default_factory=list)
     skips: list[Skip] = dataclasses.field(default_factory=list)
-    left_out: list[LeftOut] = dataclasses.field(default_factory=list)
+    excluded: list[GroupExcluded] = dataclasses.field(default_factory=list)
     failures: list[Failure] = dataclasses.field(default_factory=list)
     usages: list[Usage] = dataclasses.field(default_factory=list)
     troubles: list[Trouble] = dataclasses.field(default_factory=list)
@@ -202,7 +202,7 @@ def read(folder: Path) -> Records:
         aborts=[record for record in found if isinstance(record, Abort)],
         spoilt=[record for record in found if isinstance(record, Spoilt)],
         skips=[record for record in found if isinstance(record, Skip)],
-        left_out=[record for record in found if isinstance(record, LeftOut)],
+        excluded=[record for record in found if isinstance(record, GroupExcluded)],
         failures=[record for record in found if isinstance(record, Failure)],
         usages=[record for record in found if isinstance(record, Usage)],
         troubles=[record for record in found if isinstance(record, Trouble)],

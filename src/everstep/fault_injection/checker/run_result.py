@@ -95,7 +95,7 @@ def check_run(folder: Path, retraining: Retraining) -> RunResult:
     if records.logged or records.shown:
         findings.append(says_true(history, records))
     if records.spoilt:
-        findings += [checks.skips_bad_samples(records), checks.leaves_out_bad_gpus(records)]
+        findings += [checks.skips_bad_samples(records), checks.excludes_bad_gpus(records)]
     workers = usual_contributors(history)
     curve = []
     # `heads` has each commit that was once the job's newest, including those that were lost later.

@@ -68,7 +68,7 @@ def end_restart(loop: Any) -> None:
     """Make a loop and its inner loops continue as if they had never loaded a state.
 
     After a load, Lightning expects to be somewhere within a batch's hooks, and lacks the metrics. So
-    it treats the next validation and the epoch's end in a special way, as by leaving out a step of
+    it treats the next validation and the epoch's end in a special way, as by skipping a step of
     the schedulers. A group that does so would differ from the others.
     """
     loop._restarting = False

@@ -150,7 +150,7 @@ def _train(
     if steps is None:
         return own_train(*args, **kwargs)
     if steps.target is not None:
-        # This leaves out `resume_from_checkpoint`, which is the first argument.
+        # This omits `resume_from_checkpoint`, which is the first argument.
         kwargs.pop("resume_from_checkpoint", None)
         args = (None, *args[1:]) if args else ()
     with contextlib.closing(steps), contextlib.ExitStack() as undo:
@@ -163,7 +163,7 @@ class _Place(msgspec.Struct, kw_only=True):
 
     epoch: int
     steps_in_epoch: int = 0
-    # The Trainer's own resume from disk has left this many batches out of the epoch's loader.
+    # The Trainer's own resume from disk has skipped this many batches of the epoch's loader.
     skipped_batches: int = 0
 
 

@@ -103,7 +103,7 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
     """Return the given options as command-line words, even those from variables and files.
 
-    Secret options and the options named in `without` are left out.
+    Secret options and the options named in `without` are omitted.
     """
     words = []
     for option in OPTIONS:

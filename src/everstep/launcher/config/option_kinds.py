@@ -173,7 +173,7 @@ def _health_check(text: str) -> str:
         raise ValueErrorWithHint("it has no interval: it runs at the start and after each failure")
     program = cleaned.partition(" ")[0]
     if NO_BREAK_SPACE in program:
-        # The shell would find no such program, and the node would be left out of the job.
+        # The shell would find no such program, and the node would be excluded from the job.
         raise ValueErrorWithHint("it has a no-break space; replace that with an ordinary space")
     # The shell needs the quotes of "$CHECK" if that path has a blank.
     is_quoted_variable = re.fullmatch(r'"\$\S+"', text) is not None
@@ -220,7 +220,7 @@ def _script_arguments(text: str) -> tuple[str, ...]:
 def warn_of_script_arguments(arguments: tuple[str, ...], where: str, *, is_from_file: bool) -> None:
     """Warn of arguments that a shell would have split or expanded. The script gets them unchanged.
 
-    The warnings leave the values out, which may be secret.
+    The warnings omit the values, which may be secret.
     """
     for previous, argument in itertools.pairwise(("", *arguments)):
         # In `--compiler-flags "-O3 -g"`, somebody has typed the quotes on purpose.

@@ -66,7 +66,7 @@ class KubernetesNode:
         self._set_taint_and_condition(reason)
 
     def cordon_command(self, reason: str) -> str:  # noqa: ARG002
-        """Return the command with which a person can set the taint. It leaves out the reason."""
+        """Return the command with which a person can set the taint. It omits the reason."""
         return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}:NoSchedule")
 
     def undo_command(self) -> str:

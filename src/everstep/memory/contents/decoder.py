@@ -27,7 +27,7 @@ from everstep.recovery.layout import join
 from everstep.recovery.manifest import SCALARS, Tagged
 from everstep.recovery.sharded import local_of
 
-# A dict's entry with this value is left out.
+# A dict's entry with this value is omitted.
 OMITTED = object()
 
 

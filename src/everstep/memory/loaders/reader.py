@@ -272,7 +272,7 @@ class LoaderReader:
         raise RecoveryFailed(_NOT_FOUND)
 
     def _refuse_shortened(self, bookmark: ReaderBookmark, length: int | None) -> None:
-        """Raise RecoveryFailed if the script's own resume has left batches out of the loader."""
+        """Raise RecoveryFailed if the script's own resume has skipped batches of the loader."""
         is_shorter = length is not None and length < (bookmark.length or 0)
         has_resumed = self._context.script_start is ScriptStart.OWN_RESUME
         if is_shorter and has_resumed and self.mode is Seek.AUTO:

@@ -11,7 +11,7 @@
         everstep-HISTORY.rescue-3   a group applies to save this step in an emergency (election.py)
         everstep-HISTORY.doubted    what that history has saved here may hold wrong weights
         rollback.json               the Rollback: an operator has chosen this checkpoint
-        left-out.txt                the data that the job has left out for that Rollback
+        left-out.txt                the data that the job has skipped for that Rollback
         damaged.txt                 left by a job that found this checkpoint damaged
 
 Three ids say who has written a checkpoint, from the longest-lived to the shortest:
@@ -40,7 +40,7 @@ VERSION = 1
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
 ROLLBACK = "rollback.json"
-LEFT_OUT = "left-out.txt"
+SKIPPED_DATA = "left-out.txt"
 # Earlier releases write no Proof, so their checkpoints name no job. They count as having this job
 # name, and a job that resumes from one inherits it.
 EARLIER_RELEASE = "earlier-release"
@@ -142,8 +142,8 @@ class Rollback(msgspec.Struct, frozen=True):
 
     version: int
     metadata: str
-    # Each resume from this very checkpoint leaves out the data of so many steps. Later checkpoints
-    # hold the position after that, so no restart can leave out more, or less.
+    # Each resume from this very checkpoint skips the data of so many steps. Later checkpoints
+    # hold the position after that, so no restart can skip more, or less.
     skip_steps: int = 0
 
 

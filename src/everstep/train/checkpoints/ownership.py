@@ -107,7 +107,7 @@ def has_lost_to_another_job(history: str, names: Collection[str]) -> bool:
 def possible_successors(storage: Storage) -> list[str]:
     """Return the subfolders that their histories have claimed, if those began after any rollback.
 
-    A subfolder that a Checkpointer was given is left out: it has become a job's own folder.
+    A subfolder that a Checkpointer was given is excluded: it has become a job's own folder.
     """
     names = storage.list()
     rollback = _last_rollback(_claims_among(names))

@@ -1,6 +1,6 @@
 """Keeps a job from starting at step 0 in a directory that is itself a torch checkpoint.
 
-Release 0.5 wrote `everstep-final-*` with torch's own `save`. It left out the step and the position
+Release 0.5 wrote `everstep-final-*` with torch's own `save`. It omitted the step and the position
 in the loop, so a Checkpointer cannot resume from it. A sharded model got a subdirectory per rank.
 """
 

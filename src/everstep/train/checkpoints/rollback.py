@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from everstep.engine.reductions.sample_sources import LeftOut
+from everstep.engine.reductions.sample_sources import SkippedData
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Rollback
@@ -94,7 +94,7 @@ class CheckpointFolder:
                 "cannot skip the data of the script's own loader. Remove --skip-steps, and skip "
                 "those batches in the script"
             )
-        storage.delete(f"{chosen.folder}/{files.LEFT_OUT}")
+        storage.delete(f"{chosen.folder}/{files.SKIPPED_DATA}")
         rollback = Rollback(files.VERSION, chosen.index_digest, skip_steps)
         storage.put(f"{chosen.folder}/{files.ROLLBACK}", msgspec.json.encode(rollback))
         # The job may have been deleting it at that moment.
@@ -165,7 +165,7 @@ class CheckpointFolder:
         def copy(name: str) -> None:
             storage.copy(f"{checkpoint.folder}/{name}", f"{new_folder}/{name}")
 
-        notes = (files.ROLLBACK, files.LEFT_OUT, files.DAMAGE_NOTE)
+        notes = (files.ROLLBACK, files.SKIPPED_DATA, files.DAMAGE_NOTE)
         names = [
             it for it in checkpoint.size_by_file if files.is_checkpoint_file(it) or it in notes
         ]
@@ -187,9 +187,9 @@ def _has_position_in_data(checkpoint: Checkpoint) -> bool:
     )
 
 
-def leave_out_data(
+def skip_data(
     storage: Storage,
-    leave_out: Callable[[int, int], dict[str, LeftOut]],
+    skip_sources: Callable[[int, int], dict[str, SkippedData]],
     subfolder: str,
     step: int,
     skip_steps: int,
@@ -197,7 +197,7 @@ def leave_out_data(
     is_first_rank: bool,
 ) -> None:
     """Do what `--skip-steps` asks of a rank that has just loaded the checkpoint of `step`."""
-    by_source = leave_out(skip_steps, step)
+    by_source = skip_sources(skip_steps, step)
     if not by_source:
         raise ConfigError(
             "`everstep rollback --skip-steps` needs an es.DistributedSampler or es.ShardedLoader "
@@ -206,12 +206,12 @@ def leave_out_data(
         )
     if not is_first_rank:
         return
-    file = f"{files.step_folder(subfolder, step)}/{files.LEFT_OUT}"
+    file = f"{files.step_folder(subfolder, step)}/{files.SKIPPED_DATA}"
     lines = []
-    for name, left_out in by_source.items():
-        text = f"for --skip-steps {skip_steps}, {name!r} skips {left_out.summary}"
+    for name, skipped in by_source.items():
+        text = f"for --skip-steps {skip_steps}, {name!r} skips {skipped.summary}"
         log.warning("%s (listed in %s)", text, storage.url_of(file))
-        lines += [f"# {text}", *left_out.details]
+        lines += [f"# {text}", *skipped.details]
     try:
         storage.put(file, "".join(f"{line}\n" for line in lines).encode())
     except StorageFailed as error:

@@ -154,7 +154,7 @@ class Storage:
         self._fs.invalidate_cache()
         entries = self._fs.ls(path, detail=True)
         sizes = {entry["name"].rstrip("/"): entry.get("size") or 0 for entry in entries}
-        # If `path` is a file, `ls` returns that file itself. Leave it out.
+        # If `path` is a file, `ls` returns that file itself. Ignore it.
         return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
 
     def _list_on_s3(self, folder: str) -> dict[str, int]:
@@ -177,7 +177,7 @@ class Storage:
             if not page.get("IsTruncated"):
                 break
             request["ContinuationToken"] = page["NextContinuationToken"]
-        # S3 may list an object that stands for the folder itself. Leave it out.
+        # S3 may list an object that stands for the folder itself. Ignore it.
         sizes.pop(prefix, None)
         return {name.removeprefix(prefix).rstrip("/"): size for name, size in sizes.items()}
 

@@ -34,7 +34,7 @@ class LoaderState(NamedTuple):
 
 
 class Start(NamedTuple):
-    """Where the reading of a shard begins, and what it leaves out."""
+    """Where the reading of a shard begins, and what it skips."""
 
     # The first batch that is neither committed nor skipped.
     batch: int
@@ -87,7 +87,7 @@ class OpenShard:
         self._ranks = ranks
         # This is None if the shard has no batch left, or has failed.
         self._seeker: Seeker | None = None
-        # Whether the seeker leaves the skipped batches out by itself.
+        # Whether the seeker omits the skipped batches by itself.
         self._omits_skipped = False
         self._is_loading_state = False
         self.failure: Failure | None = None

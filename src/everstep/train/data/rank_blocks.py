@@ -92,8 +92,8 @@ class RankBlocks:
         members, me = self._engine.members()
         groups = self._progress.groups_in_order(members)
         if me not in groups:
-            # This group has no slot: it is left out of the quorum, and is not a contributor either.
-            # What it draws now will not count.
+            # This group has no slot: it is evicted from the quorum, and is not a contributor
+            # either. What it draws now will not count.
             return
         share = self.share
         slot = groups.index(me) * share.total + share.number

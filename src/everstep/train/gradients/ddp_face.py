@@ -123,8 +123,8 @@ class TorchsWrapper(torch.nn.parallel.DistributedDataParallel):
 
     def __getstate__(self) -> dict[str, Any]:
         # Neither of these can be pickled.
-        left_out = ("process_group", "_compiled_call_impl")
-        return {name: it for name, it in vars(self).items() if name not in left_out}
+        omitted = ("process_group", "_compiled_call_impl")
+        return {name: it for name, it in vars(self).items() if name not in omitted}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         torch.nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]

@@ -92,7 +92,7 @@ class _Step:
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
     rollback: torch.Tensor | None = None
-    # Whether that snapshot leaves the frozen buffers out.
+    # Whether that snapshot omits the frozen buffers.
     spares_frozen: bool = False
     # Whether the next pass broadcasts. As in torch's DDP, it is False after a pass in `no_sync()`.
     sends_next: bool = True

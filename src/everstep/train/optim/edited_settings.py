@@ -72,15 +72,15 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
     """Return the optimizer's and the schedulers' settings as text, by their names in the log."""
     settings: dict[str, str] = {}
     for number, group in enumerate(optimizer.param_groups):
-        # Leave out the parameters, and the values that a scheduler changes. Schedulers add the key
+        # Exclude the parameters, and the values that a scheduler changes. Schedulers add the key
         # "initial_lr" to the group, and those that cycle the momentum also add "max_momentum".
-        left_out = {"params", "param_names"}
+        excluded = {"params", "param_names"}
         if "initial_lr" in group:
-            left_out.add("lr")
+            excluded.add("lr")
         if "max_momentum" in group:
-            left_out |= {"momentum", "betas"}
+            excluded |= {"momentum", "betas"}
         prefix = f"param_groups[{number}]." if number else ""
-        for name in sorted(group.keys() - left_out):
+        for name in sorted(group.keys() - excluded):
             settings.update(flatten_setting(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
         # The schedulers have numbered names, such as "StepLR 0" and "StepLR 1". The log omits " 0".
@@ -89,7 +89,7 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
 
 
 def flatten_setting(name: str, value: object) -> Iterator[tuple[str, str]]:
-    """Flatten a value into (name, text) pairs. Objects such as functions are left out."""
+    """Flatten a value into (name, text) pairs. Objects such as functions are omitted."""
     value = as_builtin(value)
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = value.item()

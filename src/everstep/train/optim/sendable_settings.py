@@ -4,7 +4,7 @@ A state may hold only plain values and tensors (recovery/layout.py). Two other k
 common:
 
 - A container of a configuration library, such as Hydra's ListConfig, becomes a list or a dict.
-- A dtype is left out. Training does not change it, so each process keeps the one of its script.
+- A dtype is omitted. Training does not change it, so each process keeps the one of its script.
 """
 
 from collections import deque
@@ -29,7 +29,7 @@ def sendable_state_dict(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 
 def with_own_dtypes(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the state with the dtypes that `sendable_state_dict` has left out."""
+    """Return the state with the dtypes that `sendable_state_dict` has omitted."""
     if not _has_usual_groups(state):
         return state
     groups = [dict(group) for group in state["param_groups"]]

@@ -141,7 +141,7 @@ def test_the_resolution_depends_on_nobodys_place(data: st.DataObject) -> None:
 
 
 @given(st.data())
-def test_a_report_that_cannot_be_by_what_most_others_say_is_left_out(data: st.DataObject) -> None:
+def test_a_report_that_cannot_be_by_what_most_others_say_is_ignored(data: st.DataObject) -> None:
     sound = [
         Report(member, CURRENT, True, ONE, 0, Phase.RUNNING, None, None) for member in NAMES[:3]
     ]

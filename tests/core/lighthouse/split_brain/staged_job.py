@@ -82,8 +82,8 @@ class Job(Stage):
         return self.lighthouse.status(self.now)
 
 
-def left_out_and_the_record_is_lost() -> Job:
-    """Group b was left out before c joined, so it cannot name c, which has the newest state."""
+def evicted_and_the_record_is_lost() -> Job:
+    """Group b was evicted before c joined, so it cannot name c, which has the newest state."""
     job = Job("a", "b")
     job.do("disconnect b", "fail b", "wait 1")
     job.train("a", steps=5)

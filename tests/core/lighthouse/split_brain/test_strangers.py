@@ -20,7 +20,7 @@ from tests.core.lighthouse.split_brain.staged_job import (
     GONE,
     WHOLE,
     Job,
-    left_out_and_the_record_is_lost,
+    evicted_and_the_record_is_lost,
 )
 
 
@@ -118,7 +118,7 @@ def test_a_group_that_was_cut_off_while_the_others_finished_is_told_so() -> None
     assert job.actors["b"].replica.departure.refusal.code is RefusalCode.JOB_ENDED
 
 
-def left_out_and_the_other_dies() -> Job:
+def evicted_and_the_other_dies() -> Job:
     job = Job("a", "b")
     job.train("a", "b", steps=4)
     job.do("disconnect b", "fail b", "wait 1")
@@ -128,8 +128,8 @@ def left_out_and_the_other_dies() -> Job:
     return job
 
 
-def test_a_group_that_was_left_out_provides_the_state_when_all_that_continued_are_dead() -> None:
-    job = left_out_and_the_other_dies()
+def test_a_group_that_was_evicted_provides_the_state_when_all_that_continued_are_dead() -> None:
+    job = evicted_and_the_other_dies()
     trained = job.held("b")
     job.do("start a'")
     assert_takes_over(job, "a'", "b", trained)
@@ -137,7 +137,7 @@ def test_a_group_that_was_left_out_provides_the_state_when_all_that_continued_ar
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_without_a_record_a_group_that_nobody_names_has_time_to_connect(restarts: bool) -> None:
-    job = left_out_and_the_record_is_lost()
+    job = evicted_and_the_record_is_lost()
     trained = job.held("c")
     if restarts:
         job.blackout()
@@ -152,7 +152,7 @@ def test_without_a_record_a_group_that_nobody_names_has_time_to_connect(restarts
 
 
 def test_without_a_record_the_wait_for_groups_that_nobody_names_ends() -> None:
-    job = left_out_and_the_record_is_lost()
+    job = evicted_and_the_record_is_lost()
     job.do("wait 10")
     assert_takes_over(job, "a'", "b", job.held("b"))
 
@@ -164,8 +164,8 @@ def test_without_a_record_a_quorum_whose_members_all_live_is_taken_over_at_once(
     assert job.status["history"] == job.held("a").history
 
 
-def test_a_checkpoint_with_more_steps_wins_over_a_group_that_was_left_out() -> None:
-    job = left_out_and_the_other_dies()
+def test_a_checkpoint_with_more_steps_wins_over_a_group_that_was_evicted() -> None:
+    job = evicted_and_the_other_dies()
     job.do("hold b")
     job.do_start("a'")
     job.actors["a'"].up.clear()

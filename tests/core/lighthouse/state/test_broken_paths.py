@@ -1,4 +1,4 @@
-"""Whom to leave out when two members cannot reach each other, and for how long."""
+"""Whom to evict when two members cannot reach each other, and for how long."""
 
 import pytest
 
@@ -41,13 +41,13 @@ def test_rounds_of_different_pairs_do_not_add_up() -> None:
     assert not evicted_after(paths, (A, C), now=2.0)
 
 
-@pytest.mark.parametrize(("step", "is_left_out"), [(6, True), (7, False)])
+@pytest.mark.parametrize(("step", "is_evicted"), [(6, True), (7, False)])
 def test_a_round_long_after_the_last_is_in_a_row_unless_steps_were_committed_in_between(
-    step: int, is_left_out: bool
+    step: int, is_evicted: bool
 ) -> None:
     paths = BrokenPaths(PAUSE_S)
     evicted_after(paths, (A, B), step=5)
-    assert bool(evicted_after(paths, (A, B), step=step, now=100.0)) is is_left_out
+    assert bool(evicted_after(paths, (A, B), step=step, now=100.0)) is is_evicted
 
 
 def test_who_is_dead_by_then_is_no_evidence() -> None:

@@ -1,4 +1,4 @@
-"""Whom to leave out when no process group can be built, and for how long."""
+"""Whom to evict when no process group can be built, and for how long."""
 
 import pytest
 
@@ -15,7 +15,7 @@ class Answer:
         self.member, self.has_state, self.step = member, has_state, step
 
 
-def left_out(builds, reporter, holders, joiners=(), now=0.0, step=5, leaving=()):
+def evicted(builds, reporter, holders, joiners=(), now=0.0, step=5, leaving=()):
     reports = [Answer(member, member in holders, step) for member in (*holders, *joiners)]
     blamed = builds.check(FailedBuild(reporter, "no device"), reports, leaving, now)
     return {it.member: it.pause_s for it in blamed}
@@ -23,39 +23,39 @@ def left_out(builds, reporter, holders, joiners=(), now=0.0, step=5, leaving=())
 
 def test_a_joiners_pauses_grow_though_steps_of_minutes_lie_between_its_tries():
     builds = FailedBuilds(PAUSE_S)
-    pauses = [left_out(builds, C, [A, B], [C], now=900.0 * n, step=n).get(C) for n in range(9)]
+    pauses = [evicted(builds, C, [A, B], [C], now=900.0 * n, step=n).get(C) for n in range(9)]
     assert pauses == [None, 10, 20, 40, 80, 160, 320, PAUSE_MAX_S, PAUSE_MAX_S]
 
 
 def test_an_old_failure_is_forgiven():
     builds = FailedBuilds(PAUSE_S)
-    left_out(builds, C, [A, B], [C])
-    assert not left_out(builds, C, [A, B], [C], now=FORGIVEN_AFTER_S + 1)
+    evicted(builds, C, [A, B], [C])
+    assert not evicted(builds, C, [A, B], [C], now=FORGIVEN_AFTER_S + 1)
 
 
 @pytest.mark.parametrize(("reporter", "blamed"), [(C, C), (A, D)])
 def test_of_two_joiners_one_stays_out_so_that_the_other_can_try_alone(reporter, blamed):
     builds = FailedBuilds(PAUSE_S)
-    left_out(builds, reporter, [A, B], [C, D])
-    assert list(left_out(builds, reporter, [A, B], [C, D])) == [blamed]
+    evicted(builds, reporter, [A, B], [C, D])
+    assert list(evicted(builds, reporter, [A, B], [C, D])) == [blamed]
 
 
 def test_a_member_goes_only_after_three_failures_in_a_row_without_a_step():
     builds = FailedBuilds(PAUSE_S)
     for reporter, step in [(A, 5), (A, 5), (B, 5), (A, 5), (A, 5), (A, 6), (A, 6)]:
-        assert not left_out(builds, reporter, [A, B, C], step=step)
-    assert list(left_out(builds, A, [A, B, C], step=6)) == [A]
+        assert not evicted(builds, reporter, [A, B, C], step=step)
+    assert list(evicted(builds, A, [A, B, C], step=6)) == [A]
 
 
 def test_half_of_the_holders_stay_whatever_fails():
     builds = FailedBuilds(PAUSE_S)
     holders = [A, B, C, D]
     for _ in range(20):
-        gone = left_out(builds, holders[0], holders)
+        gone = evicted(builds, holders[0], holders)
         holders = [member for member in holders if member not in gone]
     assert holders == [C, D]
 
 
 def test_the_state_is_not_left_to_a_member_that_is_leaving():
     builds = FailedBuilds(PAUSE_S)
-    assert not any(left_out(builds, A, [A, B], leaving=[B]) for _ in range(10))
+    assert not any(evicted(builds, A, [A, B], leaving=[B]) for _ in range(10))

@@ -91,7 +91,7 @@ class Job:
         assert not any(process.replica.evictions for process in self.world.living())
         return self["g2"].step
 
-    def is_left_out(self, group, *, slow_for_s):
+    def is_evicted(self, group, *, slow_for_s):
         self.world.processes[group].extra_s = slow_for_s
         goal = max(self["g1"].step, 20) + 5
         assert self.reaches(lambda: self["g1"].step >= goal)

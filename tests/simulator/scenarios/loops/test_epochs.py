@@ -136,7 +136,7 @@ def test_too_few_members_commit_nothing_up_to_the_top_and_continue_with_the_join
 
 
 @pytest.mark.parametrize(
-    ("replica", "config", "slow_for_s", "is_left_out"),
+    ("replica", "config", "slow_for_s", "is_evicted"),
     [
         (Patient, {}, TIMEOUT_S - 30, False),
         (Patient, {}, TIMEOUT_S + 30, True),
@@ -145,24 +145,24 @@ def test_too_few_members_commit_nothing_up_to_the_top_and_continue_with_the_join
     ],
 )
 def test_a_member_has_its_scripts_timeout_unless_the_operator_gives_one(
-    replica, config, slow_for_s, is_left_out
+    replica, config, slow_for_s, is_evicted
 ):
-    assert Job(replica, **config).is_left_out("g0", slow_for_s=slow_for_s) == is_left_out
+    assert Job(replica, **config).is_evicted("g0", slow_for_s=slow_for_s) == is_evicted
 
 
 @pytest.mark.parametrize("allows_catch_up", [False, True])
-@pytest.mark.parametrize(("replica", "is_left_out"), [(Patient, False), (Replica, True)])
-def test_a_slow_newcomer_with_a_timeout_is_not_left_out(replica, is_left_out, allows_catch_up):
+@pytest.mark.parametrize(("replica", "is_evicted"), [(Patient, False), (Replica, True)])
+def test_a_slow_newcomer_with_a_timeout_is_not_evicted(replica, is_evicted, allows_catch_up):
     job = Job(replica, epoch=20, allows_catch_up=allows_catch_up)
     job.replace_g2()
-    assert job.is_left_out("g2", slow_for_s=250.0) == is_left_out
+    assert job.is_evicted("g2", slow_for_s=250.0) == is_evicted
 
 
-@pytest.mark.parametrize(("replica", "is_left_out"), [(Patient, False), (Replica, True)])
-def test_nor_is_it_left_out_for_a_leaver(replica, is_left_out):
+@pytest.mark.parametrize(("replica", "is_evicted"), [(Patient, False), (Replica, True)])
+def test_nor_is_it_evicted_for_a_leaver(replica, is_evicted):
     job = Job(replica, epoch=20)
     job.replace_g2()
     job.world.processes["g2"].extra_s = 100.0
     assert job.reaches(lambda: job["g2"].stopwatch.doing[0] is Activity.COMPUTING)
     job.world.lighthouse.ask(DrainGroup("g0"))
-    assert job.is_left_out("g2", slow_for_s=0.0) == is_left_out
+    assert job.is_evicted("g2", slow_for_s=0.0) == is_evicted

@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.core.loop.kinds import RANGE_EPOCHS, Start
-from everstep.core.loop.machine import LEFT_OUT_STEPS_MAX, LoopMachine
+from everstep.core.loop.machine import EVICTED_STEPS_MAX, LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Phase
 from everstep.core.loop.position import Offset, Position, Range
 from everstep.core.loop.turns import FIRST_OPTIMIZER
@@ -52,7 +52,7 @@ sets_up = LoopMachine.setup_begins
 prepares = LoopMachine.prepares
 joins = LoopMachine.joins
 defers = LoopMachine.defer
-is_left_out = LoopMachine.left_out
+is_evicted = LoopMachine.note_evicted
 recovers = loads()
 resumes = loads(is_live=False)
 
@@ -81,16 +81,16 @@ SCENARIOS = {
     "recovers at a boundary": ([same, recovers], Phase.LOADED, []),
     "the expected boundary comes": ([defers, same], Phase.AT_BOUNDARY, []),
     "a step comes instead": ([defers, begins_step], Phase.RUNNING, []),
-    "left out while deferring": ([defers, is_left_out], Phase.LEFT_OUT, []),
-    "stays out within an iteration": ([is_left_out, steps, begins_step], Phase.LEFT_OUT, []),
-    "rejoins at a boundary": ([is_left_out, same], Phase.AT_BOUNDARY, []),
-    "rejoins without one": ([is_left_out, *[steps] * (LEFT_OUT_STEPS_MAX + 1)], Phase.RUNNING, []),
+    "evicted while deferring": ([defers, is_evicted], Phase.EVICTED, []),
+    "stays out within an iteration": ([is_evicted, steps, begins_step], Phase.EVICTED, []),
+    "rejoins at a boundary": ([is_evicted, same], Phase.AT_BOUNDARY, []),
+    "rejoins without one": ([is_evicted, *[steps] * (EVICTED_STEPS_MAX + 1)], Phase.RUNNING, []),
     "loads at the position": ([recovers, same], Phase.RUNNING, []),
     "loads beyond it": ([resumes, later], Phase.RUNNING, []),
-    "left out after loading": ([recovers, is_left_out], Phase.LEFT_OUT, []),
+    "evicted after loading": ([recovers, is_evicted], Phase.EVICTED, []),
     "reaches the checkpoint": ([resumes, earlier, same], Phase.RUNNING, UNDONE),
     "misses the checkpoint": ([resumes, earlier, later], Phase.RUNNING, KEPT),
-    "left out while seeking": ([resumes, earlier, is_left_out], Phase.LEFT_OUT, KEPT),
+    "evicted while seeking": ([resumes, earlier, is_evicted], Phase.EVICTED, KEPT),
     "seeks, then replays": (
         [resumes_after_a_step, earlier, same],
         Phase.REPLAYING,
@@ -123,9 +123,9 @@ SCENARIOS = {
         Phase.RUNNING,
         [*REPLAY, Action.RESTORE, Action.DROP_COPY, Action.WARN],
     ),
-    "left out while replaying": (
-        [resumes_after_a_step, same, is_left_out],
-        Phase.LEFT_OUT,
+    "evicted while replaying": (
+        [resumes_after_a_step, same, is_evicted],
+        Phase.EVICTED,
         [*REPLAY, Action.DROP_COPY],
     ),
 }

@@ -68,7 +68,7 @@ class FailureRounds:
     def suspect(self, member: MemberId, cause: Cause, detail: str, now: float) -> list[Effect]:
         """Act on evidence that `member` has failed.
 
-        The suspicion may still be cleared, until a Grant leaves the member out.
+        The suspicion may still be cleared, until a Grant evicts the member.
         """
         state = self._state
         state.stop_joining(member)
@@ -364,7 +364,7 @@ class FailureRounds:
         return any(map(is_connected, may_return(self._state)))
 
     def _check_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
-        """Suspect the members that must be left out because of a broken path.
+        """Suspect the members that must be evicted because of a broken path.
 
         A *broken path* is a pair of members that cannot reach each other. If the path stays
         broken, one of the two must go (broken_paths.py).
@@ -378,7 +378,7 @@ class FailureRounds:
         answered = [m for m in state.quorums.member_ids if m in reports and m not in suspects]
 
         def dispensability(member: MemberId) -> int:
-            """Score a member. Of the two ends of a broken path, the higher score is left out."""
+            """Score a member. Of the two ends of a broken path, the higher score is evicted."""
             score = 0 if reports[member].has_state else 2
             if member in state.leaving:
                 score += 1

@@ -5,7 +5,7 @@ not end by itself. A stuck member first gets its grace period. If it says Hello 
 that time itself. One that cannot, because a call holds the GIL, is killed from here.
 
 A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
-`fence_left_out` at each tick. A disconnected agent gets its order when it reconnects.
+`fence_evicted` at each tick. A disconnected agent gets its order when it reconnects.
 """
 
 from collections.abc import Iterable
@@ -17,22 +17,22 @@ from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import Fence, VouchFor
 from everstep.core.types import Cause, Log, MemberId
 
-# Members that are left out for these causes are not killed. They end by themselves, or come back.
+# Members that are evicted for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 # Agents spare a stuck worker for this much longer than it needs to end by itself.
 SPARING_MARGIN_S = 10.0
 
 
-def fence_left_out(
+def fence_evicted(
     state: JobState, registry: WorkerRegistry, incidents: Incidents, now: float
 ) -> list[Effect]:
-    """Have agents kill the members that the last Grant left out, now or after a grace period."""
+    """Have agents kill the members that the last Grant evicted, now or after a grace period."""
     overdue = registry.take_overdue(now)
     out = _fence(registry, registry.condemn(overdue, state.quorums.history)) if overdue else []
-    for member, cause in state.suspicions.take_left_out().items():
+    for member, cause in state.suspicions.take_evicted().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
-        registry.late_restarts.left_out.add(member.replica_id)
+        registry.late_restarts.evicted.add(member.replica_id)
         if cause in NOT_FENCED:
             continue
         workers = _workers_to_kill(state, registry, member)
@@ -52,7 +52,7 @@ def fence_left_out(
 
 
 def _workers_to_kill(state: JobState, registry: WorkerRegistry, member: MemberId) -> list[str]:
-    """Return the workers of a left-out member that must be killed.
+    """Return the workers of an evicted member that must be killed.
 
     A worker that has since said Hello under a new incarnation is spared.
     """

@@ -3,7 +3,7 @@
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
 there are *survivors*, the members that continue. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
-is *left out*. Only the joiners of an interrupted tree stay too (rule T1b).
+is *excluded*. Only the joiners of an interrupted tree stay too (rule T1b).
 
 If nobody holds the training state and the history has provably committed no step, there is no
 Grant. `abandon_first_quorum` then closes the round.
@@ -31,7 +31,7 @@ def close_round(
     old_and_proposed = state.quorums.known_members
     reports = [round_.reports[m] for m in survivors]
     out: list[Effect] = []
-    # A member whose report contradicts the others is faulty, and is left out as well.
+    # A member whose report contradicts the others is faulty, and is evicted as well.
     for report in contradicting(reports):
         out += note_suspect(state, report.member, Cause.CONTRADICTORY, f"it reports {report}")
     survivors = tuple(m for m in survivors if m not in state.suspicions.suspects)
@@ -39,19 +39,19 @@ def close_round(
     resolution = resolve([round_.reports[m] for m in survivors])
     joiners = [] if is_stopped else _joiners_that_stay(state, round_, survivors)
     kept = OrderedSet([*survivors, *joiners])
-    left_out = [m for m in old_and_proposed if m not in kept]
+    excluded = [m for m in old_and_proposed if m not in kept]
     new = state.quorums.continue_with({m.id: m for m in old.members if m.id in kept})
     # For each suspect, the cause for which it was suspected.
-    causes = state.suspicions.close_round(left_out)
+    causes = state.suspicions.close_round(excluded)
     # A group that has rejoined after a failure must not train past the job's end. Once all older
     # members have finished the training, the Grant names it as relieved: it votes on no further
     # step (ending.py).
     relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
-    for member in left_out:
+    for member in excluded:
         has_said_goodbye = member in state.departed
         if not has_said_goodbye:
             # Depending on the cause, this records that the member's group has failed.
-            state.ending.note_left_out(member, causes.get(member))
+            state.ending.note_evicted(member, causes.get(member))
         state.end_membership(member)
     out.append(state.persist())
     # Survivors that have the old member list get only the difference, and the others the whole
@@ -67,7 +67,7 @@ def close_round(
             relieved=relieved,
         )
         out.append(Send(grant, links))
-    out += _leave_out(state, left_out, old, round_, causes)
+    out += _remove_members(state, excluded, old, round_, causes)
     changed = of_quorum(
         EventKind.QUORUM_CHANGED,
         new,
@@ -99,14 +99,14 @@ def _joiners_that_stay(
     return list(filter(can_continue, state.quorums.member_ids))
 
 
-def _leave_out(
+def _remove_members(
     state: JobState,
-    left_out: list[MemberId],
+    excluded: list[MemberId],
     old: Quorum,
     round_: OpenRound,
     causes: dict[MemberId, Cause],
 ) -> list[Effect]:
-    """Evict the members that the Grant leaves out (rule G7).
+    """Evict the members that the Grant excludes (rule G7).
 
     A suspect is always evicted. `causes` has the suspects, each with its cause. Of the other
     members, two kinds are spared, and wait as joiners for the next proposal:
@@ -115,7 +115,7 @@ def _leave_out(
     - a joiner that was only proposed, and was not yet in the `old` quorum
     """
     evicted = []
-    for member in left_out:
+    for member in excluded:
         report = round_.reports.get(member)
         answered_without_state = report is not None and not report.has_state
         is_suspect = member in causes
@@ -129,7 +129,7 @@ def _leave_out(
             evicted.append(member)
     out: list[Effect] = []
     for member in evicted:
-        why = _why_left_out(state, member, causes.get(member))
+        why = _why_evicted(state, member, causes.get(member))
         out += evict(state, member, why)
     return out
 
@@ -140,7 +140,7 @@ def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
     state.holders.note_gone(member.replica_id)
 
 
-def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str:
+def _why_evicted(state: JobState, member: MemberId, cause: Cause | None) -> str:
     if cause is Cause.WARMING_UP:
         return "its first steps are slow: the others continue, and it will join them afterwards"
     if cause is Cause.BROKEN_PATH:

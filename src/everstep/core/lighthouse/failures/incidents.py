@@ -5,7 +5,7 @@ from two sides, in either order:
 
 - What happened: the group's agent reports the failure, with WorkersFailed (via agents.py). If the
   whole node has died, no agent is left to report, and this file makes the report itself.
-- How the others continued: that is known when a Grant leaves the group out (via fencing.py).
+- How the others continued: that is known when a Grant evicts the group (via fencing.py).
   incident_lines.py adds how long they have paused.
 
 lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.
@@ -37,7 +37,7 @@ GROUPS_MAX = 10_000
 
 
 class _Aftermath(NamedTuple):
-    """What is noted of a group that a Grant leaves out, until its agent reports the failure."""
+    """What is noted of a group that a Grant evicts, until its agent reports the failure."""
 
     # The round of that Grant.
     round: FailureRound | None = None
@@ -73,7 +73,7 @@ class Incidents:
         self._pending_failures.append(failed)
 
     def note_how_others_continued(self, member: MemberId) -> None:
-        """Note how the others continued, now that a Grant has left this member out.
+        """Note how the others continued, now that a Grant has evicted this member.
 
         The round is kept until the member's agent reports the failure. If the whole node has died,
         that report never comes, so this method makes the report itself.

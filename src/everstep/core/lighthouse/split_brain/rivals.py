@@ -47,7 +47,7 @@ class Rivals:
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
         # The operator chooses a state by naming one of its groups. A member and a stranger may have
-        # the same name, and `keep` then picks the stranger. So leave such names out here.
+        # the same name, and `keep` then picks the stranger. So omit such names here.
         rivals = [Rival([name for name in names if name not in job.holders.strangers], step)]
         # If one stranger's state descends from another's, only the descendant is listed.
         for branch in strangers_quorum.newest_branches(rival_strangers):

@@ -158,6 +158,6 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     }
     taken_over = Log("job taken over", {**fields, "history": state.quorums.history})
     # The evictions above may have put a Persist into `out`, with the record from before the
-    # adoption. Leave that Persist out, or it would overwrite the new record in the journal.
+    # adoption. Omit that Persist, or it would overwrite the new record in the journal.
     notices = [effect for effect in out if not isinstance(effect, Persist)]
     return [state.persist(), *notices, taken_over]

@@ -1,12 +1,12 @@
-"""Finds members that reach the lighthouse but not each other, and chooses which to leave out.
+"""Finds members that reach the lighthouse but not each other, and chooses which to evict.
 
 The *path* between two members is the network between them. The evidence that it is broken is a
 *complaint*: a member reports that a collective failed because a peer's host does not answer. A
 closed connection proves nothing, since any member that is interrupted closes its connections.
 
 After the first complaint about a path, the quorum just reconnects. If a second one follows before
-the training has got going again, one of the two members is left out. It may come back after a
-*pause*, and is then on *probation* for a while: a single complaint is enough to leave it out again,
+the training has got going again, one of the two members is evicted. It may come back after a
+*pause*, and is then on *probation* for a while: a single complaint is enough to evict it again,
 for twice as long. This is rule G3a of docs/internals/protocol.md.
 """
 
@@ -69,10 +69,10 @@ class BrokenPaths:
         now: float,
         dispensability: Callable[[MemberId], int],
     ) -> dict[MemberId, str]:
-        """Return whom to leave out, and why. Call it once per failure round, when deciding it.
+        """Return whom to evict, and why. Call it once per failure round, when deciding it.
 
         `answered` are the members that have answered the round. Of two members, the one with
-        the higher `dispensability` is left out. Members without state must score higher than
+        the higher `dispensability` is evicted. Members without state must score higher than
         members with state, so that the last one with the state stays.
         """
         complaints = [
@@ -96,15 +96,15 @@ class BrokenPaths:
             for ends in complaints
             if _pair(*ends) in still_broken or any(self._is_on_probation(m, now) for m in ends)
         ]
-        # Leave out one member at a time, until each of these complaints has lost one of its ends.
-        left_out: dict[MemberId, str] = {}
+        # Evict one member at a time, until each of these complaints has lost one of its ends.
+        evicted: dict[MemberId, str] = {}
         while confirmed:
             member = self._most_dispensable(confirmed, dispensability, now)
             first, second = next(ends for ends in confirmed if member in ends)
             other = second if first == member else first
-            left_out[member] = self._leave_out(member, other, now)
+            evicted[member] = self._evict(member, other, now)
             confirmed = [ends for ends in confirmed if member not in ends]
-        return left_out
+        return evicted
 
     def begin_pause(self, replica_id: str, pause_s: float, why: str, now: float) -> None:
         """Keep this group out for that long. failed_builds.py finds other reasons for that."""
@@ -137,7 +137,7 @@ class BrokenPaths:
         dispensability: Callable[[MemberId], int],
         now: float,
     ) -> MemberId:
-        """Return which end of these complaints to leave out first.
+        """Return which end of these complaints to evict first.
 
         At equal `dispensability`, that is the member with the most broken paths. If A is cut off
         from B, C and D, then A must go, and not the other three. Further ties go against a member
@@ -170,7 +170,7 @@ class BrokenPaths:
         is_few_steps_ago = 0 <= self._step - pause.began_at_step <= PROBATION_STEPS
         return is_few_steps_ago or now < pause.until + max(PROBATION_S, 2 * pause.pause_s)
 
-    def _leave_out(self, member: MemberId, other: MemberId, now: float) -> str:
+    def _evict(self, member: MemberId, other: MemberId, now: float) -> str:
         """Begin the member's pause, forget the complaints about it, and return the reason."""
         name = member.replica_id
         pause_s = self._pause_s

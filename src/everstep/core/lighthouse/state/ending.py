@@ -32,7 +32,7 @@ KEPT_MAX = 100_000
 # Of the failed groups that new ones have replaced, the journal keeps as many as the quorum has
 # members, and at least this many.
 REPLACED_KEPT_MIN = 32
-# A member that is left out for these causes has not failed.
+# A member that is evicted for these causes has not failed.
 HARMLESS_CAUSES = (Cause.LEFT, Cause.WARMING_UP)
 
 
@@ -77,8 +77,8 @@ class Ending:
         for group in long_absent[:newcomers]:
             self.failed.discard(group)
 
-    def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
-        """Note that a Grant leaves out a member that has not said Goodbye."""
+    def note_evicted(self, member: MemberId, cause: Cause | None) -> None:
+        """Note that a Grant evicts a member that has not said Goodbye."""
         # `cause` is None if the member was not suspected.
         if cause is not None and cause not in HARMLESS_CAUSES:
             self.note_failure(member.replica_id)

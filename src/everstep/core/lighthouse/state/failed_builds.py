@@ -33,7 +33,7 @@ class FailedBuild(msgspec.Struct, frozen=True):
 
 
 class BlamedMember(msgspec.Struct, frozen=True):
-    """This member is left out, and may join again after a pause."""
+    """This member is evicted, and may join again after a pause."""
 
     member: MemberId
     pause_s: float
@@ -74,7 +74,7 @@ class FailedBuilds:
         leaving: Collection[MemberId],
         now: float,
     ) -> list[BlamedMember]:
-        """Return whom to leave out. `reports` are the answers of all members of the quorum."""
+        """Return whom to evict. `reports` are the answers of all members of the quorum."""
         joiners = [report.member for report in reports if not report.has_state]
         if joiners:
             # Without a sign which joiner it is, each further failure halves them.
@@ -96,7 +96,7 @@ class FailedBuilds:
         stall = self._stall
         stall.failures = stall.failures + 1 if stall.reporter == reporter else 1
         stall.reporter = reporter
-        # If leaving members out does not help, the fault is common to all. The state must then not
+        # If evicting members does not help, the fault is common to all. The state must then not
         # end up on a single node, so half of its holders always stay.
         staying = [r for r in reports if r.member != reporter and r.member not in leaving]
         return stall.failures >= MEMBER_FAILURES and 2 * len(staying) >= stall.holders

@@ -15,7 +15,7 @@ from everstep.core.types import BoundedSet
 
 # A group that was missing at the job's end may be refused for this long (see `is_too_late`).
 LATE_RESTART_S = 600.0
-# The maximum number of late agents, and of left-out groups, that are remembered.
+# The maximum number of late agents, and of evicted groups, that are remembered.
 REMEMBERED_MAX = 10_000
 
 
@@ -28,8 +28,8 @@ class LateRestarts:
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
         self._late_agents: BoundedSet[int] = BoundedSet(REMEMBERED_MAX)
-        # The groups that a Grant has left out at some time during the present run.
-        self.left_out: BoundedSet[str] = BoundedSet(REMEMBERED_MAX)
+        # The groups that a Grant has evicted at some time during the present run.
+        self.evicted: BoundedSet[str] = BoundedSet(REMEMBERED_MAX)
         # The keys are the groups that the job finished without. Each value is the nonce (the id) of
         # the group's first process to connect without an agent, or "" while there is none.
         self._absent_at_finish: dict[str, str] = {}
@@ -55,10 +55,10 @@ class LateRestarts:
         `connected` has the links of all agents.
         """
         self._finishers = frozenset(finishers)
-        missing = self.left_out if self._finishers else ()
+        missing = self.evicted if self._finishers else ()
         self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
         self._late_restart_deadline = now + LATE_RESTART_S
-        self.left_out.clear()
+        self.evicted.clear()
         self._agents_at_finish = frozenset(connected) if self._finishers else frozenset()
         self._late_agents.clear()
 

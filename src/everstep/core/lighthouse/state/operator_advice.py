@@ -203,7 +203,7 @@ def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
     # `rival.groups` is empty in one rare case: the quorum holds this state, and for each holder
     # there is a stranger of the same name. `everstep keep NAME` would pick the stranger's state, so
-    # rivals.py has left those names out. No command can then keep the quorum's state.
+    # rivals.py has omitted those names. No command can then keep the quorum's state.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

@@ -106,7 +106,7 @@ class StuckMemberDetector:
         # How long each member's most recent fetch of the training state took.
         self._recovery_s: dict[MemberId, float] = {}
         # How often the others have continued without each newcomer, by replica_id.
-        self._times_left_out: dict[str, int] = {}
+        self._times_evicted: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
         if beat.recovery is not None:
@@ -137,7 +137,7 @@ class StuckMemberDetector:
             else:
                 self._laggards[member] = _Laggard(beat, since)
         if beat.steps >= STEPS_ENOUGH:
-            self._times_left_out.pop(member.replica_id, None)
+            self._times_evicted.pop(member.replica_id, None)
             self._learned.note(member, beat.longest_s)
 
     def forget(self, member: MemberId) -> None:
@@ -233,7 +233,7 @@ class StuckMemberDetector:
         """Check after a heartbeat whether the others wait too long for this member's first steps.
 
         `can_continue` returns whether enough other members remain to commit without this one. To
-        leave it out and let it in again would cost them `reentry_s`.
+        evict it and let it in again would cost them `reentry_s`.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
@@ -241,19 +241,19 @@ class StuckMemberDetector:
         # A script with a timeout of its own may have to wait a whole epoch to join again (G3d).
         if laggard.beat.patience_s:
             return None
-        # A newcomer is left out only if newcomers alone cause the wait.
+        # A newcomer is evicted only if newcomers alone cause the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
-        # A newcomer that is left out has to fetch the training state from the others again. So they
+        # A newcomer that is evicted has to fetch the training state from the others again. So they
         # wait at least as long as its previous fetch took.
         floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
-        # Some newcomers never get faster, so the limit doubles whenever this member is left out.
-        times = self._times_left_out.get(member.replica_id, 0)
+        # Some newcomers never get faster, so the limit doubles whenever this member is evicted.
+        times = self._times_evicted.get(member.replica_id, 0)
         limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times + reentry_s
         waited_s = now - self._awaited_since(laggard)
         if waited_s < limit or not can_continue():
             return None
-        self._times_left_out[member.replica_id] = times + 1
+        self._times_evicted[member.replica_id] = times + 1
         detail = (
             f"the others have waited {waited_s:.1f} s for its first steps, and continue without it "
             "until it is done"

@@ -80,7 +80,7 @@ class Roster:
 
     def add(self, peer: Peer) -> None:
         self._by_member[peer.member] = peer
-        # A worker that has no agent has the name "", and is left out.
+        # A worker that has no agent has the name "", and is omitted.
         self._by_worker.update(dict.fromkeys(filter(None, peer.hello.workers), peer))
         if peer.link is not None:
             self._by_link[peer.link] = peer

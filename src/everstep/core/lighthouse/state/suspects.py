@@ -1,6 +1,6 @@
 """Begins and ends the suspicion against a member, and publishes the events that say so.
 
-A member stays a suspect until it is cleared, or a Grant leaves it out. suspicions.py has each
+A member stays a suspect until it is cleared, or a Grant evicts it. suspicions.py has each
 suspect with its cause. What a suspicion leads to is decided in failure_rounds.py.
 """
 

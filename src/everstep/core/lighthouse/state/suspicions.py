@@ -88,7 +88,7 @@ class Suspicions:
         # the lighthouse can tell the process the cause.
         self.stuck: dict[MemberId, Stuck] = BoundedDict(STUCK_KEPT_MAX)
         # The latest Grant has evicted these suspects, and their agents may have to kill them.
-        self._left_out: dict[MemberId, Cause] = {}
+        self._evicted: dict[MemberId, Cause] = {}
         # The round that the latest Grant has closed.
         self.granted_round = NO_ROUND
 
@@ -131,20 +131,20 @@ class Suspicions:
         )
         return self.round
 
-    def close_round(self, left_out: Iterable[MemberId]) -> dict[MemberId, Cause]:
-        """Close the round for a Grant without `left_out`. Returns the suspects and their causes."""
+    def close_round(self, evicted: Iterable[MemberId]) -> dict[MemberId, Cause]:
+        """Close the round for a Grant without `evicted`. Returns the suspects and their causes."""
         assert self.round is not None
         self.granted_round = self.round.id
         causes = dict(self.suspects)
-        self._left_out.update((member, causes[member]) for member in left_out if member in causes)
+        self._evicted.update((member, causes[member]) for member in evicted if member in causes)
         self.forget_round()
         return causes
 
-    def take_left_out(self) -> dict[MemberId, Cause]:
+    def take_evicted(self) -> dict[MemberId, Cause]:
         """Return the suspects that a Grant has evicted since the last call, for fencing.py."""
-        left_out = self._left_out
-        self._left_out = {}
-        return left_out
+        evicted = self._evicted
+        self._evicted = {}
+        return evicted
 
     def forget_round(self) -> None:
         """Drop the round and all suspects, since their quorum is no longer the current one."""

@@ -28,7 +28,7 @@ class WorkerRegistry:
         # The workers that have ended, each with the cause. This includes workers that no Hello has
         # named, because their Hello may still be on the way.
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
-        # For each worker that must be killed, the id of the history in which it was left out.
+        # For each worker that must be killed, the id of the history in which it was evicted.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
         # The workers of stuck members, each with the time at which it must be killed.
         self._kill_at: dict[str, float] = BoundedDict(KEPT_MAX)

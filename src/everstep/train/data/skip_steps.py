@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from everstep.engine.reductions.header import Contribution
-from everstep.engine.reductions.sample_sources import LeftOut
+from everstep.engine.reductions.sample_sources import SkippedData
 from everstep.recovery.loader_batches import indices_of
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
@@ -34,14 +34,14 @@ def _steps_and_size(steps: int, recent_sizes: Sequence[int]) -> tuple[int, int]:
     return math.ceil(steps * len(sizes) / len(recent_sizes)), statistics.median_high(sizes)
 
 
-def leave_out_samples(
+def skip_samples(
     progress: SamplerProgress, order: SampleOrder, steps: int, recent_sizes: Sequence[int]
-) -> LeftOut:
+) -> SkippedData:
     """Move a sampler on. `recent_sizes` count samples."""
     steps, size = _steps_and_size(steps, recent_sizes)
     count = steps * (progress.global_batch_size or size)
     if not count:
-        return LeftOut("nothing, since the latest steps have not read from it", [])
+        return SkippedData("nothing, since the latest steps have not read from it", [])
     stream = progress.stream
     listed = stream.block(0, min(count, INDICES_MAX))
     first_epoch, first = divmod(listed[0], progress.length)
@@ -51,16 +51,16 @@ def leave_out_samples(
     if count > len(listed):
         details.append(f"and {count - len(listed)} more")
     span = f"from position {first} in epoch {first_epoch} to position {last} in epoch {last_epoch}"
-    return LeftOut(f"{count} samples, {span}", details)
+    return SkippedData(f"{count} samples, {span}", details)
 
 
-def leave_out_batches(
+def skip_batches(
     queue: ShardQueue,
     open_shard: Callable[[int], Iterable[Any]],
     steps: int,
     recent_sizes: Sequence[int],
     ranks: int,
-) -> LeftOut:
+) -> SkippedData:
     """Move a queue on as its readers would have. `recent_sizes` count sets of `ranks` batches."""
     steps, size = _steps_and_size(steps, recent_sizes)
     readers = [*queue.readers] or [""]
@@ -87,7 +87,7 @@ def leave_out_batches(
             last = "its end" if end is None else end * ranks - 1
             details.append(f"shard {shard}: batches {first * ranks} to {last}")
     about = "about " if lengths.has_guessed else ""
-    return LeftOut(f"{about}{sets * ranks} batches of {len(details)} shards", details)
+    return SkippedData(f"{about}{sets * ranks} batches of {len(details)} shards", details)
 
 
 class _ShardLengths:
