@@ -4,7 +4,7 @@
 
 The first fault is always a group that dies and returns. After that the seed draws them. In a
 blackout the lighthouse dies with some groups, others are heard only later, and the journal is
-whole, touched, old, gone or damaged. An operator chooses when the job names rival states.
+whole, touched, old, gone or damaged. An operator chooses when the job names conflicting states.
 
 After each fault all groups must train together again, and one process must have committed every
 step since before the fault without ever taking over another's state. Then no weight was lost.
@@ -143,25 +143,25 @@ class Blackouts:
             assert time.monotonic() < until, f"{self._job.status()}\n{self._job.describe()}"
             assert not any(member.has_ended for member in self._members), self._job.describe()
             self._pass(LOOK_S)
-            if rivals := self._job.status().get("rivals"):
-                self._choose(rivals, holders)
+            if states := self._job.status().get("rivals"):
+                self._choose(states, holders)
 
     def _are_all_served(self) -> bool:
         """Groups train without a lighthouse, too, so their steps do not show that it has them."""
         rows = self._job.status().get("members", [])
         return sum(row["connected"] and row["state"] == "member" for row in rows) == GROUPS
 
-    def _choose(self, rivals: list[dict], holders: list[Running]) -> None:
+    def _choose(self, states: list[dict], holders: list[Running]) -> None:
         names = {str(member.plan.group) for member in holders if not member.has_ended}
-        trained = [rival for rival in rivals if names & set(rival["groups"])]
-        group = max(trained, key=lambda rival: rival["step"])["groups"][0]
+        trained = [state for state in states if names & set(state["groups"])]
+        group = max(trained, key=lambda state: state["step"])["groups"][0]
         url = lighthouse_url(self._job.address)
         # A stranger's member list comes with its second Hello.
         self._pass(2.0)
         said = ask(
             LinkTarget(url=url, credentials=Credentials(job_id="default")), "keep", group=group
         )
-        self._say(f"  rivals {rivals}: {said}")
+        self._say(f"  conflicting states {states}: {said}")
         self.counts["choices"] += 1
 
 

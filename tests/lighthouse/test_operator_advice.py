@@ -65,7 +65,7 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_declares_it_de
             wait_until(lambda: newcomer.replica.lineage, what="a begins")
 
 
-def test_rival_states_are_named_everywhere_with_the_commands_that_keep_them(everstep) -> None:
+def test_conflicting_states_are_named_everywhere_with_the_commands_that_keep_them(everstep) -> None:
     with (
         Lighthouse.in_thread(LighthouseSettings(port=0)) as lost,
         Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,

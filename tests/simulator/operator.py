@@ -47,8 +47,8 @@ class Operator:
                 self._world.lighthouse.ask(DrainGroup(missed["group"]))
         if status["rivals"]:
             chosen = self._rng.choice(status["rivals"])
-            others = [rival for rival in status["rivals"] if rival is not chosen]
-            self._keep(chosen["groups"][0], {name for rival in others for name in rival["groups"]})
+            others = [state for state in status["rivals"] if state is not chosen]
+            self._keep(chosen["groups"][0], {name for state in others for name in state["groups"]})
 
     def _keep(self, group: str, rejected: set[str]) -> None:
         """Keep the state of `group`. The status names the `rejected` groups under other states."""

@@ -236,7 +236,7 @@ class SabotagedLighthouse(LighthouseMachine):
         self._proposer = self.proposer_type(self._state)
         self._rounds = self.changes_type(self._state, self._proposer)
         self._history_start = self.history_start_type(self._state)
-        self._strangers = self.strangers_type(self._state, self._rivals)
+        self._strangers = self.strangers_type(self._state, self._conflicts)
         self._admission = self.admission_type(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
         )

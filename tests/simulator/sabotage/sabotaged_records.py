@@ -77,15 +77,15 @@ class AlwaysTrustsRecord(SabotagedLighthouse):
     strangers_type = _AlwaysTrustsRecord
 
 
-class _OverwritesRivals(Strangers):
+class _OverwritesConflictingState(Strangers):
     def _is_held_by_member(self, branch: Branch) -> bool:
         return self._state.has_holder()
 
 
-class OverwritesRivals(SabotagedLighthouse):
+class OverwritesConflictingState(SabotagedLighthouse):
     """G12 dropped: the served state wins over any other."""
 
-    strangers_type = _OverwritesRivals
+    strangers_type = _OverwritesConflictingState
 
 
 class _BeginsBesideTheMissed(HistoryStart):

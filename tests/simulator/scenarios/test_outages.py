@@ -76,7 +76,7 @@ SABOTAGES = {
     sabotaged.BelievesTheEnd: (the_record_of_an_earlier_end_is_put_back, "I8"),
     sabotaged.ChecksBeforeItLearns: (THE_HOLDER_IS_LATE, "I8"),
     sabotaged.BeginsBesideTheMissed: (who_named_a_late_group_dies, "I9"),
-    sabotaged.OverwritesRivals: (A_FORK, "I8"),
+    sabotaged.OverwritesConflictingState: (A_FORK, "I8"),
     sabotaged.WritesOnlyTheProposal: (THE_HOLDER_IS_LATE, "I10"),
     sabotaged.AlwaysTrustsRecord: (an_old_record_meets_who_was_evicted("is spared"), "I11"),
     sabotaged.KeepsTheWayOutToItself: (A_FORK, "STUCK"),

@@ -7,19 +7,19 @@ lighthouse is returned as a Persist effect, ahead of the messages that depend on
 
 This file receives every event, and hands most of the work on:
 
-    admission.py       a Hello, the first message of a process
-    history_start.py   the first quorum
-    failure_rounds.py  evidence of a failure, and the members' answers to a round
-    proposals.py       the next quorum, with joiners or without leavers
-    stuck_members.py   a heartbeat, which may show that a member keeps the others waiting
-    agents.py          what the nodes' agents report of the members' processes
-    drains.py          a request that a group leave
-    rivals.py          the operator's choice between several training states
-    twin_halt.py       a second job of the same name
-    group_numbers.py   the groups' numbers, for `manager.rank`
-    job_end.py         the end of the job
-    completion.py      whether the script's work is done
-    job_clock.py       whether failures end the job
+    admission.py           a Hello, the first message of a process
+    history_start.py       the first quorum
+    failure_rounds.py      evidence of a failure, and the members' answers to a round
+    proposals.py           the next quorum, with joiners or without leavers
+    stuck_members.py       a heartbeat, which may show that a member keeps the others waiting
+    agents.py              what the nodes' agents report of the members' processes
+    drains.py              a request that a group leave
+    conflicting_states.py  the operator's choice between several training states
+    twin_halt.py           a second job of the same name
+    group_numbers.py       the groups' numbers, for `manager.rank`
+    job_end.py             the end of the job
+    completion.py          whether the script's work is done
+    job_clock.py           whether failures end the job
 
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
 """
@@ -50,7 +50,7 @@ from everstep.core.lighthouse.membership.preemption import Preemption
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.overview import RecoveryTracker, overview
-from everstep.core.lighthouse.split_brain.rivals import Rivals
+from everstep.core.lighthouse.split_brain.conflicting_states import StateConflicts
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.split_brain.twin_halt import TwinHalt
 from everstep.core.lighthouse.state import operator_advice
@@ -117,7 +117,7 @@ class DrainGroup(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """The operator picks this group's state among rival states. Ignored if the group has none."""
+    """The operator picks this group's state in a split brain. Ignored if the group has none."""
 
     replica_id: str
 
@@ -151,9 +151,9 @@ class LighthouseMachine:
         self._rounds = FailureRounds(self._state, self._proposer)
         self._history_start = HistoryStart(self._state)
         self._workers = WorkerRegistry()
-        self._rivals = Rivals(self._state)
+        self._conflicts = StateConflicts(self._state)
         self._twin_halt = TwinHalt(self._state)
-        self._strangers = Strangers(self._state, self._rivals)
+        self._strangers = Strangers(self._state, self._conflicts)
         self._admission = Admission(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
         )
@@ -233,7 +233,7 @@ class LighthouseMachine:
             case KeepState(replica_id) if self._twin_halt.can_keep(replica_id):
                 self._twin_halt.keep()
             case KeepState(replica_id):
-                out += self._rivals.keep(replica_id, now)
+                out += self._conflicts.keep(replica_id, now)
         return out + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -680,7 +680,7 @@ class LighthouseMachine:
 
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
-        return self._twin_halt.can_keep(group) or self._rivals.can_keep(group, now)
+        return self._twin_halt.can_keep(group) or self._conflicts.can_keep(group, now)
 
     def course(self) -> Course | None:
         """Return how far the job has come, or None unless a connected group is to train on."""
@@ -700,7 +700,7 @@ class LighthouseMachine:
     def status(self, now: float) -> dict[str, object]:
         """Return the quorum, the round, the peers and the job's waits, as plain JSON values."""
         state = self._state
-        rivals = self._rivals.states(now)
+        conflicts = self._conflicts.states(now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._stats.status(now),
@@ -712,5 +712,5 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            **waits(state, self._history_start, rivals, self._twin_halt.choice(), now),
+            **waits(state, self._history_start, conflicts, self._twin_halt.choice(), now),
         }

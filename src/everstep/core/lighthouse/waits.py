@@ -7,7 +7,7 @@ core/lighthouse/state/operator_advice.py. The entries are:
     waits           What the job is waiting for, or "".
     missed          The absent groups that it waits for, because they may hold its state.
     strangers       The groups outside of the quorum that have said Hello with such state.
-    rivals          The states between which the operator has to choose.
+    rivals          The conflicting states between which the operator has to choose.
     choice          The text that asks for that choice, or for that between two jobs, or "".
     has_twin        The job is halted, because a second one has its name and endpoint.
 """
@@ -17,13 +17,13 @@ import msgspec
 from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.operator_advice import Rival
+from everstep.core.lighthouse.state.operator_advice import ConflictingState
 
 
 def waits(
     state: JobState,
     history_start: HistoryStart,
-    rivals: list[Rival],
+    conflicts: list[ConflictingState],
     choice_of_job: str,
     now: float,
 ) -> dict[str, object]:
@@ -58,8 +58,8 @@ def waits(
             for group, stranger in state.holders.strangers.items()
             if stranger.is_here(now)
         ],
-        "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
-        "choice": operator_advice.choice(config, rivals) if rivals else choice_of_job,
+        "rivals": [msgspec.structs.asdict(each) for each in conflicts],
+        "choice": operator_advice.choice(config, conflicts) if conflicts else choice_of_job,
         "has_twin": bool(choice_of_job),
     }
 

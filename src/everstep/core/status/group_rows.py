@@ -187,10 +187,10 @@ def _why(record: GroupRecord, job: Job) -> str:
         case GroupState.FAILED | GroupState.RESTARTING | GroupState.SILENT:
             return record.failure or record.why
         case GroupState.WAITING:
-            # `choice` asks the operator which rival state to keep, and `waits` says what the job
-            # waits for. Each is "" if it does not apply.
+            # `choice` asks the operator which conflicting state to keep, and `waits` says what the
+            # job waits for. Each is "" if it does not apply.
             return job["choice"] or job["waits"] or "it is ready"
-        case GroupState.RIVAL:
+        case GroupState.SPLIT_BRAIN:
             return f"it is training separately from the others: {job['choice']}"
         case GroupState.STARTING:
             failed = f"it failed ({record.failure}), and " if record.failure else ""

@@ -49,10 +49,10 @@ def known_states(
             # The workers have started under an earlier lighthouse, so no event has told of them.
             states[name] = GroupState.RUNNING
     for row in job["strangers"]:
-        # `job["choice"]` is a text that asks the operator which of the rival weights to keep. It is
-        # "" if there is nothing to choose.
-        is_rival = job["choice"] and row.get("is_training")
-        states[row["group"]] = GroupState.RIVAL if is_rival else GroupState.WAITING
+        # `job["choice"]` is a text that asks the operator which of the conflicting states to keep.
+        # It is "" if there is nothing to choose.
+        is_split_brain = job["choice"] and row.get("is_training")
+        states[row["group"]] = GroupState.SPLIT_BRAIN if is_split_brain else GroupState.WAITING
     for name, row in present.items():
         # Skip a missed group even though it is connected: its process may be stuck or silent.
         if name not in missed and not job["ended"]:

@@ -39,7 +39,7 @@ class GroupState(str, enum.Enum):
     # The group is ready, and has not been let in yet.
     WAITING = "waiting"
     # The group trains on other weights than the job's. The operator must choose which to keep.
-    RIVAL = "rival"
+    SPLIT_BRAIN = "rival"
     # The group's processes run, but its first step has not begun.
     STARTING = "starting"
     # The workers run a script without a Manager, so nothing is known of it but perhaps its steps.

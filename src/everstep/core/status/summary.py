@@ -12,7 +12,7 @@ now. Its less obvious entries are:
     pace      the job's step, speed, loss and checkpoints (core/status/training_stats.py)
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
-    choice    if groups hold rival weights, a text that asks the operator which to keep; else ""
+    choice    if groups hold conflicting states, a text that asks which to keep; else ""
 
 This file builds the entries about the whole job, and group_rows.py those about each group.
 """
@@ -254,7 +254,7 @@ def _job_state(
     if job["waits"]:
         return OverallState.WAITING, job["waits"]
     if job["choice"]:
-        # The groups train on while the operator decides which of the rival weights to keep.
+        # The groups train on while the operator decides which of the conflicting states to keep.
         return OverallState.TRAINING, job["choice"]
     if training:
         replay = about_replay(job["pace"])

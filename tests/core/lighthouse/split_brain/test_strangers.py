@@ -79,7 +79,7 @@ def test_a_restart_makes_an_old_record_no_newer() -> None:
     job.ask("c", "a", "b")
     assert job.record.newest > job.actors["a"].replica.quorum.id
     assert job.held("a") == job.held("b") == trained
-    assert [rival["groups"] for rival in job.status["rivals"]] == [["c"], ["a", "b"]]
+    assert [state["groups"] for state in job.status["rivals"]] == [["c"], ["a", "b"]]
 
 
 @pytest.mark.parametrize("end", [("leave a", "wait 1"), ("new_history",)], ids=lambda end: end[0])
@@ -288,7 +288,7 @@ def test_a_member_without_state_is_advised_only_once_the_holder_has_had_its_time
     assert "`everstep drain a" in job.actors["b"].replica.waiting_for
 
 
-# ---- rivals
+# ---- conflicting states
 
 
 def a_new_history_beside_trained_state() -> Job:
@@ -317,12 +317,12 @@ def a_fork() -> Job:
     return job
 
 
-RIVALS = pytest.mark.parametrize("rivals", [a_new_history_beside_trained_state, a_fork])
+SPLIT_BRAINS = pytest.mark.parametrize("split_brain", [a_new_history_beside_trained_state, a_fork])
 
 
-@RIVALS
-def test_rival_states_are_both_named_and_neither_is_overwritten(rivals: Any) -> None:
-    job = rivals()
+@SPLIT_BRAINS
+def test_conflicting_states_are_both_named_and_neither_is_overwritten(split_brain: Any) -> None:
+    job = split_brain()
     held = job.held("a'"), job.held("b")
     assert job.status["rivals"] == [
         {"groups": ["a"], "step": held[0].step},
@@ -337,28 +337,30 @@ def test_rival_states_are_both_named_and_neither_is_overwritten(rivals: Any) -> 
         assert (job.held("a'"), job.held("b")) == held
 
 
-@RIVALS
+@SPLIT_BRAINS
 @pytest.mark.parametrize(("kept", "other"), [("a'", "b"), ("b", "a'")])
 def test_the_state_that_the_operator_keeps_is_taken_over_by_the_others(
-    rivals: Any, kept: str, other: str
+    split_brain: Any, kept: str, other: str
 ) -> None:
-    job = rivals()
+    job = split_brain()
     trained = job.held(kept)
     job.operator(KeepState(kept.rstrip("'")))
     job.blackout()
     assert_takes_over(job, other, kept, trained)
 
 
-@RIVALS
-def test_a_rival_provides_the_state_when_the_served_state_dies(rivals: Any) -> None:
-    job = rivals()
+@SPLIT_BRAINS
+def test_a_conflicting_state_provides_the_state_when_the_served_state_dies(
+    split_brain: Any,
+) -> None:
+    job = split_brain()
     job.do("kill a'", "wait 1", "start a''")
     assert_takes_over(job, "a''", "b", job.held("b"))
 
 
-@RIVALS
-def test_new_history_wins_over_both(rivals: Any) -> None:
-    job = rivals()
+@SPLIT_BRAINS
+def test_new_history_wins_over_both(split_brain: Any) -> None:
+    job = split_brain()
     job.do("new_history")
     job.blackout()
     job.ask("b")
@@ -484,7 +486,7 @@ def test_a_group_that_was_declared_dead_while_its_link_stayed_open_is_heard_when
     job.do("wait 6", "release a")
     job.ask("a")
     assert job.held("a") == trained
-    assert [rival["groups"] for rival in job.status["rivals"]] == [["b"], ["a"]]
+    assert [state["groups"] for state in job.status["rivals"]] == [["b"], ["a"]]
 
 
 def test_a_group_that_was_declared_dead_learns_when_it_wakes_that_the_job_has_ended():

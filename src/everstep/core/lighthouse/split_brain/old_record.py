@@ -29,7 +29,7 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     The exception is a process that connects too late. Suppose that other processes connect first,
     and the lighthouse lets them train on from quorum 5, in a new quorum. Only then does the process
     of quorum 7 connect. Its quorum does not descend from the new one, so the result is False. The
-    job now has two training states, and the operator chooses between them (rivals.py).
+    job now has two training states, and the operator chooses between them (conflicting_states.py).
     """
     served = state.quorums.served
     if served is None or hello.lighthouse != state.quorums.record_id:

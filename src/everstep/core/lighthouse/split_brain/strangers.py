@@ -15,8 +15,8 @@ Otherwise the process is a stranger. The lighthouse refuses its Hello, but the s
 state, trains on if it can, and says Hello again. No new history begins meanwhile. What follows
 depends on the served state:
 
-- If a connected member holds the served state, the served state and the strangers' state are
-  rivals. The operator chooses between them (rivals.py).
+- If a connected member holds the served state, the served state and the strangers' state conflict.
+  The operator chooses between them (conflicting_states.py).
 - If no connected member holds it, the lighthouse adopts the strangers' newest quorum
   (strangers_quorum.py).
 """
@@ -27,7 +27,7 @@ from everstep.core.branches import Branch
 from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.membership.history_start import STATE_DISCARDED
 from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
-from everstep.core.lighthouse.split_brain.rivals import Rivals
+from everstep.core.lighthouse.split_brain.conflicting_states import StateConflicts
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Effect, Hello, Refused
 from everstep.core.types import Log, QuorumId, RefusalCode
@@ -62,10 +62,10 @@ class _UnseenState(msgspec.Struct):
 class Strangers:
     """Checks every Hello before admission.py places its sender. Changes the shared JobState."""
 
-    def __init__(self, state: JobState, rivals: Rivals) -> None:
+    def __init__(self, state: JobState, conflicts: StateConflicts) -> None:
         self._state = state
         self._roster = state.roster
-        self._rivals = rivals
+        self._conflicts = conflicts
         # This is set if the operator started a new history while absent groups might still have
         # held state. That state stays discarded until the job ends.
         self._discarded_unseen: _UnseenState | None = None
@@ -119,12 +119,12 @@ class Strangers:
             refusal, more = self._check_state(hello, branch, now)
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
-        return Refused(RefusalCode.STRANGER, detail), out + self._rivals.warn_members(now)
+        return Refused(RefusalCode.STRANGER, detail), out + self._conflicts.warn_members(now)
 
     def _branch_to_adopt(self, now: float) -> tuple[Branch | None, str]:
         """Return the strangers' branch that can be adopted now, or None and the reason."""
-        # Nothing is adopted while the operator has to choose between rivals.
-        if request_to_choose := self._rivals.choice(now):
+        # Nothing is adopted while the operator has to choose between conflicting states.
+        if request_to_choose := self._conflicts.choice(now):
             return None, request_to_choose
         return strangers_quorum.branch_to_adopt(self._state, now)
 

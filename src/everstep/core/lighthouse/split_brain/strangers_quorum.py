@@ -1,7 +1,7 @@
 """Decides when a quorum that strangers report becomes the current one, and makes that change.
 
 This is rule G11 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each stranger's
-Hello, and rivals.py does it when the operator keeps a stranger's state.
+Hello, and conflicting_states.py does it when the operator keeps a stranger's state.
 """
 
 from everstep.core.branches import Branch
@@ -18,7 +18,7 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     """Return the branch whose last quorum can be adopted now, or None and the reason.
 
     Call this only if there is at least one stranger. Do not call it while the operator has to
-    choose between rival states (rivals.py).
+    choose between conflicting states (conflicting_states.py).
     """
     strangers = list(state.holders.strangers.values())
     # `served` is the branch of the current quorum, or None if there is no current quorum.

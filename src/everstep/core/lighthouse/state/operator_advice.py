@@ -21,7 +21,7 @@ JUST_BEGUN = "the lighthouse has just started or moved, and is waiting for the g
 NOTHING_YET = "nothing yet; a group that is alive reconnects within seconds"
 
 
-class Rival(msgspec.Struct, frozen=True):
+class ConflictingState(msgspec.Struct, frozen=True):
     """One of several states of a job that exist at once: who holds it, and its last known step."""
 
     groups: list[str]
@@ -173,12 +173,12 @@ def how_to_begin_anew(config: JobConfig) -> str:
     )
 
 
-def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
+def choice(config: JobConfig, states: Sequence[ConflictingState]) -> str:
     """Return the sentences that name each state, and the command that keeps it."""
-    states = [_describe_rival(config, rival) for rival in rivals]
+    descriptions = [_describe_state(config, state) for state in states]
     return (
-        f"the job has {len(rivals)} conflicting states, and none is overwritten until you choose "
-        f"the one to keep: {'; '.join(states)}. The other groups then copy it. "
+        f"the job has {len(states)} conflicting states, and none is overwritten until you choose "
+        f"the one to keep: {'; '.join(descriptions)}. The other groups then copy it. "
         f"{how_to_begin_anew(config)}"
     )
 
@@ -199,16 +199,16 @@ def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
     )
 
 
-def _describe_rival(config: JobConfig, rival: Rival) -> str:
+def _describe_state(config: JobConfig, state: ConflictingState) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # `rival.groups` is empty in one rare case: the quorum holds this state, and for each holder
+    # `state.groups` is empty in one rare case: the quorum holds this state, and for each holder
     # there is a stranger of the same name. `everstep keep NAME` would pick the stranger's state, so
-    # rivals.py has omitted those names. No command can then keep the quorum's state.
-    if not rival.groups:
-        return f"the state of other processes with the same names has reached step {rival.step:,}"
-    noun = "groups" if len(rival.groups) > 1 else "group"
-    keep = _command(config, "keep", rival.groups[0])
-    return f"the state of {noun} {_listed(rival.groups)} has reached step {rival.step:,} (`{keep}`)"
+    # conflicting_states.py has omitted those names. No command can then keep the quorum's state.
+    if not state.groups:
+        return f"the state of other processes with the same names has reached step {state.step:,}"
+    noun = "groups" if len(state.groups) > 1 else "group"
+    keep = _command(config, "keep", state.groups[0])
+    return f"the state of {noun} {_listed(state.groups)} has reached step {state.step:,} (`{keep}`)"
 
 
 def _command(config: JobConfig, name: str, *arguments: str) -> str:

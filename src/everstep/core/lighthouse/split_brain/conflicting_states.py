@@ -1,7 +1,7 @@
 """Lets the operator choose when a job has several training states (rule G12 of docs/internals/protocol.md).
 
 If a stranger's state is the served state or an ancestor of it, there is nothing to choose.
-Otherwise the two states are rivals, provided that a connected member holds the served state. Both
+Otherwise the two states conflict, provided that a connected member holds the served state. Both
 stay until the operator keeps one, with `everstep keep`.
 """
 
@@ -10,66 +10,68 @@ import msgspec
 from everstep.core.lighthouse.split_brain import strangers_quorum
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.operator_advice import Rival
+from everstep.core.lighthouse.state.operator_advice import ConflictingState
 from everstep.core.messages import Effect, Waiting
 from everstep.core.types import Log
 
 
-class Rivals:
-    """Lists the rival states, warns of them, and carries out the operator's choice."""
+class StateConflicts:
+    """Lists the conflicting states, warns of them, and carries out the operator's choice."""
 
     def __init__(self, state: JobState) -> None:
         self._state = state
         self._roster = state.roster
-        # For each rival state, the groups that held it when `_choice_text` was built.
-        self._rival_groups: list[list[str]] = []
+        # For each conflicting state, the groups that held it when `_choice_text` was built.
+        self._groups_by_state: list[list[str]] = []
         # This text asks the operator to choose, and is sent to the job's processes. They log a
         # warning whenever the text changes. To keep warnings rare, the text is built again only
-        # when the rivals' groups change. The step numbers in it may thus be out of date.
+        # when the states' groups change. The step numbers in it may thus be out of date.
         self._choice_text = ""
         self._has_warned = False
 
-    def states(self, now: float) -> list[Rival]:
+    def states(self, now: float) -> list[ConflictingState]:
         """Return the states between which the operator has to choose, the served one first."""
         job = self._state
         served = job.quorums.served
         if served is None or not job.holders.strangers or not job.has_holder():
             return []
         # A stranger *is here* if the lighthouse has heard from it recently.
-        rival_strangers = [
+        conflicting_strangers = [
             stranger
             for stranger in job.holders.strangers.values()
             if stranger.is_here(now) and not served.continues(stranger.branch)
         ]
-        if not rival_strangers:
+        if not conflicting_strangers:
             return []
         holders = list(job.connected_holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
         # The operator chooses a state by naming one of its groups. A member and a stranger may have
         # the same name, and `keep` then picks the stranger. So omit such names here.
-        rivals = [Rival([name for name in names if name not in job.holders.strangers], step)]
+        states = [
+            ConflictingState([name for name in names if name not in job.holders.strangers], step)
+        ]
         # If one stranger's state descends from another's, only the descendant is listed.
-        for branch in strangers_quorum.newest_branches(rival_strangers):
-            reports = [s.hello.report for s in rival_strangers if s.branch == branch]
+        for branch in strangers_quorum.newest_branches(conflicting_strangers):
+            reports = [s.hello.report for s in conflicting_strangers if s.branch == branch]
             names = [report.member.replica_id for report in reports]
-            rivals.append(Rival(names, max(report.step for report in reports)))
-        return rivals
+            states.append(ConflictingState(names, max(report.step for report in reports)))
+        return states
 
     def choice(self, now: float) -> str:
-        """Return the text that asks the operator to choose among rivals, or "" without rivals."""
-        rivals = self.states(now)
-        if not rivals:
+        """Return the text that asks the operator to choose a state, or "" if none conflict."""
+        states = self.states(now)
+        if not states:
             return ""
-        groups = [rival.groups for rival in rivals]
-        if groups != self._rival_groups:
-            self._rival_groups = groups
-            self._choice_text = operator_advice.choice(self._state.config, rivals)
+        groups = [state.groups for state in states]
+        if groups != self._groups_by_state:
+            self._groups_by_state = groups
+            self._choice_text = operator_advice.choice(self._state.config, states)
             self._has_warned = False
         return self._choice_text
 
     def warn_members(self, now: float) -> list[Effect]:
-        """Warn the members, once, that a rival exists. They train on, and would not notice it."""
+        """Warn the members, once, of a split brain. They train on, and would not notice it."""
         choice = self.choice(now)
         if not choice or self._has_warned:
             return []
@@ -80,12 +82,12 @@ class Rivals:
         return [*sends, Log("two states", {"why": choice})]
 
     def can_keep(self, group: str, now: float) -> bool:
-        """Return whether this group holds one of the rival states.
+        """Return whether this group holds one of the conflicting states.
 
         If the group is a stranger, `keep` makes the stranger's quorum the current one. So in that
         case the lighthouse must also have been told who the members of that quorum are.
         """
-        if not any(group in rival.groups for rival in self.states(now)):
+        if not any(group in state.groups for state in self.states(now)):
             return False
         stranger = self._state.holders.strangers.get(group)
         return (
