@@ -123,8 +123,8 @@ def test_the_lighthouse_killed_in_the_middle_loses_nobody(
 def test_the_second_of_two_nodes_with_one_id_is_refused(agents: Agents) -> None:
     agents.start("a", "b", max_nodes=2)
     agents.round_of("a", "b")
-    agents.start("twin", node_id="a", max_nodes=2)
-    assert "another live process" in agents.expect("twin", "error", kind="ConfigError")["why"]
+    agents.start("duplicate", node_id="a", max_nodes=2)
+    assert "another live process" in agents.expect("duplicate", "error", kind="ConfigError")["why"]
     agents.kill("a")
     agents.start("heir", node_id="a", max_nodes=2)
     agents.round_of("b", "heir")

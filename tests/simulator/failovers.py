@@ -12,7 +12,7 @@ import random
 from everstep.core.failover.cluster_inputs import ForceLead, Resign
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
-from everstep.core.lighthouse.lighthouse import TwinSeen
+from everstep.core.lighthouse.lighthouse import DuplicateSeen
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import LinkClosed
 from tests.simulator.budgets import Climate, Faults
@@ -57,10 +57,10 @@ class Life(LighthouseNode):
 
     def _exchange_courses(self):
         if self.machine is not None:
-            self.ask(TwinSeen(self.node.cluster.twins.undecided(self.node.now)))
+            self.ask(DuplicateSeen(self.node.cluster.duplicates.undecided(self.node.now)))
         # A fault may have ended this lighthouse meanwhile.
         if self.machine is not None:
-            self.node.cluster.twins.course = self.machine.course()
+            self.node.cluster.duplicates.course = self.machine.course()
             self._world.after(0.5, self._exchange_courses)
 
     def attach(self, link, end):

@@ -6,7 +6,7 @@ C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
 C5: no agent is in the cluster of another job.
-C6: of two twins, at most one has accepted a decision that it has not withdrawn.
+C6: of two duplicates, at most one has accepted a decision that it has not withdrawn.
 
 A forced lead waives C2, so the entries that come of each are checked by themselves.
 """
@@ -266,7 +266,7 @@ class Fleet:
         name = node.cluster.id
         if name and self._jobs.setdefault(name, node.job) != node.job:
             raise Violation(f"C5 {node.name} of the {node.job} job is in the cluster {name}")
-        self._decisions.update(node.cluster.twins.decisions)
+        self._decisions.update(node.cluster.duplicates.decisions)
         standing = {
             (decision.kept, decision.yields)
             for decision in self._decisions

@@ -137,7 +137,7 @@ def _run_automatic_groups(
 
 
 def _run_until_kept(access: Access, run_groups: Callable[[], int | Regrouped]) -> int | Regrouped:
-    """Return what `run_groups` does. Call it anew whenever this node's job yields to a twin."""
+    """Return what `run_groups` does. Call it again whenever the job yields to a duplicate."""
     while True:
         try:
             return run_groups()

@@ -26,7 +26,7 @@ from typing import NoReturn
 
 from aiohttp import web
 
-from everstep.core.failover.messages import Course, Twin
+from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.types import joined
 from everstep.lighthouse.announcer import announce
@@ -86,9 +86,10 @@ class Lighthouse:
         """The local IP addresses that members and nodes connected to. Any thread may read them."""
         return self._server.own_hosts if self._server is not None else []
 
-    def exchange_courses(self, job_id: str, twin: Twin | None) -> Course | None:
+    def exchange_courses(self, job_id: str, twin: DuplicateJob | None) -> Course | None:
         """Do as `Jobs.exchange_courses` does. Call it on the lighthouse's event loop."""
         assert self._jobs is not None
+        # `twin` is the released name of this argument.
         return self._jobs.exchange_courses(job_id, twin)
 
     @property

@@ -48,7 +48,8 @@ from everstep.settings.config import LighthouseSettings
 LEAVE_TIMEOUT_S = 3.0
 # Meanwhile it checks at this interval whether they still need it.
 POLL_INTERVAL_S = 0.01
-# At this interval a leader tells its lighthouse of a twin, and its cluster of the job's course.
+# At this interval a leader tells its lighthouse of a duplicate job, and its cluster of the job's
+# course.
 COURSE_INTERVAL_S = 0.5
 
 log = logging.getLogger("everstep.lighthouse")
@@ -75,7 +76,7 @@ class ClusterView:
     # leader, and while nothing is known of the job.
     why_nobody_leads: str
     # The address of a second job with this name and endpoint that holds training state, or "".
-    twin: str
+    duplicate_address: str
     # True once every known address has been tried.
     has_searched: bool
     # The addresses at which something other than a failover agent of this job answers.
@@ -148,10 +149,10 @@ class FailoverNode:
         self._loop.call_soon_threadsafe(self._receive, Resign())
 
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
-        """Have `on_yield` called if this node's job yields to a twin (core/failover/twins.py).
+        """Have `on_yield` called if the job yields to a duplicate (core/failover/duplicate_jobs.py).
 
-        The node's workers then hold a state that is discarded, under names that the twin uses too.
-        So the proxy refuses their links until this is called again.
+        The node's workers then hold a state that is discarded, under names that the duplicate uses
+        too. So the proxy refuses their links until this is called again.
         """
 
         async def watch() -> None:
@@ -335,8 +336,10 @@ class FailoverNode:
     async def _exchange_courses(self, lighthouse: Lighthouse, state: ClusterState) -> None:
         job_id = self._target.credentials.job_id
         while state.leads:
-            twins = self._cluster.twins
-            twins.course = lighthouse.exchange_courses(job_id, twins.undecided(time.monotonic()))
+            duplicates = self._cluster.duplicates
+            duplicates.course = lighthouse.exchange_courses(
+                job_id, duplicates.undecided(time.monotonic())
+            )
             await asyncio.sleep(COURSE_INTERVAL_S)
 
     async def _stop_leading(self, leading: "asyncio.Task[None]") -> None:
@@ -366,7 +369,7 @@ class FailoverNode:
             phase=cluster.phase,
             without_leader_s=0.0 if has_leader else time.monotonic() - cluster.leader_known_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
-            twin=cluster.twins.address_to_warn_of(time.monotonic()),
+            duplicate_address=cluster.duplicates.address_to_warn_of(time.monotonic()),
             has_searched=cluster.search.is_complete,
             foreign=frozenset(self._links.foreign),
             reasons=other_jobs | self._links.reasons,

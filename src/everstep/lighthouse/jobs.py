@@ -16,16 +16,16 @@ from collections.abc import Callable
 from typing import Any
 
 from everstep.core.events import EventKind, JobEvent
-from everstep.core.failover.messages import Course, Twin
+from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.hangs.inquiry import HangNotice
 from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
+    DuplicateSeen,
     KeepState,
     LighthouseMachine,
     LinkMessage,
     StartNewHistory,
-    TwinSeen,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
 from everstep.core.node_reports import Order
@@ -178,12 +178,12 @@ class Jobs:
         assert self._server is not None
         self._server.send(order, links)
 
-    def exchange_courses(self, job_id: str, twin: Twin | None) -> Course | None:
-        """Tell the job whether it must halt for a twin, and return its own course."""
+    def exchange_courses(self, job_id: str, duplicate: DuplicateJob | None) -> Course | None:
+        """Tell the job whether it must halt for a duplicate, and return its own course."""
         job = self._jobs.get(job_id)
         if job is None:
             return None
-        job.receive(TwinSeen(twin))
+        job.receive(DuplicateSeen(duplicate))
         return job.machine.course()
 
     def trains(self, history: str) -> bool:

@@ -245,7 +245,7 @@ class RendezvousWorld:
             "stop",
             "cut",
             "lighthouse",
-            "twin",
+            "duplicate",
             "leave",
             "rejoin",
             "newcomer",
@@ -271,7 +271,7 @@ class RendezvousWorld:
             self.clock.after(self.rng.choice((0.2, 5.0, 22.0)), node.resume)
         elif fault == "cut":
             self.cut(node.link)
-        elif fault == "twin":
+        elif fault == "duplicate":
             self.start_node(node.node_id)
         elif fault == "leave":
             node.leave()

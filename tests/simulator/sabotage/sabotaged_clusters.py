@@ -103,15 +103,15 @@ class StaysWithTheFirstThatItHears(RaftCluster):
         self._has_known_leader = True
 
 
-class IgnoresTwins(RaftCluster):
-    def _on_twin(self, message, view, now):
+class IgnoresDuplicates(RaftCluster):
+    def _on_duplicate(self, message, view, now):
         return []
 
 
-class BothTwinsDecide(RaftCluster):
+class BothDuplicatesDecide(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
-        self.twins.decide = lambda ours, theirs, *_: YieldDecision(
+        self.duplicates.decide = lambda ours, theirs, *_: YieldDecision(
             kept=theirs, yields=ours, is_accepted=True
         )
 
@@ -119,13 +119,13 @@ class BothTwinsDecide(RaftCluster):
 class NeverWithdraws(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
-        self.twins.withdrawal = lambda ours, now: None
+        self.duplicates.withdrawal = lambda ours, now: None
 
 
 class TellsUncommittedDecisions(RaftCluster):
     def _sync_with_raft(self, now):
         super()._sync_with_raft(now)
-        self.twins.learn(self.id, self.raft.entry.decisions, now)
+        self.duplicates.learn(self.id, self.raft.entry.decisions, now)
 
 
 class NeverHalts(Successor):

@@ -338,7 +338,7 @@ def test_a_subfolder_that_a_job_was_given_is_left_to_that_job(tmp_path, successo
     assert step_of_next_start(tmp_path) == 3
 
 
-def test_a_job_that_outlives_the_twin_that_took_its_folder_restarts_from_its_own_step(
+def test_a_job_that_outlives_the_duplicate_that_took_its_folder_restarts_from_its_own_step(
     tmp_path, start
 ):
     kept = start().train_to(2)

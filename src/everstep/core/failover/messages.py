@@ -29,7 +29,7 @@ class NodeList(msgspec.Struct, frozen=True):
 
 
 class Course(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a job has trained, as its lighthouse tells a twin (twins.py)."""
+    """How far a job has trained, as it tells a duplicate job (duplicate_jobs.py)."""
 
     # The `Hello.command` of its groups. It is None if that is not known, or not the same in all.
     command: str | None
@@ -46,7 +46,7 @@ class Course(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: bool = False
 
 
-class Twin(msgspec.Struct, frozen=True):
+class DuplicateJob(msgspec.Struct, frozen=True):
     """A second job with our name and endpoint: the address of its lighthouse, and its course."""
 
     address: str
@@ -186,7 +186,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     course: Course | None = None
     # The committed decisions on the sender's cluster.
     decisions: tuple[YieldDecision, ...] = msgspec.field(default=(), name="verdicts")
-    # The ids of the twins with which the sender's cluster has halted.
+    # The ids of the duplicates with which the sender's cluster has halted.
     halted_for: tuple[str, ...] = ()
 
 

@@ -8,7 +8,7 @@ The rules are V1 to V13 of docs/internals/protocol.md. This file adds what Raft 
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
     the nodes     The job keeps the addresses of all its nodes (node_list.py).
     giving way    If two clusters meet, one whose job holds no state yet merges into the other.
-    twins         If both hold state, one yields, or both halt (twins.py).
+    duplicates    If both hold state, one yields, or both halt (duplicate_jobs.py).
     other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a cluster that has lost its majority (forcing.py).
@@ -37,6 +37,7 @@ from everstep.core.failover.cluster_inputs import (
     NoAnswer,
     Resign,
 )
+from everstep.core.failover.duplicate_jobs import DuplicateJobs, with_decision
 from everstep.core.failover.forcing import RollCall, forced_term
 from everstep.core.failover.job_endpoints import JobEndpoints
 from everstep.core.failover.messages import (
@@ -54,7 +55,6 @@ from everstep.core.failover.messages import (
 )
 from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
-from everstep.core.failover.twins import Twins, with_decision
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
 from everstep.core.types import BoundedDict, BoundedSet
@@ -146,7 +146,7 @@ class RaftCluster:
         # Until this agent has known a leader, its workers cannot hold this cluster's state.
         self._has_known_leader = False
         self._bootstrapped_at = now
-        self.twins = Twins()
+        self.duplicates = DuplicateJobs()
         # For use while there is no leader: which voters still answer, and which are proved dead.
         self._roll_call = RollCall()
 
@@ -235,9 +235,9 @@ class RaftCluster:
             self._has_known_leader = True
             self._roll_call.clear()
         if not raft.leads:
-            self.twins.course = None
+            self.duplicates.course = None
         elif raft.committed == raft.entry.index:
-            self.twins.learn(self.id, raft.entry.decisions, now)
+            self.duplicates.learn(self.id, raft.entry.decisions, now)
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
             others = [address for address in self.nodes.living if address != self.me.address]
@@ -298,8 +298,8 @@ class RaftCluster:
             self._track_other_jobs(view)
         if self._looks_for_a_better_job(view, now):
             return []
-        self.twins.learn(self.id, view.decisions, now)
-        self.twins.learn_halts(self.id, message.cluster, view)
+        self.duplicates.learn(self.id, view.decisions, now)
+        self.duplicates.learn_halts(self.id, message.cluster, view)
         if message.cluster != self.id and self._gives_way_to(message.cluster, view):
             self._move_to(message.cluster, view, now)
         out: list[Post] = []
@@ -313,7 +313,7 @@ class RaftCluster:
             address = view.asked_at if view.is_answer else sender.address
             self.search.note_empty(address)
         elif self.phase is view.phase is JobPhase.TRAINS and self._endpoints.shares_one_with(view):
-            out += self._on_twin(message, view, now)
+            out += self._on_duplicate(message, view, now)
         if not view.is_answer:
             answer = self._view(view.asked_at, now, is_answer=True)
             if view.wants_nodes and self.raft.leads:
@@ -327,26 +327,26 @@ class RaftCluster:
         return is_starting and view.phase is JobPhase.ENDED and len(self._contacts) > 1
 
     def _move_to(self, cluster: str, view: View, now: float) -> None:
-        decisions = self.twins.decisions
-        if self.twins.kept_instead_of(self.id) == cluster:
+        decisions = self.duplicates.decisions
+        if self.duplicates.kept_instead_of(self.id) == cluster:
             self.times_yielded += 1
         # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
         # return, the old cluster must not take it for the same voter. So it takes a new id.
         me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
         self._enter(cluster, me, now)
         self._bootstrapped_at = now - view.age_s
-        self.twins.learn(cluster, decisions, now)
+        self.duplicates.learn(cluster, decisions, now)
         self._poll_at = now
 
-    def _on_twin(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
-        self.twins.see(message.cluster, message.sender.address, view, now)
-        if view.leader is not None and self.twins.has_yielded(self.id):
+    def _on_duplicate(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
+        self.duplicates.see(message.cluster, message.sender.address, view, now)
+        if view.leader is not None and self.duplicates.has_yielded(self.id):
             # Only its leader can tell us that the kept job still holds its state.
             self._hinted_addresses.add(view.leader.address)
         if not self.raft.leads:
             return []
         written = self.raft.entry.decisions
-        decision = self.twins.decide(
+        decision = self.duplicates.decide(
             self.id, message.cluster, view, now - self._bootstrapped_at, written
         )
         return self._write_decision(decision, now)
@@ -355,7 +355,7 @@ class RaftCluster:
         written = self.raft.entry.decisions
         if decision is None or decision in written:
             return []
-        # The twin should hear of it before the two halt.
+        # The duplicate should hear of it before the two halt.
         self._invite_at = now
         return self._posts(self.raft.write_decisions(with_decision(written, decision), now))
 
@@ -389,9 +389,9 @@ class RaftCluster:
         # `finished_with` is the id of a cluster with which this node has already finished the job.
         if cluster in ("", self._config.finished_with) or not is_worth_joining:
             return False
-        if self.twins.kept_instead_of(self.id) == cluster:
+        if self.duplicates.kept_instead_of(self.id) == cluster:
             return view.course is not None
-        if self.twins.has_yielded(cluster) or not self._endpoints.is_of_this_job(view):
+        if self.duplicates.has_yielded(cluster) or not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
@@ -428,9 +428,9 @@ class RaftCluster:
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
             age_s=now - self._bootstrapped_at,
-            course=None if self.twins.has_yielded(self.id) else self.twins.course,
-            decisions=self.twins.decisions,
-            halted_for=tuple(self.twins.halted_for),
+            course=None if self.duplicates.has_yielded(self.id) else self.duplicates.course,
+            decisions=self.duplicates.decisions,
+            halted_for=tuple(self.duplicates.halted_for),
         )
 
     def _poll(self, address: str, now: float, to: str = "") -> Post:
@@ -524,14 +524,14 @@ class RaftCluster:
         polled = attendance.begin_check_if_due(self._other_voters, now)
         self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))
         out = self._revise_nodes(now) + self._change_voters(now, just_heard=None)
-        out += self._write_decision(self.twins.withdrawal(self.id, now), now)
+        out += self._write_decision(self.duplicates.withdrawal(self.id, now), now)
         if not self._is_volunteer and not attendance.is_checking(now):
             out += self._hand_over(now)
         stays = self._is_volunteer or self._stands_in
         if stays and now >= self._invite_at and self.phase is not JobPhase.ENDED:
             self._invite_at = now + INVITE_S
             self._invitation_rounds += 1
-            polled += self._invited() + self.twins.addresses(now)
+            polled += self._invited() + self.duplicates.addresses(now)
         return out + [
             self._poll(each, now) for each in dict.fromkeys(polled) if each != self.me.address
         ]

@@ -15,7 +15,7 @@ This file receives every event, and hands most of the work on:
     agents.py              what the nodes' agents report of the members' processes
     drains.py              a request that a group leave
     conflicting_states.py  the operator's choice between several training states
-    twin_halt.py           a second job of the same name
+    duplicate_halt.py      a second job of the same name
     group_numbers.py       the groups' numbers, for `manager.rank`
     job_end.py             the end of the job
     completion.py          whether the script's work is done
@@ -30,7 +30,7 @@ import msgspec
 
 from everstep.core.commands import option_words
 from everstep.core.events import EventKind, JobEvent, Publish, of_member
-from everstep.core.failover.messages import Course, Twin
+from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.failure_detector import SilenceWarning, Suspicion
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.completion import Completion
@@ -51,8 +51,8 @@ from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.overview import RecoveryTracker, overview
 from everstep.core.lighthouse.split_brain.conflicting_states import StateConflicts
+from everstep.core.lighthouse.split_brain.duplicate_halt import DuplicateHalt
 from everstep.core.lighthouse.split_brain.strangers import Strangers
-from everstep.core.lighthouse.split_brain.twin_halt import TwinHalt
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
 from everstep.core.lighthouse.state.job_config import JobConfig
@@ -122,13 +122,13 @@ class KeepState(msgspec.Struct, frozen=True):
     replica_id: str
 
 
-class TwinSeen(msgspec.Struct, frozen=True):
-    """The job must halt because of this twin. With None it need not."""
+class DuplicateSeen(msgspec.Struct, frozen=True):
+    """The job must halt because of this duplicate. With None it need not."""
 
-    twin: Twin | None
+    duplicate: DuplicateJob | None
 
 
-Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState | TwinSeen
+Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState | DuplicateSeen
 
 
 class LighthouseMachine:
@@ -152,7 +152,7 @@ class LighthouseMachine:
         self._history_start = HistoryStart(self._state)
         self._workers = WorkerRegistry()
         self._conflicts = StateConflicts(self._state)
-        self._twin_halt = TwinHalt(self._state)
+        self._duplicate_halt = DuplicateHalt(self._state)
         self._strangers = Strangers(self._state, self._conflicts)
         self._admission = Admission(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
@@ -226,12 +226,12 @@ class LighthouseMachine:
                 out += self._on_start_new_history()
             case DrainGroup():
                 out += self._on_drain_group(event, now)
-            case TwinSeen(twin):
-                self._twin_halt.see(twin)
-                out += self._twin_halt.record_rollback()
-                out += self._rounds.halt(self._twin_halt.choice(), now)
-            case KeepState(replica_id) if self._twin_halt.can_keep(replica_id):
-                self._twin_halt.keep()
+            case DuplicateSeen(duplicate):
+                self._duplicate_halt.see(duplicate)
+                out += self._duplicate_halt.record_rollback()
+                out += self._rounds.halt(self._duplicate_halt.choice(), now)
+            case KeepState(replica_id) if self._duplicate_halt.can_keep(replica_id):
+                self._duplicate_halt.keep()
             case KeepState(replica_id):
                 out += self._conflicts.keep(replica_id, now)
         return out + self.tick(now)
@@ -680,11 +680,11 @@ class LighthouseMachine:
 
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
-        return self._twin_halt.can_keep(group) or self._conflicts.can_keep(group, now)
+        return self._duplicate_halt.can_keep(group) or self._conflicts.can_keep(group, now)
 
     def course(self) -> Course | None:
         """Return how far the job has come, or None unless a connected group is to train on."""
-        return self._twin_halt.course()
+        return self._duplicate_halt.course()
 
     def trains(self, history: str) -> bool:
         """Return whether a connected group holds the state of this history, and is to train on."""
@@ -712,5 +712,5 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            **waits(state, self._history_start, conflicts, self._twin_halt.choice(), now),
+            **waits(state, self._history_start, conflicts, self._duplicate_halt.choice(), now),
         }

@@ -82,7 +82,7 @@ class ClusterWatch:
         self._logged_voters_line = ""
         self._logged_why_leaderless = ""
         self._has_warned_of_disk = False
-        self._has_twin = False
+        self._has_duplicate = False
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -123,12 +123,13 @@ class ClusterWatch:
         known = msgspec.structs.replace(self._known, voters=voters, others=others)
         if voters and known != self._known:
             self._store(known)
-        if view.twin and not self._has_twin:
-            command = dataclasses.replace(self._target, url=f"http://{view.twin}").command("status")
+        if view.duplicate_address and not self._has_duplicate:
+            url = f"http://{view.duplicate_address}"
+            command = dataclasses.replace(self._target, url=url).command("status")
             log.warning(
                 "a second job has this one's name and endpoint; to see it, run: %s", command
             )
-        self._has_twin = bool(view.twin)
+        self._has_duplicate = bool(view.duplicate_address)
         if view.leader is None:
             self._warn_if_leaderless(view)
             return

@@ -1,10 +1,11 @@
 """Finds the checkpoints that a start may resume from, in the folder and in its subfolders.
 
 The job that lives on is not always the folder's owner. It may have been started shortly before the
-owner was cancelled, or have lost the folder to a twin that has yielded since. So a subfolder takes
-precedence if its newest checkpoint has a later step than the folder's, and was also saved later.
-ownership.py says which subfolders count. But the subfolder may also be that of a different job,
-which was given the same folder by mistake. The jobs' commands tell the two cases apart.
+owner was cancelled, or have lost the folder to a duplicate job that has yielded since. So a
+subfolder takes precedence if its newest checkpoint has a later step than the folder's, and was also
+saved later. ownership.py says which subfolders count. But the subfolder may also be that of a
+different job, which was given the same folder by mistake. The jobs' commands tell the two cases
+apart.
 
 Nobody asks whether the subfolder's job still runs. All groups must come to the same result, and a
 job that is about to replace a running one needs that one's checkpoint.

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.commands import everstep_command
-from everstep.core.failover.messages import Course, Twin
+from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
@@ -183,7 +183,7 @@ def choice(config: JobConfig, states: Sequence[ConflictingState]) -> str:
     )
 
 
-def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
+def choice_of_job(config: JobConfig, ours: Course, duplicate: DuplicateJob) -> str:
     """Return the sentences that name two jobs of one name, and the command that keeps each."""
 
     def describe(course: Course, address: str) -> str:
@@ -195,7 +195,8 @@ def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
     return (
         "two jobs have this name and endpoint, and both are paused until you choose one to keep. "
         f"This one {describe(ours, config.address)}. The other "
-        f"{describe(twin.course, twin.address)}. All nodes then join the job that you keep"
+        f"{describe(duplicate.course, duplicate.address)}. "
+        "All nodes then join the job that you keep"
     )
 
 

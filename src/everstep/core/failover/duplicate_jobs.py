@@ -1,31 +1,33 @@
 """Decides which of two jobs with one name and endpoint continues (rule V13 of docs/internals/protocol.md).
 
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
-then the other's *twin*. When they meet, their leaders tell each other how far they have trained.
+then a duplicate of the other. When they meet, their leaders tell each other how far they have
+trained.
 
 A cluster yields only by a decision that it has *accepted* itself, in view of both present courses.
 The two take turns, so they never both accept one. The cluster with the lower id has the first turn.
 If it finds that the other should yield, it commits a decision that says so, which passes the turn.
 Every agent passes committed decisions on, so that they also reach a node that was cut off.
 
-Without a decision, both lighthouses halt their groups (core/lighthouse/split_brain/twin_halt.py).
+Without a decision, both lighthouses halt their groups
+(core/lighthouse/split_brain/duplicate_halt.py).
 """
 
 import functools
 
 import msgspec
 
-from everstep.core.failover.messages import Course, Twin, View, YieldDecision
+from everstep.core.failover.messages import Course, DuplicateJob, View, YieldDecision
 from everstep.core.types import BoundedDict, BoundedSet
 
 # Both jobs halt if there is no decision after this time. One that needs no operator comes sooner.
 HALT_AFTER_S = 3.0
-# A twin that is not heard for this long is forgotten: the operator may have ended it by hand.
+# A duplicate that is not heard for this long is forgotten: the operator may have ended it by hand.
 FORGET_AFTER_S = 15.0
 # A cluster's agents need a few polls to leave it. If it still trains after this time, it withdraws
 # the decision that it has accepted. One of release 0.3 cannot, and the kept job warns of it.
 YIELD_WITHIN_S = 5.0
-TWINS_MAX = 16
+DUPLICATES_MAX = 16
 DECISIONS_MAX = 16
 
 
@@ -55,28 +57,28 @@ def with_decision(
 
 
 class _Sighting(msgspec.Struct):
-    # When the twin was last heard, and since when it is known, or known to have yielded.
+    # When the duplicate was last heard, and since when it is known, or known to have yielded.
     at: float
     since: float
-    # Where the twin is polled: first at its leader, if it has one.
+    # Where the duplicate is polled: first at its leader, if it has one.
     addresses: tuple[str, ...] = ()
     # What its leader has said last, when it did, and since when it has done so.
-    twin: Twin | None = None
+    duplicate: DuplicateJob | None = None
     told_at: float = 0.0
     told_since: float = 0.0
 
 
-class Twins:
-    """What one agent knows of its cluster's twins. `ours` and `theirs` are ids of clusters."""
+class DuplicateJobs:
+    """What one agent knows of duplicate jobs. `ours` and `theirs` are ids of clusters."""
 
     def __init__(self) -> None:
-        self._sightings: dict[str, _Sighting] = BoundedDict(TWINS_MAX)
+        self._sightings: dict[str, _Sighting] = BoundedDict(DUPLICATES_MAX)
         # The committed decisions on this agent's cluster.
         self.decisions: tuple[YieldDecision, ...] = ()
         # The course of our own job, while this agent leads, and a connected group holds its state.
         self.course: Course | None = None
-        # The twins for which either side has halted. Only the operator decides on those.
-        self.halted_for: BoundedSet[str] = BoundedSet(TWINS_MAX)
+        # The duplicates for which either side has halted. Only the operator decides on those.
+        self.halted_for: BoundedSet[str] = BoundedSet(DUPLICATES_MAX)
         # When this agent has learned that its own cluster yields.
         self._yields_since = 0.0
 
@@ -89,7 +91,7 @@ class Twins:
             if decision.is_accepted and decision.yields == ours:
                 self._yields_since = now
             elif decision.is_accepted and (sighting := self._sightings.get(decision.yields)):
-                sighting.twin = None
+                sighting.duplicate = None
                 sighting.since = now
 
     def learn_halts(self, ours: str, senders_cluster: str, view: View) -> None:
@@ -109,7 +111,7 @@ class Twins:
         return self.kept_instead_of(cluster) is not None
 
     def see(self, theirs: str, address: str, view: View, now: float) -> None:
-        """Note the View of the twin's agent at `address`."""
+        """Note the View of the duplicate's agent at `address`."""
         sighting = self._sightings[theirs] = self._sightings.get(theirs, _Sighting(now, now))
         sighting.at = now
         first = view.leader.address if view.leader else address
@@ -117,30 +119,33 @@ class Twins:
         if view.course is not None and not self.has_yielded(theirs):
             # The time for a decision begins only when both jobs have a course.
             is_early = self.course is None and theirs not in self.halted_for
-            if is_early or sighting.twin is None or now >= sighting.told_at + FORGET_AFTER_S:
+            if is_early or sighting.duplicate is None or now >= sighting.told_at + FORGET_AFTER_S:
                 sighting.told_since = now
-            sighting.twin = Twin(address, view.course)
+            sighting.duplicate = DuplicateJob(address, view.course)
             sighting.told_at = now
 
     def addresses(self, now: float) -> list[str]:
-        """Return the addresses of the twins that were heard lately."""
+        """Return the addresses of the duplicates that were heard lately."""
         recent = (each for each in self._sightings.values() if now < each.at + FORGET_AFTER_S)
         return [address for sighting in recent for address in sighting.addresses]
 
     def address_to_warn_of(self, now: float) -> str:
-        """Return the address of a twin that was heard lately and is not just yielding, or ""."""
+        """Return the address of a recently heard duplicate that is not just yielding, or ""."""
         for theirs, each in self._sightings.items():
             is_yielding = self.has_yielded(theirs) and each.at < each.since + YIELD_WITHIN_S
             if now < each.at + FORGET_AFTER_S and not is_yielding:
                 return each.addresses[0]
         return ""
 
-    def undecided(self, now: float) -> Twin | None:
-        """Return a twin for whose sake our job must halt, or None. The halt is remembered."""
+    def undecided(self, now: float) -> DuplicateJob | None:
+        """Return a duplicate for which our job must halt, or None. The halt is remembered."""
         for theirs, each in self._sightings.items():
-            if each.twin and each.told_since + HALT_AFTER_S <= now < each.told_at + FORGET_AFTER_S:
+            if (
+                each.duplicate
+                and each.told_since + HALT_AFTER_S <= now < each.told_at + FORGET_AFTER_S
+            ):
                 self.halted_for.add(theirs)
-                return each.twin
+                return each.duplicate
         return None
 
     def decide(

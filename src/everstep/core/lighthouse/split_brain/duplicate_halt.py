@@ -1,23 +1,24 @@
 """Halts a job while a second one trains under its name (rule V13 of docs/internals/protocol.md).
 
-The second job, its twin, has a lighthouse of its own. The agents find it, and decide which of the
-two continues (core/failover/twins.py). This file tells them how far our job has come, and whether
-the operator has kept it. The halt is a failure round whose Grant is held back, so nothing is lost.
+The duplicate job has a lighthouse of its own. The agents find it, and decide which of the
+two continues (core/failover/duplicate_jobs.py). This file tells them how far our job has come, and
+whether the operator has kept it. The halt is a failure round whose Grant is held back, so nothing
+is lost.
 """
 
-from everstep.core.failover.messages import Course, Twin
+from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Persist
 
 
-class TwinHalt:
+class DuplicateHalt:
     """Knows whether the job is halted, and what to tell the operator."""
 
     def __init__(self, state: JobState) -> None:
         self._state = state
-        self._twin: Twin | None = None
+        self._duplicate: DuplicateJob | None = None
         self._is_kept = False
 
     def course(self) -> Course | None:
@@ -40,9 +41,9 @@ class TwinHalt:
             is_kept=self._is_kept,
         )
 
-    def see(self, twin: Twin | None) -> None:
-        self._twin = twin
-        if twin is None:
+    def see(self, duplicate: DuplicateJob | None) -> None:
+        self._duplicate = duplicate
+        if duplicate is None:
             self._is_kept = False
 
     def record_rollback(self) -> list[Persist]:
@@ -58,13 +59,13 @@ class TwinHalt:
 
     def choice(self) -> str:
         """Return the text that asks the operator to keep one job, or "" if ours need not halt."""
-        if self._twin is None or (course := self.course()) is None:
+        if self._duplicate is None or (course := self.course()) is None:
             return ""
-        return operator_advice.choice_of_job(self._state.config, course, self._twin)
+        return operator_advice.choice_of_job(self._state.config, course, self._duplicate)
 
     def can_keep(self, group: str) -> bool:
         names = (peer.member.replica_id for peer in self._staying_holders())
-        return self._twin is not None and group in names
+        return self._duplicate is not None and group in names
 
     def keep(self) -> None:
         self._is_kept = True

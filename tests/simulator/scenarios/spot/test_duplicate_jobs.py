@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from everstep.core.failover.cluster_inputs import ClusterConfig, Resign
+from everstep.core.failover.duplicate_jobs import DuplicateJobs, merely_repeats
 from everstep.core.failover.messages import ClusterMessage, Course, JobPhase, Peer, View
 from everstep.core.failover.raft_cluster import RaftCluster
-from everstep.core.failover.twins import Twins, merely_repeats
 from everstep.core.lighthouse.lighthouse import KeepState, StartNewHistory
 from everstep.core.messages import JournalRecord
 from tests.simulator.checkers import Violation
@@ -178,7 +178,7 @@ def test_two_jobs_that_meet_end_as_one(story, seeds):
 @pytest.mark.parametrize(
     ("story", "sabotage"),
     [
-        (the_later_job_repeats_steps_and_yields, {"cluster_type": sabotaged.IgnoresTwins}),
+        (the_later_job_repeats_steps_and_yields, {"cluster_type": sabotaged.IgnoresDuplicates}),
         (both_halt, {"lighthouse_type": sabotaged.NeverHalts}),
     ],
 )
@@ -249,7 +249,7 @@ def tell(nodes, told):
 
         def note(node=node, cluster=node.cluster.id):
             if node.leads and node.cluster.id == cluster:
-                node.cluster.twins.course = told
+                node.cluster.duplicates.course = told
 
         node.on_change = note
 
@@ -259,7 +259,7 @@ def yields_of(nodes):
 
 
 def are_halted(nodes):
-    return all(node.cluster.twins.undecided(node.now) for node in nodes if node.leads)
+    return all(node.cluster.duplicates.undecided(node.now) for node in nodes if node.leads)
 
 
 def a_decision_goes_stale(cut_after, old_course, **sabotage):
@@ -326,12 +326,12 @@ def test_a_job_that_trains_on_after_it_has_yielded_is_warned_of(has_old_release)
     tell([first], course(step=10))
     for node in others if has_old_release else ():
         # Release 0.3.0 knows no decisions, and tells no course.
-        node.cluster.twins.learn = lambda *_: None
+        node.cluster.duplicates.learn = lambda *_: None
     world.fleet.cuts.clear()
     world.run_for(12.0)
     assert first.cluster.times_yielded
     (leader,) = [node for node in old if node.leads]
-    assert bool(leader.cluster.twins.address_to_warn_of(leader.now)) is has_old_release
+    assert bool(leader.cluster.duplicates.address_to_warn_of(leader.now)) is has_old_release
 
 
 def both_are_kept(seed, **sabotage):
@@ -356,16 +356,16 @@ def test_if_both_jobs_are_kept_at_once_just_one_yields_and_all_its_nodes_follow(
 
 
 def test_of_two_jobs_that_each_hear_that_the_other_is_kept_only_one_accepts():
-    twins = Twins()
-    twins.course = course()
+    duplicates = DuplicateJobs()
+    duplicates.course = course()
     view = View(asked_at="", course=course(is_kept=True))
-    assert twins.decide("a", "b", view, 1.0, ()).is_accepted
-    assert twins.decide("b", "a", view, 1.0, ()) is None
+    assert duplicates.decide("a", "b", view, 1.0, ()).is_accepted
+    assert duplicates.decide("b", "a", view, 1.0, ()) is None
 
 
-def test_twins_that_both_decide_are_caught():
+def test_duplicate_jobs_that_both_decide_are_caught():
     with pytest.raises(Violation, match="C6"):
-        both_are_kept(0, cluster_type=sabotaged.BothTwinsDecide)
+        both_are_kept(0, cluster_type=sabotaged.BothDuplicatesDecide)
 
 
 def a_leader_is_cut_off_from_its_voters(**sabotage):
