@@ -1,4 +1,4 @@
-"""`everstep doctor` says what of a machine would trouble a job, and what to do."""
+"""`everstep doctor` says what of a machine would disrupt a job, and what to do."""
 
 import socket
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ ASKS_FOR_REBOOT = "case $1 in *recovery*) echo '3, Reboot'; exit;; esac"
         ("echo 'Unable to determine the device handle' >&2; exit 15", "Unable to determine", True),
     ],
 )
-def test_a_gpu_in_trouble_is_named_with_a_remedy(
+def test_an_unhealthy_gpu_is_named_with_a_remedy(
     program: str, said: str, is_fatal: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tool = tmp_path / "nvidia-smi"

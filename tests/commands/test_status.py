@@ -61,7 +61,7 @@ def test_each_cause_of_lost_time_has_its_duration() -> None:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (200, 50)])
-def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[int, int]) -> None:
+def test_top_shows_the_unhealthy_group_and_fits_into_the_terminal(size: tuple[int, int]) -> None:
     width, height = size
     lines = view(SUMMARY, width, height)
     assert lines[0].startswith("TRAINING  39 of 40 groups  step 12,345  4.1 steps/s (usual 4.3)")

@@ -29,8 +29,8 @@ if __name__ == "__main__":
 from torchtitan.components.optim.ema import EMA
 from torchtitan.trainer import Trainer
 
+from tests.integrations.fault_plan import FaultPlan
 from tests.integrations.torchtitan_0_4_model import small_llama
-from tests.integrations.troubles import Troubles
 
 
 def digest_of(tensors):
@@ -80,8 +80,8 @@ class Watched(Trainer):
             average=saved_average and digest_of(saved_average.state_dict().values()),
         )
         if os.environ["RANK"] == "0":
-            troubles = Troubles(Path(self.config.dump_folder), PLAN)
-            troubles.after_step(step, is_main=getattr(self, "is_first", True))
+            faults = FaultPlan(Path(self.config.dump_folder), PLAN)
+            faults.after_step(step, is_main=getattr(self, "is_first", True))
         return super().should_continue_training()
 
 

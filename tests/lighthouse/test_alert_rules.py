@@ -23,7 +23,7 @@ MINUTES = 180
 GROWS = f"0+60x{MINUTES}"
 ZERO = f"0+0x{MINUTES}"
 # If one metric takes this course, this alert fires, and only in these modes.
-TROUBLES = [
+PROBLEMS = [
     ("everstep_seconds_since_step", GROWS, "JobStandsStill", set(JobMode)),
     ("everstep_group_up", ZERO, "GroupIsAway", {JobMode.REPLICA_GROUPS}),
     (
@@ -62,7 +62,7 @@ def case(scraped, query, samples, **courses):
 
 
 @pytest.mark.parametrize("mode", list(JobMode))
-def test_each_rule_fires_for_its_trouble_and_none_for_a_healthy_or_stopped_job(
+def test_each_rule_fires_for_its_problem_and_none_for_a_healthy_or_stopped_job(
     spawn, tmp_path, mode
 ):
     arguments = ("memory", "directory") if mode is JobMode.MEMORY_CHECKPOINTS else ()
@@ -84,7 +84,7 @@ def test_each_rule_fires_for_its_trouble_and_none_for_a_healthy_or_stopped_job(
     panel = json.loads((EXAMPLES / "grafana/dashboard.json").read_text())["panels"][0]
     share = panel["targets"][0]["expr"].replace("$job", "run7")
     cases = [case(healthy, firing, []), case(healthy, f"max({share})", ["{}"])]
-    for metric, course, alert, modes in TROUBLES:
+    for metric, course, alert, modes in PROBLEMS:
         fired = [f'{{alertname="Everstep{alert}"}}'] if mode in modes else []
         cases.append(case(healthy, firing, fired, **{metric: course}))
         cases.append(case(stopped, firing, fired if metric == "up" else [], **{metric: course}))
@@ -92,4 +92,4 @@ def test_each_rule_fires_for_its_trouble_and_none_for_a_healthy_or_stopped_job(
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": cases}))
     result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert set(re.findall(r"alert: Everstep(\w+)", RULES.read_text())) == {it[2] for it in TROUBLES}
+    assert set(re.findall(r"alert: Everstep(\w+)", RULES.read_text())) == {it[2] for it in PROBLEMS}

@@ -1,6 +1,6 @@
 """A lighthouse under stress: no descriptors left, everybody at once, connections that come to nothing, slow readers.
 
-Each test has members beside the trouble, which must keep their links and their answers.
+Each test has members beside the fault, which must keep their links and their answers.
 """
 
 import asyncio

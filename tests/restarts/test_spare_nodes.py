@@ -42,7 +42,7 @@ def test_a_kill_a_hang_and_the_first_nodes_loss_of_power_change_no_weight(
     spawn, tmp_path, example, weights_of
 ):
     def script(name):
-        paths = ROOT / "tests/restarts/troubled.py", tmp_path, ROOT / "examples/restart" / example
+        paths = ROOT / "tests/restarts/halting.py", tmp_path, ROOT / "examples/restart" / example
         return [*map(str, paths), "--steps", str(STEPS), "--checkpoints", str(tmp_path / name)]
 
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
@@ -65,10 +65,10 @@ def test_a_kill_a_hang_and_the_first_nodes_loss_of_power_change_no_weight(
         for name in ("node0", "node1"):
             nodes.until_logged(name, "no step for")
         assert (
-            "Rank 1 on node1 has not reached it, and is at troubled.py:"
+            "Rank 1 on node1 has not reached it, and is at halting.py:"
             in nodes.ask("node2", "why")[1]
         )
-        nodes.until_logged("node0", "a worker died (rank 1: hangs at troubled.py:")
+        nodes.until_logged("node0", "a worker died (rank 1: hangs at halting.py:")
 
         nodes.until_halted("node0", 70)
         nodes.lose_power("node0")

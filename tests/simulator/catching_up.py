@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 PIECES_MAX = 3
 
 
-class Trouble(enum.Enum):
+class CatchUpFault(enum.Enum):
     """What goes wrong for every group that is catching up in a schedule."""
 
     NONE = enum.auto()

@@ -24,7 +24,7 @@ from everstep.core.member.replica_events import (
 from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
-from tests.simulator.catching_up import CatchUp, Trouble
+from tests.simulator.catching_up import CatchUp, CatchUpFault
 from tests.simulator.checkers import TORN, Arrived, Batch, Memory, Offer, Unit, Violation, Weights
 from tests.simulator.loops.epoch_loop import EpochLoop
 from tests.simulator.network import RUBBISH, NoAnswer, Outcome
@@ -369,7 +369,7 @@ class Trainer(Party):
         stage = CatchUpStage.FULL
         if self._catch_up is not None and self.replica.is_learner:
             stage = self._catch_up.stage()
-            if self._world.trouble is Trouble.SCRIPT_OBJECTS:
+            if self._world.catch_up_fault is CatchUpFault.SCRIPT_OBJECTS:
                 objection = "its own loss"
         script = self._world.script
         is_last_turn = self._turn + 1 == script.optimizers
@@ -442,7 +442,7 @@ class Trainer(Party):
 
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
-        if move.as_learner and self._world.trouble is Trouble.DONOR_RAISES:
+        if move.as_learner and self._world.catch_up_fault is CatchUpFault.DONOR_RAISES:
             self._report(DropOut(move.quorum.id, DropOutReason.NOT_SERVED, "the donor has raised"))
             return
         self._is_entry = move.as_learner
@@ -573,7 +573,7 @@ class Trainer(Party):
         self.weights = self.weights.applied(units)
         if self._catch_up is None:
             self._world.checkers.applied(self.name, lineage, self.weights, units)
-        elif self._world.trouble is Trouble.WEIGHTS_STAY_WRONG:
+        elif self._world.catch_up_fault is CatchUpFault.WEIGHTS_STAY_WRONG:
             self.weights = Weights(TORN, self.weights.step)
         too_few = len(units[0].batches) < self._world.lighthouse.config.min_replicas
         if self._world.allows_catch_up and too_few:

@@ -15,7 +15,7 @@ from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Cause, Log, MemberId, Quorum, QuorumId
 from tests.simulator.agents import Agents
 from tests.simulator.budgets import CLIMATES, GROUPS_MANY, SLOW_TRANSFERS, Climate, Faults, Trigger
-from tests.simulator.catching_up import CatchUp, Trouble
+from tests.simulator.catching_up import CatchUp, CatchUpFault
 from tests.simulator.checkers import Checkers, Violation, Weights
 from tests.simulator.faults import Injector
 from tests.simulator.group_ends import FollowerParty, LeaderParty
@@ -94,7 +94,7 @@ class World:
         lighthouse_node_type: type[LighthouseNode] = LighthouseNode,
         allows_catch_up: bool = False,
         allows_within_s: float = 0.0,
-        trouble: Trouble = Trouble.NONE,
+        catch_up_fault: CatchUpFault = CatchUpFault.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
         has_gpus: bool = False,
         has_gradients: bool = False,
@@ -134,7 +134,7 @@ class World:
         self.cannot_build: set[str] = set()
         # Each process allows catching up only after it has joined, at most this much later.
         self.allows_within_s = allows_within_s
-        self.trouble = trouble
+        self.catch_up_fault = catch_up_fault
         self.catch_up_type = catch_up_type
         if faults is None:
             faults = self._draw_faults(has_agents=agents)
@@ -388,7 +388,7 @@ class World:
         until = self.now + HEAL_LIMIT_S * self.climate.patience + work_s
         if not self.proactive_recovery:
             until += WITHOUT_NOTICES_S
-        if self.trouble is not Trouble.NONE:
+        if self.catch_up_fault is not CatchUpFault.NONE:
             # Each joiner tries three times, and its drop-outs cut the others' tries short.
             until += 2 * DROP_OUTS_MAX * len(self.processes) * self.delays.transfer[1]
         if self._run_until(self._all_arrived, until):

@@ -1,4 +1,4 @@
-"""`everstep doctor` finds what would trouble a job on this machine, and names the remedies.
+"""`everstep doctor` finds what would disrupt a job on this machine, and names the remedies.
 
 Each check gives a `Finding(what, detail, remedy)`. Without a remedy, all is well. With one it is a
 warning, or an error if `is_fatal` is set too.

@@ -87,7 +87,7 @@ def status(args: Namespace) -> None:
     summary = found["summary"]
     width = shutil.get_terminal_size().columns
     print_line(f"{status_view.in_colour(summary)}\n\n{status_view.groups_table(summary, width)}")
-    for paragraph in explanation.troubles(summary, option_words(**target.options)):
+    for paragraph in explanation.of_unhealthy_groups(summary, option_words(**target.options)):
         print_line(f"\n{paragraph}")
     print_line(f"\n{explanation.title(summary)}")
     # "doors" lists the agents that can run the lighthouse, leader first. Without failover there

@@ -229,7 +229,7 @@ def _draw(summary: Summary, note: str) -> None:
 def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]:
     """Return the lines of one screen of `everstep top`. A `note` replaces the headline.
 
-    Below the headline come the groups, the troubled ones first. Incidents fill the rest.
+    Below the headline come the groups, the unhealthy ones first. Incidents fill the rest.
     """
     head = (note or headline(summary)).splitlines()
     groups = sorted(summary["groups"], key=lambda group: bool(group["is_well"]))

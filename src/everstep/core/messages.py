@@ -20,8 +20,8 @@ import enum
 
 import msgspec
 
+from everstep.core.batches.anomalies import Troubles
 from everstep.core.batches.evidence import Death
-from everstep.core.batches.troubles import Troubles
 from everstep.core.branches import Branch, Gap
 from everstep.core.events import Publish
 from everstep.core.full_speed import FullPace
@@ -318,7 +318,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
-    troubles: Troubles = Troubles()
+    anomalies: Troubles = msgspec.field(default=Troubles(), name="troubles")
     # How long the latest failure of another group has held this member up.
     pause: Pause | None = None
     # This process has resumed from a checkpoint that `everstep rollback` has chosen.

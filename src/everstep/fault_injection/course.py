@@ -21,7 +21,7 @@ from everstep.errors import ConfigError, EverstepError
 from everstep.fault_injection import probe, sandbox
 from everstep.fault_injection.checker.exact import UNDISTURBED_FOLDERS
 from everstep.fault_injection.checker.recipe import Recipe
-from everstep.fault_injection.checker.records import Trouble, read
+from everstep.fault_injection.checker.records import Intervention, read
 from everstep.fault_injection.checker.run_result import UNDISTURBED_RUNS, retrain
 from everstep.fault_injection.job import Finished, Job, Ruined, Stalled
 from everstep.fault_injection.machines import Machines
@@ -108,13 +108,13 @@ def _put_through_failures(
                 _print(f"The script writes real checkpoints to {opened}.")
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
-            job.record(Trouble(time.monotonic(), "the script ended early; give it more steps"))
+            job.record(Intervention(time.monotonic(), "the script ended early; give it more steps"))
         except Ruined:
-            job.record(Trouble(time.monotonic(), _RUINED))
+            job.record(Intervention(time.monotonic(), _RUINED))
         except Stalled as stalled:
             if job.steps_seen == 0:
                 raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None
-            job.record(Trouble(time.monotonic(), f"fault injection stopped early: {stalled}"))
+            job.record(Intervention(time.monotonic(), f"fault injection stopped early: {stalled}"))
 
 
 def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, str]:

@@ -18,10 +18,10 @@ from everstep.errors import EverstepError
 from everstep.fault_injection.checker.figures import has_figure
 from everstep.fault_injection.checker.records import (
     Event,
+    Intervention,
     Logged,
     Shown,
     Step,
-    Trouble,
     Usage,
     line_of,
     parse,
@@ -263,7 +263,7 @@ class Job:
             # as a Slurm job does. The launchers of other contenders should survive a failure.
             if not self.contender.restarts_all:
                 what = f"the launcher of {node} exited with code {code}"
-                self.record(Trouble(time.monotonic(), what))
+                self.record(Intervention(time.monotonic(), what))
             self.start(node)
 
 

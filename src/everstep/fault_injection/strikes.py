@@ -10,7 +10,7 @@ import signal
 import time
 from collections.abc import Callable
 
-from everstep.fault_injection.checker.records import Failure, Trouble
+from everstep.fault_injection.checker.records import Failure, Intervention
 from everstep.fault_injection.job import Job, Stalled
 from everstep.fault_injection.schedule import Planned
 from everstep.fault_injection.storage import Storage
@@ -76,7 +76,7 @@ class Strikes:
         try:
             wait()
         except Stalled as stalled:
-            job.record(Trouble(time.monotonic(), f"{when}: {stalled}"))
+            job.record(Intervention(time.monotonic(), f"{when}: {stalled}"))
             job.machines.network.heal()
             job.repair_sample()
             job.restore_power()

@@ -22,7 +22,7 @@ from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
 CPU_SHARE_MAX = 0.01
-# The dashboard shows at most this many groups of one job, those in trouble first.
+# The dashboard shows at most this many groups of one job, the unhealthy ones first.
 ROWS_MAX = 100
 JOBS_MAX = 100
 READERS_MAX = 200

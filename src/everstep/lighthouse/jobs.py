@@ -45,7 +45,7 @@ from everstep.settings.config import LighthouseSettings
 DURABLE_TIMEOUT_S = 5.0
 # The number of journals that can be written at the same time.
 JOURNAL_WRITERS = 4
-# Alarms are evaluated from a summary of at most this many groups, those in trouble first.
+# Alarms are evaluated from a summary of at most this many groups, the unhealthy ones first.
 ALARM_ROWS_MAX = 20
 # Replaced groups are looked for this long after a join. One look costs as much as a status.
 TIDY_AFTER_S = 30.0

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent
-from everstep.core.status.event_sentences import is_trouble, sentence
+from everstep.core.status.event_sentences import is_warning, sentence
 from everstep.core.status.explanation import one_line
 from everstep.errors import ConfigError
 from everstep.link import local_jobs
@@ -158,7 +158,7 @@ def sentence_line(event: JobEvent) -> str:
     if not text:
         return ""
     when = datetime.datetime.fromtimestamp(event.at).isoformat(" ", timespec="milliseconds")
-    level = "WARNING" if is_trouble(event) else "INFO"
+    level = "WARNING" if is_warning(event) else "INFO"
     return f"{when.replace('.', ',')} {level} {one_line(text)}"
 
 

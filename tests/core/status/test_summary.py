@@ -75,7 +75,7 @@ def test_a_job_with_slow_steps_is_not_stalled() -> None:
     assert seen(job(member("0"), pace=stats))["state"] == "training"
 
 
-def test_where_not_all_groups_have_room_those_in_trouble_are_shown() -> None:
+def test_where_not_all_groups_have_room_the_unhealthy_ones_are_shown() -> None:
     shown = seen(job(*(member(str(number)) for number in range(12))), died("12"), rows_max=2)
     assert [group["name"] for group in shown["groups"]] == ["0", "12"]
     assert shown["known"] == 13

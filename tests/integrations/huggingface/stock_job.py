@@ -1,4 +1,4 @@
-"""The Trainer's own callbacks in a job with troubles: `stock_job.py FOLDER PLAN`.
+"""The Trainer's own callbacks in a job with injected faults: `stock_job.py FOLDER PLAN`.
 
 All samples are equal, so the weights do not depend on which of them a failure puts off.
 """
@@ -13,7 +13,7 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from everstep.integrations.huggingface import prepare
-from tests.integrations.troubles import Troubles
+from tests.integrations.fault_plan import FaultPlan
 
 STEPS = 96
 
@@ -44,11 +44,11 @@ def main():
     folder, plan = Path(sys.argv[1]), json.loads(sys.argv[2])
     os.chdir(folder)
     os.environ |= {"WANDB_MODE": "offline", "TENSORBOARD_LOGGING_DIR": "board"}
-    troubles = Troubles(folder, plan)
+    faults = FaultPlan(folder, plan)
 
-    class Troubled(transformers.TrainerCallback):
+    class InjectsFaults(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
-            troubles.after_step(state.global_step, is_main=state.is_world_process_zero)
+            faults.after_step(state.global_step, is_main=state.is_world_process_zero)
 
     settings = {}
     if hasattr(transformers.TrainingArguments, "enable_jit_checkpoint"):
@@ -74,7 +74,7 @@ def main():
     )
     # No evaluation is better than the first by so much.
     stops_early = transformers.EarlyStoppingCallback(1000, early_stopping_threshold=100.0)
-    callbacks = [Troubled(), stops_early, Counts(), transformers.PrinterCallback()]
+    callbacks = [InjectsFaults(), stops_early, Counts(), transformers.PrinterCallback()]
     samples = [{"x": torch.ones(4), "labels": torch.tensor(30.0)}] * 24
     torch.manual_seed(0)
     trainer = transformers.Trainer(
@@ -84,7 +84,7 @@ def main():
     prepare(trainer, min_replicas=2)
     trainer.train(resume_from_checkpoint=True)
     stateful = [it for it in trainer.callback_handler.callbacks if isinstance(it, ExportableState)]
-    troubles.write_end(
+    faults.write_end(
         used=used,
         step=trainer.state.global_step,
         weights=[it.tolist() for it in trainer.model.parameters()],

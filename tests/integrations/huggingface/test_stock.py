@@ -1,4 +1,4 @@
-"""The Trainer's own callbacks and checkpoints, through a job's troubles."""
+"""The Trainer's own callbacks and checkpoints, through injected faults."""
 
 import importlib
 import json
@@ -9,14 +9,14 @@ import pytest
 
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
+from tests.integrations.fault_plan import deaths_in, files_in, leaves, run, written
 from tests.integrations.huggingface.tiny_trainer import make_trainer
-from tests.integrations.troubles import deaths_in, files_in, leaves, run, written
 
 pytestmark = pytest.mark.extra
 transformers = pytest.importorskip("transformers")
 
 JOB = str(Path(__file__).with_name("stock_job.py"))
-TROUBLES = {"main_dies": 15, "other_dies": 27, "stops": 38, "is_full": [63, 74]}
+FAULTS = {"main_dies": 15, "other_dies": 27, "stops": 38, "is_full": [63, 74]}
 # These send to a service, and keep no state in a checkpoint. test_huggingface.py tries W&B's.
 SERVICES = {"azure_ml", "clearml", "codecarbon", "comet_ml", "dagshub", "dvclive", "flyte"}
 SERVICES |= {"kubeflow", "mlflow", "neptune", "swanlab", "trackio", "wandb"}
@@ -35,21 +35,21 @@ def stock_callbacks():
 
 
 def test_after_two_kills_a_stop_and_a_full_disk_all_is_as_in_an_undisturbed_run(spawn, tmp_path):
-    calm, troubled = tmp_path / "calm", tmp_path / "troubled"
+    calm, faulty = tmp_path / "calm", tmp_path / "faulty"
     run(spawn, calm, JOB)
     assert stock_callbacks() <= set(written(calm, "end-0")["used"])
 
-    log = run(spawn, troubled, JOB, code=92, **TROUBLES)
+    log = run(spawn, faulty, JOB, code=92, **FAULTS)
     assert deaths_in(log) == 2, log
-    assert all((it / "added").exists() for it in troubled.glob("saved/checkpoint-*"))
-    log = run(spawn, troubled, JOB, **TROUBLES)
+    assert all((it / "added").exists() for it in faulty.glob("saved/checkpoint-*"))
+    log = run(spawn, faulty, JOB, **FAULTS)
     assert " died" not in log
     assert "the checkpoint of step 65 was not written (" in log
-    assert written(troubled, "files-74") == written(troubled, "files-63")
+    assert written(faulty, "files-74") == written(faulty, "files-63")
 
-    assert written(troubled, "end-0") == written(troubled, "end-1")
-    assert leaves(written(troubled, "end-0")) == pytest.approx(leaves(written(calm, "end-0")))
-    assert files_in(troubled / "saved").keys() == files_in(calm / "saved").keys()
+    assert written(faulty, "end-0") == written(faulty, "end-1")
+    assert leaves(written(faulty, "end-0")) == pytest.approx(leaves(written(calm, "end-0")))
+    assert files_in(faulty / "saved").keys() == files_in(calm / "saved").keys()
 
 
 def test_a_job_whose_last_save_is_refused_trains_to_its_end_and_exits_with_1(spawn, tmp_path):

@@ -1,4 +1,4 @@
-"""Lightning's own callbacks in a job with troubles: `stock_job.py FOLDER PLAN`.
+"""Lightning's own callbacks in a job with injected faults: `stock_job.py FOLDER PLAN`.
 
 All samples are equal, so the weights do not depend on which of them a failure puts off. Each group
 has a validation loss of its own, as if it drew random numbers.
@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from everstep.integrations.lightning import EverstepStrategy
 from everstep.integrations.lightning_package import import_lightning
-from tests.integrations.troubles import Troubles
+from tests.integrations.fault_plan import FaultPlan
 
 pl = import_lightning()
 stock = pl.callbacks
@@ -110,10 +110,10 @@ class Net(pl.LightningModule):  # type: ignore[misc, name-defined]
 def main() -> None:
     folder, plan = Path(sys.argv[1]), json.loads(sys.argv[2])
     os.chdir(folder)
-    troubles = Troubles(folder, plan)
+    faults = FaultPlan(folder, plan)
 
     def after_batch(trainer: Any, *_: Any) -> None:
-        troubles.after_step(trainer.global_step, is_main=trainer.is_global_zero)
+        faults.after_step(trainer.global_step, is_main=trainer.is_global_zero)
 
     # An older Lightning lacks some of them.
     chosen = [(name, it) for name, it in SETS[plan["set"]].items() if hasattr(stock, name)]
@@ -144,7 +144,7 @@ def main() -> None:
     states.pop("Timer", None)
     for state in states.values():
         state.pop("current_score", None)
-    troubles.write_end(
+    faults.write_end(
         step=trainer.global_step,
         validations=module.validations,
         weights=plain(module.state_dict()),

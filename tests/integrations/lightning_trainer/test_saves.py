@@ -13,7 +13,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem
 
 from everstep.errors import ConfigError, GroupDrained
-from tests.integrations.troubles import deaths_in, run, written
+from tests.integrations.fault_plan import deaths_in, run, written
 from tests.kit.agents import script
 
 if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lightning")):

@@ -1,11 +1,11 @@
-"""Each of Lightning's own callbacks gets through a job's troubles, or is refused by name."""
+"""Each of Lightning's own callbacks gets through injected faults, or is refused by name."""
 
 import importlib.util
 
 import pytest
 
 from everstep.errors import ConfigError
-from tests.integrations.troubles import deaths_in, files_in, leaves, run, written
+from tests.integrations.fault_plan import deaths_in, files_in, leaves, run, written
 from tests.kit.agents import script
 from tests.support.ports import reserved_port
 
@@ -22,7 +22,7 @@ REFUSED = ["BatchSizeFinder", "LearningRateFinder", "SpikeDetection"]
 # These do nothing in `fit` until a subclass adds to them.
 BASES = ["BaseFinetuning", "BasePredictionWriter", "Callback", "Checkpoint", "ProgressBar"]
 # Each comes in the middle of an epoch.
-TROUBLES = {"main_dies": 15, "other_dies": 27, "is_full": [63, 74]}
+FAULTS = {"main_dies": 15, "other_dies": 27, "is_full": [63, 74]}
 
 
 def test_every_callback_in_lightnings_list_is_tried_here():
@@ -34,20 +34,20 @@ def test_every_callback_in_lightnings_list_is_tried_here():
 def test_after_two_kills_a_stop_and_a_full_disk_all_is_as_in_an_undisturbed_run(
     spawn, tmp_path, callbacks
 ):
-    calm, troubled = tmp_path / "calm", tmp_path / "troubled"
+    calm, faulty = tmp_path / "calm", tmp_path / "faulty"
     run(spawn, calm, job.__file__, set=callbacks)
     # Lightning's checkpoints lack the masks of a pruning, so no resume could equal the calm run.
-    plan = TROUBLES | {"set": callbacks, "stops": None if callbacks == "pruning" else 38}
-    log = run(spawn, troubled, job.__file__, code=92, **plan) if plan["stops"] else ""
-    log += run(spawn, troubled, job.__file__, **plan)
+    plan = FAULTS | {"set": callbacks, "stops": None if callbacks == "pruning" else 38}
+    log = run(spawn, faulty, job.__file__, code=92, **plan) if plan["stops"] else ""
+    log += run(spawn, faulty, job.__file__, **plan)
     assert deaths_in(log) == 2, log
     assert "the checkpoint of step 65 was not written (OSError" in log
-    assert written(troubled, "files-74") == written(troubled, "files-63")
+    assert written(faulty, "files-74") == written(faulty, "files-63")
 
-    assert written(troubled, "end-0") == written(troubled, "end-1")
+    assert written(faulty, "end-0") == written(faulty, "end-1")
     expected = leaves(written(calm, "end-0"))
-    assert leaves(written(troubled, "end-0")) == pytest.approx(expected, abs=2 * job.NOISE)
-    assert files_in(troubled / "saved").keys() == files_in(calm / "saved").keys()
+    assert leaves(written(faulty, "end-0")) == pytest.approx(expected, abs=2 * job.NOISE)
+    assert files_in(faulty / "saved").keys() == files_in(calm / "saved").keys()
 
 
 @pytest.mark.parametrize("name", REFUSED)

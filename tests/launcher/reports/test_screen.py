@@ -104,7 +104,7 @@ def test_the_native_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp
     for line in ours:
         assert events[0]["job_id"] not in line or "/jobs/" in line or "--job" in line
 
-    # The kill is the only trouble.
+    # The kill is the only failure.
     one(ours, r"INFO .* restart \(pass --replica-groups auto to start only once\).*")
     death = one(ours, r"(WARNING|ERROR) .*")[0]
     assert death.startswith("WARNING group 1 died (killed by `everstep kill`")

@@ -34,7 +34,7 @@ def reduce(size=4, group=group):
 for _ in range(30):
     reduce()
     optimizer.step()
-{trouble}
+{fault}
 """
 WAITS_AT = f"train.py:{line_of(SCRIPT, 'dist.all_reduce')}"
 HANGS_AT = f"train.py:{line_of(SCRIPT, 'threading.Event')}"
@@ -46,8 +46,8 @@ NAMES_LATE = f"{WAITING}. Rank 1 on node1 has not reached it, and is at {HANGS_A
 def start(spawn, tmp_path, lighthouse):
     agents = []
 
-    def start_nodes(trouble, *options, timeout_s=600, backend="gloo", **environment):
-        source = SCRIPT.format(trouble=trouble, timeout_s=timeout_s, backend=backend)
+    def start_nodes(fault, *options, timeout_s=600, backend="gloo", **environment):
+        source = SCRIPT.format(fault=fault, timeout_s=timeout_s, backend=backend)
         common = [f"--lighthouse={lighthouse.url}", "--rdzv-id=plain", "--nnodes=2", "--no-standby"]
         common += [*options, script(tmp_path, source, "train.py")]
         for node in range(2):

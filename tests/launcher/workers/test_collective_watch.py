@@ -43,7 +43,7 @@ def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_wa
 def test_a_timeout_that_follows_its_rank_to_a_spare_admits_the_first_node_again(
     spawn, tmp_path, lighthouse
 ):
-    source = SCRIPT.format(trouble=LATE, timeout_s=7, backend="gloo").replace('!= "0"', '== "2"')
+    source = SCRIPT.format(fault=LATE, timeout_s=7, backend="gloo").replace('!= "0"', '== "2"')
     words = [f"--lighthouse={lighthouse.url}", "--rdzv-id=plain", "--nnodes=2", "--no-standby"]
     words += ["--max-restarts=3", "--max-node-failures=1", script(tmp_path, source, "train.py")]
     agents = [
@@ -132,8 +132,8 @@ HANGS = {
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", HANGS)
 def test_each_nodes_log_and_the_status_explain_the_hang(start, lighthouse, kind):
-    trouble, text = HANGS[kind]
-    wait_for(start(trouble, QUICK, f"--nproc-per-node={2 if trouble is THROUGH_PAIR else 1}"), text)
+    fault, text = HANGS[kind]
+    wait_for(start(fault, QUICK, f"--nproc-per-node={2 if fault is THROUGH_PAIR else 1}"), text)
     wait_until(lambda: text in job_status(lighthouse)["summary"]["why"], DEADLINE_S, every_s=0.2)
 
 

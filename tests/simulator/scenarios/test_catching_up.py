@@ -12,7 +12,7 @@ from everstep.core.member.replica import Replica
 from everstep.core.messages import AskDonor
 from everstep.core.types import Member, Phase, Quorum, QuorumId
 from tests.simulator.budgets import Faults
-from tests.simulator.catching_up import CatchUp, Trouble
+from tests.simulator.catching_up import CatchUp, CatchUpFault
 from tests.simulator.sabotage import sabotaged_learners
 from tests.simulator.schedules import HEAVY, LAN, at
 from tests.simulator.world import World
@@ -62,10 +62,14 @@ def test_all_are_whole_in_the_end(triggers: Any, ranks: int) -> None:
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("trouble", [it for it in Trouble if it is not Trouble.NONE])
-def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, ranks: int) -> None:
+@pytest.mark.parametrize(
+    "catch_up_fault", [it for it in CatchUpFault if it is not CatchUpFault.NONE]
+)
+def test_a_group_that_cannot_join_stays_out_after_three_tries(
+    catch_up_fault: CatchUpFault, ranks: int
+) -> None:
     """The world itself reports any step that the others lose."""
-    world = world_of(0, A_RETURN, ranks=ranks, trouble=trouble)
+    world = world_of(0, A_RETURN, ranks=ranks, catch_up_fault=catch_up_fault)
     lines = logged(world)
     outcome = world.run()
     assert outcome.result == "ok", str(outcome)
@@ -136,11 +140,11 @@ SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
         {"replica_type": sabotaged_learners.NeverStopsTrying},
     ),
 }
-TROUBLES = {
-    "a learner reports the lineage": Trouble.WEIGHTS_STAY_WRONG,
-    "a learner's no counts": Trouble.SCRIPT_OBJECTS,
-    "a learner contributes without a check": Trouble.WEIGHTS_STAY_WRONG,
-    "a group that cannot join tries for ever": Trouble.DONOR_RAISES,
+CATCH_UP_FAULTS = {
+    "a learner reports the lineage": CatchUpFault.WEIGHTS_STAY_WRONG,
+    "a learner's no counts": CatchUpFault.SCRIPT_OBJECTS,
+    "a learner contributes without a check": CatchUpFault.WEIGHTS_STAY_WRONG,
+    "a group that cannot join tries for ever": CatchUpFault.DONOR_RAISES,
 }
 
 
@@ -149,7 +153,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
     expected, triggers, types = SABOTAGES[name]
     same: dict[str, Any] = {
         "groups": 3 if triggers is ANOTHER_LEAVES else 2,
-        "trouble": TROUBLES.get(name, Trouble.NONE),
+        "catch_up_fault": CATCH_UP_FAULTS.get(name, CatchUpFault.NONE),
     }
     for seed in range(20):
         outcome = world_of(seed, triggers, **same, **types).run()
@@ -168,7 +172,9 @@ def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
     replica_type: type[Replica], is_granted: bool
 ) -> None:
     """A leaver that has voted for that quorum must not continue alone: the others may be further."""
-    world = world_of(0, A_RETURN, trouble=Trouble.SCRIPT_OBJECTS, replica_type=replica_type)
+    world = world_of(
+        0, A_RETURN, catch_up_fault=CatchUpFault.SCRIPT_OBJECTS, replica_type=replica_type
+    )
     assert world.run().is_ok
     leaver, joiner, silent = (world.processes[name].replica for name in ("g0", "g1", "g2"))
     proposal = Quorum(QuorumId(1 << 20, 1), (Member(joiner.member), Member(silent.member)))

@@ -47,13 +47,13 @@ class Server(http.server.BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def url(trouble):
-    if trouble == "refused":
+def url(fault):
+    if fault == "refused":
         with reserved_port() as port:
             yield f"http://127.0.0.1:{port}"
         return
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
-        server.status = None if trouble == "dropped" else trouble
+        server.status = None if fault == "dropped" else fault
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
@@ -134,12 +134,12 @@ def classify_read_error(raised, read, url, folder, pipe):
 
 
 @pytest.mark.parametrize("raised", [raised_in_worker, raised_by])
-@pytest.mark.parametrize("trouble", [404, 429, 503, "dropped", "refused"])
+@pytest.mark.parametrize("fault", [404, 429, 503, "dropped", "refused"])
 @pytest.mark.parametrize("read", CLIENTS)
-def test_only_a_missing_file_is_certain(read, trouble, raised, url, tmp_path):
+def test_only_a_missing_file_is_certain(read, fault, raised, url, tmp_path):
     with Forked(classify_read_error, raised, read, url, tmp_path) as process:
         kind, text = process.hear()
-    assert kind is (ErrorKind.BAD_DATA if trouble == 404 else ErrorKind.MAY_PASS), text
+    assert kind is (ErrorKind.BAD_DATA if fault == 404 else ErrorKind.MAY_PASS), text
 
 
 def damaged_parquet(path, damage):

@@ -109,7 +109,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     why: str = ""
     # The batches that the rank has put into the attempt, in the order of their draws.
     held: tuple[Batch, ...] = ()
-    # The indices of those that have caused the trouble, if the rank can tell.
+    # The indices of those that have caused the problem, if the rank can tell.
     blamed: tuple[int, ...] = ()
     # The first reduced backward pass in which its own gradients were not finite, counted from 1.
     bad_pass: int = 0
@@ -136,7 +136,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.objection is Objection.NO_STEP and self.bad_pass > 0
 
     @property
-    def is_troubled(self) -> bool:
+    def has_problem(self) -> bool:
         """Whether something went wrong. A script may well make passes without a step."""
         return self.objection > Objection.NO_STEP or self.has_overflowed
 
@@ -154,9 +154,9 @@ def of_group(ranks: Sequence[RankReport], suspects: set[Sample]) -> list[RankRep
                 each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
             )
         has_evidence = each.bad_pass or each.deaths or each.settled or each.is_blocked
-        has_data_trouble = each.unreadable or each.awaits_data
+        has_data_problem = each.unreadable or each.awaits_data
         has_suspect = not suspects.isdisjoint(each.samples)
-        if rank_report.is_troubled or has_evidence or has_data_trouble or has_suspect:
+        if rank_report.has_problem or has_evidence or has_data_problem or has_suspect:
             relevant.append(rank_report)
     return relevant
 
@@ -172,7 +172,7 @@ def without_hearsay(rank_report: RankReport) -> RankReport:
     A NaN of that member has made all others object. So their batches have neither failed nor
     passed.
     """
-    if not rank_report.is_troubled or rank_report.bad_pass == 1:
+    if not rank_report.has_problem or rank_report.bad_pass == 1:
         return rank_report
     return msgspec.structs.replace(
         rank_report, objection=Objection.OTHER, held=(), blamed=(), bad_pass=0

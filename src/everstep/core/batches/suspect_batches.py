@@ -269,14 +269,14 @@ class SuspectBatches(msgspec.Struct):
     # ---- limits (B6)
 
     def _count_abort(self, resolution: Resolution, rank_reports: Sequence[RankReport]) -> None:
-        troubled = [each for each in rank_reports if each.is_troubled]
-        if not troubled:
+        with_problem = [each for each in rank_reports if each.has_problem]
+        if not with_problem:
             return
         reasons = {fault.member: fault.why for fault in resolution.faults if not fault.is_fatal}
-        if not reasons and any(each.has_overflowed for each in troubled):
+        if not reasons and any(each.has_overflowed for each in with_problem):
             why = f"{NOT_FINITE}, and the script has left step() out"
             reasons = {each.member: why for each in first_not_finite(rank_reports)}
-        resolution.abort = _why_aborted(reasons) if reasons else troubled[0].why
+        resolution.abort = _why_aborted(reasons) if reasons else with_problem[0].why
         sole_failer = next(iter(reasons)) if len(reasons) == 1 else None
         # A batch that is skipped explains the failures so far.
         extends_streak = sole_failer == self.sole_failer and not resolution.skips

@@ -421,7 +421,7 @@ class LighthouseMachine:
             and state.quorums.is_current(peer.member)
         ):
             self._current_stats().heard(beat, now, groups=len(state.quorums.current.members))
-            self._stats.troubles.heard(peer.member, beat.troubles)
+            self._stats.anomalies.heard(peer.member, beat.anomalies)
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
                 out += self._clock.note_step(beat.step)

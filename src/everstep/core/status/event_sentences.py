@@ -58,7 +58,7 @@ PLAIN_CAUSES = {
     Cause.CONTRADICTORY: "its state conflicts with that of the others",
     Cause.OUT_OF_STEP: "it is at a different step than the others",
 }
-_TROUBLES = frozenset(
+_WARNING_KINDS = frozenset(
     {
         EventKind.MEMBER_FAILED,
         EventKind.MEMBER_EVICTED,
@@ -77,11 +77,11 @@ _TROUBLES = frozenset(
 )
 
 
-def is_trouble(event: JobEvent) -> bool:
+def is_warning(event: JobEvent) -> bool:
     """Return whether the event tells of something that nobody has wanted."""
     if event.exit_code:
         return True
-    return event.kind in _TROUBLES and event.cause not in (Cause.LEFT, Cause.WARMING_UP)
+    return event.kind in _WARNING_KINDS and event.cause not in (Cause.LEFT, Cause.WARMING_UP)
 
 
 def sentence(event: JobEvent) -> str:

@@ -13,7 +13,7 @@ from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 STRAGGLERS_SHOWN_MAX = 2
-TROUBLES_SHOWN_MAX = 5
+UNHEALTHY_SHOWN_MAX = 5
 INCIDENTS_SHOWN_MAX = 3
 # A cause of lost time is shown if it took at least this part of the job's time.
 LOST_SHOWN_MIN = 0.001
@@ -161,19 +161,19 @@ def _last_failure(summary: Summary, group: Summary) -> str:
     return f"{span(summary['at'] - group['failed_at'])} ago, {text}{log}"
 
 
-def troubles(summary: Summary, lighthouse_options: str) -> list[str]:
-    """Return a paragraph for each group that is in trouble, up to TROUBLES_SHOWN_MAX."""
-    in_trouble = [group for group in summary["groups"] if not group["is_well"]]
+def of_unhealthy_groups(summary: Summary, lighthouse_options: str) -> list[str]:
+    """Return a paragraph for each unhealthy group, up to UNHEALTHY_SHOWN_MAX."""
+    unhealthy = [group for group in summary["groups"] if not group["is_well"]]
     return [
-        of_group(summary, group, lighthouse_options) for group in in_trouble[:TROUBLES_SHOWN_MAX]
+        of_group(summary, group, lighthouse_options) for group in unhealthy[:UNHEALTHY_SHOWN_MAX]
     ]
 
 
 def of_job(summary: Summary, lighthouse_options: str) -> str:
-    """Explain the whole job: how it does, who is in trouble, and what has happened lately."""
+    """Explain the whole job: how it does, who is unhealthy, and what has happened lately."""
     paragraphs = [f"{title(summary)}\n{headline(summary)}"]
-    in_trouble = troubles(summary, lighthouse_options)
-    paragraphs += in_trouble
+    unhealthy = of_unhealthy_groups(summary, lighthouse_options)
+    paragraphs += unhealthy
     incident_lines = [
         one_line(f"{span(summary['at'] - incident['at'])} ago: {incident['text']}")
         for incident in summary["incidents"][:INCIDENTS_SHOWN_MAX]
@@ -181,7 +181,7 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
     if incident_lines:
         paragraphs.append("\n".join(incident_lines))
     is_well = summary["state"] in STEPPING_STATES and not summary.get("is_degraded")
-    if is_well and not in_trouble and not summary["why"]:
+    if is_well and not unhealthy and not summary["why"]:
         paragraphs.append(_what_to_do(summary, lighthouse_options))
     return "\n\n".join(paragraphs)
 

@@ -29,7 +29,7 @@ from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import failed_if_without_nodes, known_states
 from everstep.core.status.group_tracker import WELL_STATES, GroupRecord, GroupState, GroupTracker
-from everstep.core.status.job_troubles import about_steps
+from everstep.core.status.job_anomalies import about_steps
 from everstep.core.status.loop_position import about_counts, about_replay
 from everstep.core.status.memory_status import about_memory
 from everstep.core.status.overall_state import OverallState
@@ -50,7 +50,7 @@ def summary(
 ) -> dict[str, object]:
     """Return the summary of a job as plain JSON values.
 
-    `at` is the current Unix time. At most `rows_max` groups are listed, and those in trouble are
+    `at` is the current Unix time. At most `rows_max` groups are listed, and the unhealthy ones are
     preferred.
     """
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
@@ -62,7 +62,7 @@ def summary(
     mode = _mode_of(job, tracker)
     attempts = restarts.attempts_of(job)
     known = [restarts.shown_record(record, job, at) for record in _groups_of(tracker)]
-    # The groups in trouble come first, so that the cut at `rows_max` keeps them.
+    # The unhealthy groups come first, so that the cut at `rows_max` keeps them.
     records = sorted(
         (failed_if_without_nodes(record, job) for record in known),
         key=lambda r: (r.state in WELL_STATES, natural_key(r.name)),

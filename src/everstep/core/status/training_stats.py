@@ -11,7 +11,7 @@ import msgspec
 from everstep.core.full_speed import FullPace
 from everstep.core.ledger import JobTime
 from everstep.core.messages import Heartbeat
-from everstep.core.status.job_troubles import JobTroubles
+from everstep.core.status.job_anomalies import JobAnomalies
 from everstep.core.status.loop_position import LoopPosition
 from everstep.core.status.saves import Saves
 
@@ -74,7 +74,7 @@ class TrainingStats:
         # measured over the most steps.
         self._full_speed = FullPace()
         self.saves = Saves()
-        self.troubles = JobTroubles()
+        self.anomalies = JobAnomalies()
         self._position = LoopPosition()
         self._loss: _Loss | None = None
         # These are the samples of the last RECENT_S.
@@ -181,7 +181,7 @@ class TrainingStats:
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
             "saves_to": self.saves.folder,
             "save_failure": self.saves.failure(now),
-            **self.troubles.status(),
+            **self.anomalies.status(),
             **self._position.status(),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [

@@ -1,7 +1,7 @@
 """This process's rank among all ranks of the job, as torchrun would count them.
 
 The lighthouse numbers the groups (core/lighthouse/membership/group_numbers.py). Only a script that
-asks for its numbers waits for that, or hears of any trouble with them.
+asks for its numbers waits for that, or hears of any problem with them.
 """
 
 import dataclasses

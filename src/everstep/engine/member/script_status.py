@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.core.batches.troubles import Troubles
+from everstep.core.batches.anomalies import Troubles
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat, LoopProgress
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.monitor import saves
@@ -23,7 +23,7 @@ class ScriptStatus:
         self._final_step = 0
         self._saves_to = ""
         self._is_rolled_back = False
-        self._troubles = Troubles()
+        self._anomalies = Troubles()
         self._loss: tuple[int, float] | None = None
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
@@ -71,9 +71,9 @@ class ScriptStatus:
     def note_saved(self, saved_at: float) -> None:
         self._saved_at = saved_at
 
-    def note_troubles(self, **fields: Any) -> None:
-        """Change these fields of Troubles. Only the training thread calls this."""
-        self._troubles = msgspec.structs.replace(self._troubles, **fields)
+    def note_anomalies(self, **fields: Any) -> None:
+        """Change these fields of the reported anomalies. Only the training thread calls this."""
+        self._anomalies = msgspec.structs.replace(self._anomalies, **fields)
 
     def added_to(self, beat: Heartbeat, now: float) -> Heartbeat:
         """Return the machine's heartbeat with all this, and with the script's current line."""
@@ -89,7 +89,7 @@ class ScriptStatus:
             loss=self._loss,
             saves_to=self._saves_to,
             is_rolled_back=self._is_rolled_back,
-            troubles=self._troubles,
+            anomalies=self._anomalies,
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,

@@ -184,7 +184,7 @@ class Diagnosis:
             hearing.rank_reports, hearing.members, begun.attempt_id.step, keeps_order=keeps_order
         )
         self._log.note(resolution, step, runtime)
-        runtime.status.note_troubles(skips=suspect_batches.skips)
+        runtime.status.note_anomalies(skips=suspect_batches.skips)
         if resolution.stop or resolution.excluded:
             await_all(stepper)
         if resolution.stop:

@@ -66,14 +66,14 @@ class DivergenceWatch:
         ]
         if are_finite(trained):
             self._has_diverged = False
-            self._runtime.status.note_troubles(diverged_at=0, is_origin=False)
+            self._runtime.status.note_anomalies(diverged_at=0, is_origin=False)
         elif not self._has_diverged:
             self._has_diverged = True
             self._report(latest.step, is_origin=latest.probes.has_spoilt_average())
 
     def _report(self, step: int, *, is_origin: bool) -> None:
         runtime = self._runtime
-        runtime.status.note_troubles(diverged_at=step, is_origin=is_origin)
+        runtime.status.note_anomalies(diverged_at=step, is_origin=is_origin)
         if is_origin and runtime.group_rank == 0:
             runtime.log.error(_DIVERGED, step, f"group {runtime.view().member.replica_id}")
         elif self._is_main():

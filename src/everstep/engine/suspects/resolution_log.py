@@ -54,9 +54,9 @@ class ResolutionLog:
             for line in lines:
                 runtime.log.warning("%s", line)
         if resolution.abort:
-            runtime.status.note_troubles(last_abort=(step, resolution.abort))
+            runtime.status.note_anomalies(last_abort=(step, resolution.abort))
         set_aside = self._describe(resolution.set_aside) if resolution.set_aside else ""
-        runtime.status.note_troubles(skipped=tuple(self.skipped), set_aside=set_aside)
+        runtime.status.note_anomalies(skipped=tuple(self.skipped), set_aside=set_aside)
 
     def _loss(self, report: Unreadable) -> str:
         what = report.piece or self._describe({report.sample})

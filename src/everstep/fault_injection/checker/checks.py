@@ -59,8 +59,12 @@ RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
 
 
 def recovers(records: Records) -> Finding:
-    if records.troubles:
-        return Finding(RECOVERS, False, summarize([trouble.what for trouble in records.troubles]))
+    if records.interventions:
+        return Finding(
+            RECOVERS,
+            False,
+            summarize([intervention.what for intervention in records.interventions]),
+        )
     return Finding(RECOVERS, True, f"from {len(records.failures)} failures")
 
 

@@ -132,7 +132,7 @@ def _of_status(shown: Shown, history: History, records: Records) -> Iterator[_Fi
         most = round(max(high for _, high in ranges) + GOODPUT_SLACK, 2)
         yield _Figure("the status's goodput", shown.goodput, least, most)
     # If the campaign has had to help, it has started agents anew.
-    if not records.troubles:
+    if not records.interventions:
         for node, restarts in shown.restarts.items():
             name = f"the status's count of restarts on {node}"
             yield _Figure(name, restarts, *_restarts(node, records))

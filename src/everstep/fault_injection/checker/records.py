@@ -128,7 +128,7 @@ class Usage(msgspec.Struct, tag=True):
     descriptors: int
 
 
-class Trouble(msgspec.Struct, tag=True):
+class Intervention(msgspec.Struct, tag="Trouble"):
     """The job did not recover by itself, so the campaign had to intervene."""
 
     at: float
@@ -157,7 +157,7 @@ class Shown(msgspec.Struct, tag=True):
 
 
 WorkerRecord = Batch | Step | Abort | Spoilt | Skip | GroupExcluded
-Event = Failure | Usage | Trouble | Logged | Shown
+Event = Failure | Usage | Intervention | Logged | Shown
 
 
 @dataclasses.dataclass
@@ -172,7 +172,7 @@ class Records:
     excluded: list[GroupExcluded] = dataclasses.field(default_factory=list)
     failures: list[Failure] = dataclasses.field(default_factory=list)
     usages: list[Usage] = dataclasses.field(default_factory=list)
-    troubles: list[Trouble] = dataclasses.field(default_factory=list)
+    interventions: list[Intervention] = dataclasses.field(default_factory=list)
     logged: list[Logged] = dataclasses.field(default_factory=list)
     shown: list[Shown] = dataclasses.field(default_factory=list)
 
@@ -205,7 +205,7 @@ def read(folder: Path) -> Records:
         excluded=[record for record in found if isinstance(record, GroupExcluded)],
         failures=[record for record in found if isinstance(record, Failure)],
         usages=[record for record in found if isinstance(record, Usage)],
-        troubles=[record for record in found if isinstance(record, Trouble)],
+        interventions=[record for record in found if isinstance(record, Intervention)],
         logged=[record for record in found if isinstance(record, Logged)],
         shown=[record for record in found if isinstance(record, Shown)],
     )

@@ -174,10 +174,10 @@ function restartButton(group, summary) {
   return mayOperate && group.can_restart && h("button", { onclick: () => confirmThen(question, "restart", query) }, "restart");
 }
 
-function trouble(group, summary) {
+function problem(group, summary) {
   const why = group.why ? `: ${group.why}` : "";
   const mayNeedRestart = ["failed", "stalled", "waiting", "restarting"].includes(group.state);
-  return h("div", { class: `trouble ${toneOf(group.state)}` },
+  return h("div", { class: `problem ${toneOf(group.state)}` },
     h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`),
       ` for ${duration(summary.at - group.since)}${why}`),
     group.next && h("p", { class: "dim" }, "Next: ", group.next),
@@ -217,7 +217,7 @@ function table(summary) {
 }
 
 function excluded(summary) {
-  return Object.entries(summary.excluded_nodes).map(([node, why]) => h("div", { class: "trouble bad" },
+  return Object.entries(summary.excluded_nodes).map(([node, why]) => h("div", { class: "problem bad" },
     h("p", {}, h("b", {}, `Node ${node}: excluded`), `: ${why} `, mayOperate && h("button", {
       onclick: () => confirmThen(`Let node ${node} join again?`, "admit-node", { job: summary.job, node }) }, "admit"))));
 }
@@ -324,7 +324,7 @@ function showJob(summary) {
   const name = scriptName(summary);
   document.title = `${progress} · ${name || summary.job}`;
   patch(document.getElementById("job"), h("span", { id: "job" }, name && h("b", {}, name), ` job ${summary.job}`));
-  const inTrouble = summary.groups.filter((group) => !group.is_well);
+  const unhealthy = summary.groups.filter((group) => !group.is_well);
   const question = hasGroups(summary) ? "Stop the job after the current step?"
     : "Stop the job? It saves first only if it has a checkpointer with a directory, or its own signal handler.";
   const stop = () => confirmThen(question, "stop", { job });
@@ -337,7 +337,7 @@ function showJob(summary) {
     ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
     goodput(summary),
     summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
-    summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),
+    summary.state !== "finished" && unhealthy.slice(0, 5).map((group) => problem(group, summary)),
     table(summary),
     excluded(summary),
     h("h2", {}, "What happened"), incidents(summary),

@@ -55,7 +55,7 @@ class ShardReader:
         # While the thread runs, only it writes the fields below.
         self.opened: OpenShard | None = None
         # The latest failure, and the trial of its place. It is None once the shard is ready.
-        self.trouble: tuple[Failure, ReadTrial] | None = None
+        self.last_failure: tuple[Failure, ReadTrial] | None = None
         # An error of Everstep's own, which no further attempt would cure.
         self._refusal: EverstepError | None = None
         self._has_tried = threading.Event()
@@ -106,7 +106,7 @@ class ShardReader:
 
     def end_pause(self) -> None:
         """Have the next attempt at a failed read begin at once."""
-        if self.trouble is not None:
+        if self.last_failure is not None:
             self._ends_pause.set()
 
     def close(self, *, waits: bool = False) -> None:
@@ -132,7 +132,7 @@ class ShardReader:
 
     def _attempt(self) -> bool:
         """Open the shard, and read the batch that has failed. Return whether the thread is done."""
-        failure, trial = self.trouble or (None, None)
+        failure, trial = self.last_failure or (None, None)
         if failure is not None:
             free_frames(failure.error)
         pause_s = trial.pause_s if trial else 0.0
@@ -154,15 +154,15 @@ class ShardReader:
             return False
         if failure is not None:
             log.info("resumed reading %s", self._name)
-        self.trouble = None
+        self.last_failure = None
         self.opened = opened
         return True
 
     def _note(self, failure: Failure, *, has_control_passed: bool) -> None:
         now = time.monotonic()
         place = failure.piece or failure.batch
-        if self.trouble is not None and self.trouble[1].place == place:
-            trial = self.trouble[1]
+        if self.last_failure is not None and self.last_failure[1].place == place:
+            trial = self.last_failure[1]
             if trial.pause_s == FIRST_PAUSE_S and not has_control_passed:
                 log.warning("no other data can be read either, so %s waits", self._name)
             trial.record_failed_retry(
@@ -174,7 +174,7 @@ class ShardReader:
             trial = ReadTrial(place, now)
             text = "%s cannot be read (%s). Retrying; nothing has been skipped so far"
             log.warning(text, failure.piece or self._name, why_of(failure.error))
-        self.trouble = failure, trial
+        self.last_failure = failure, trial
 
 
 # The interpreter's switch interval, as each running thread has found it. The first is the script's.

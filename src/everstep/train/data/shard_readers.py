@@ -177,7 +177,7 @@ class ShardReaders:
         """Return what the job should do about each shard that this rank has found at fault."""
         found = []
         for shard, reader in self.by_shard.items():
-            failure, trial = reader.trouble or (None, None)
+            failure, trial = reader.last_failure or (None, None)
             if failure is None or trial is None or failure.piece in self._queue.lost_pieces:
                 continue
             # Nothing is skipped at its first trial while there is other work, and an error that
@@ -203,9 +203,9 @@ class ShardReaders:
         if is_job_idle:
             self._job_was_idle_at = now
         for reader in self.by_shard.values():
-            if (trouble := reader.trouble) is None:
+            if (last_failure := reader.last_failure) is None:
                 continue
-            failure, trial = trouble
+            failure, trial = last_failure
             cannot_skip = trial.is_broken and self._loss_of(failure) is None
             if cannot_skip or trial.is_hopeless(now, self._job_was_idle_at, outage_max_s):
                 self.has_raised = True

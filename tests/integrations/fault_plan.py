@@ -24,7 +24,7 @@ def fill_disk(is_full: bool) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (ROOM_BYTES if is_full else most, most))
 
 
-class Troubles:
+class FaultPlan:
     """`plan` has the steps: `main_dies`, `other_dies`, `stops`, and the range `is_full`."""
 
     def __init__(self, folder: Path, plan: dict[str, Any]) -> None:

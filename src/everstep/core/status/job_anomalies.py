@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.batches.troubles import Troubles
+from everstep.core.batches.anomalies import Troubles
 from everstep.core.types import MemberId
 
 TEXT_CHARS_MAX = 1000
@@ -11,8 +11,8 @@ SKIPPED_MAX = 5
 ORIGINS_MAX = 8
 
 
-class JobTroubles:
-    """The troubles of one history."""
+class JobAnomalies:
+    """The aborts, skipped batches and divergence of one history."""
 
     def __init__(self) -> None:
         self._last_abort: tuple[int, str] | None = None
@@ -21,19 +21,19 @@ class JobTroubles:
         # The groups that have reported that divergence, and whether it has begun with each.
         self._witnesses: dict[MemberId, bool] = {}
 
-    def heard(self, member: MemberId, troubles: Troubles) -> None:
-        abort = troubles.last_abort
+    def heard(self, member: MemberId, anomalies: Troubles) -> None:
+        abort = anomalies.last_abort
         if abort is not None and (self._last_abort is None or abort[0] >= self._last_abort[0]):
             self._last_abort = abort
-        if troubles.skips >= self._latest.skips:
-            self._latest = troubles
-        step = troubles.diverged_at
+        if anomalies.skips >= self._latest.skips:
+            self._latest = anomalies
+        step = anomalies.diverged_at
         # A group that joins a diverged job takes its own first step for the one, and is ignored.
         if step and (not self._witnesses or step < self._diverged_at):
             self._diverged_at = step
             self._witnesses = {}
         if step and step == self._diverged_at:
-            self._witnesses[member] = troubles.is_origin
+            self._witnesses[member] = anomalies.is_origin
         elif not step and member in self._witnesses:
             # The script has restored its weights.
             self._witnesses = {}

@@ -1,4 +1,4 @@
-"""`troubled.py FOLDER SCRIPT ARGUMENTS` runs an unchanged script, and halts it where a test asks.
+"""`halting.py FOLDER SCRIPT ARGUMENTS` runs an unchanged script, and halts it where a test asks.
 
 A worker that finds the file `halt-HOST-STEP` before that step renames it to `halted-HOST-STEP`,
 writes its process id into it, and hangs.

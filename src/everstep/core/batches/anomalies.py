@@ -4,6 +4,8 @@ import msgspec
 
 
 class Troubles(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The anomalies that one member has seen."""
+
     # The number of the step that has aborted most recently, and the reason.
     last_abort: tuple[int, str] | None = None
     # How often the job has skipped batches, and a sentence on each of the latest.
