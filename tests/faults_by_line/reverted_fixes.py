@@ -3,8 +3,8 @@
 import msgspec
 
 from everstep.core.lighthouse.completion import Completion
-from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.membership.history_start import HistoryStart
+from everstep.core.lighthouse.no_progress import NoProgressCheck
 
 
 def any_group_begins_the_history():
@@ -22,4 +22,4 @@ def the_job_is_done_when_any_group_is():
 
 
 def the_start_waits_for_a_group_that_is_no_longer_restarted():
-    JobClock.check = lambda *_: None
+    NoProgressCheck.check = lambda *_: None

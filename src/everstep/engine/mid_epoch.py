@@ -6,7 +6,7 @@ lighthouse why before it exits. The lighthouse then has the group's next process
 start of an epoch (rule T4f of docs/internals/protocol.md).
 
 If the other groups are too few to train, that process is admitted at once and tries again. If it
-fails too, the job cannot continue (core/lighthouse/job_clock.py).
+fails too, the job cannot continue (core/lighthouse/no_progress.py).
 """
 
 import traceback

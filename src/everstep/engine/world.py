@@ -34,7 +34,7 @@ UNVOTED_COLLECTIVES_MAX = 100
 UNVOTED_BYTES_MAX = 64 << 20
 # From this size on, each rank of a group reduces only a slice with the other groups.
 SLICED_FROM_BYTES = 64 << 10
-# After the loop, the other ranks only wait for rank 0 to finish. The job's clock limits that.
+# After the loop, the other ranks only wait for rank 0 to finish. --no-progress-timeout limits that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
 _SCRIPTS_START = "the job begins at %s %d, with the script's current state"

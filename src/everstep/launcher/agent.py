@@ -113,7 +113,7 @@ _SEPARATE_MODELS = (
     "--job-ranks. For a trainer, see `everstep help trainers`. To run the script as it is, remove "
     "--job-ranks and --replica-groups"
 )
-_NO_CLOCK = (
+_LIGHTHOUSE_LACKS_TIMEOUT = (
     "the lighthouse is older than release 0.6, and would never stop a job whose groups all keep "
     "failing: upgrade it"
 )
@@ -684,11 +684,11 @@ class Agent:
     def _with_own_knowledge(
         self, attempt: FailedAttempt | None, rendezvous: GroupRendezvous
     ) -> FailedAttempt | None:
-        """Add to the report for the job's clock what the state machine does not know."""
+        """Add to the report for the no-progress check what the state machine does not know."""
         if attempt is None:
             return None
-        if not rendezvous.has_clock:
-            log.warning("%s", _NO_CLOCK)
+        if not rendezvous.stops_stalled_jobs:
+            log.warning("%s", _LIGHTHOUSE_LACKS_TIMEOUT)
         has_job_stepped = attempt.has_job_stepped or self._earlier_runs.has_job_stepped
         return msgspec.structs.replace(
             attempt, round=str(rendezvous.round.round), has_job_stepped=has_job_stepped

@@ -1,7 +1,7 @@
 """Tells whether an earlier run of this job has made a step.
 
 A job that has never made a step ends at its third failure. One that has is retried for much longer,
-since its script is known to work (core/lighthouse/job_clock.py). The lighthouse's journal knows
+since its script is known to work (core/lighthouse/no_progress.py). The lighthouse's journal knows
 which it is, but a lighthouse within an agent takes its journal with it when the job ends.
 
 So each machine keeps a record, which is an empty file in the user's folder of local_lighthouses.py.

@@ -163,9 +163,9 @@ class GroupRendezvous(NodeClient):
         return self._machine.excluded
 
     @property
-    def has_clock(self) -> bool:
+    def stops_stalled_jobs(self) -> bool:
         """Whether the lighthouse would end a job that gets nowhere."""
-        return self._machine.has_clock
+        return self._machine.stops_stalled_jobs
 
     def leave(self, reason: str = "") -> None:
         """Leave the rendezvous for good. The agent gets no more events."""

@@ -1,4 +1,4 @@
-"""`--max-restarts auto`: a node starts its groups again, and tells the job's clock how they failed."""
+"""`--max-restarts auto`: a node starts its groups again, and tells the lighthouse how they failed."""
 
 import itertools
 
@@ -159,7 +159,9 @@ def told_of(kind, steps, note, budget=AUTOMATIC):
         (ErrorKind.MAY_PASS, 50, IN_LOOP, False, False),
     ],
 )
-def test_what_a_node_tells_the_clock_of_an_exception(kind, steps, note, is_certain, is_mistake):
+def test_what_a_node_tells_the_lighthouse_of_an_exception(
+    kind, steps, note, is_certain, is_mistake
+):
     attempt = told_of(kind, steps, note)
     assert (attempt.is_certain, attempt.is_mistake) == (is_certain, is_mistake)
 
@@ -177,7 +179,7 @@ def test_a_group_counts_as_main_only_if_no_other_does_its_work(note, steps, is_o
     assert told_of(ErrorKind.PROGRAMMING, steps, note).is_of_main == is_of_main
 
 
-def test_a_number_of_cycles_that_was_given_replaces_the_clock():
+def test_a_number_of_cycles_that_was_given_replaces_the_no_progress_check():
     assert told_of(ErrorKind.PROGRAMMING, 50, IN_LOOP, GIVEN) is None
 
 

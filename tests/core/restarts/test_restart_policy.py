@@ -221,7 +221,7 @@ def test_attempts_that_others_ended_before_the_first_step_are_still_restarted() 
 @pytest.mark.parametrize(
     ("group", "ran_s", "is_the_end"),
     [("", 1.0, True), ("", 60.0, False), ("0", 1.0, False)],
-    ids=["killed at once", "it may have trained", "a replica group is left to the job's clock"],
+    ids=["killed at once", "it may have trained", "a replica group is left to the lighthouse"],
 )
 def test_a_plain_script_that_cannot_start_ends_the_job_unless_an_earlier_attempt_has_trained(
     group: str, ran_s: float, is_the_end: bool

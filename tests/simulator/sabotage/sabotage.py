@@ -12,11 +12,11 @@ from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
-from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.membership.history_start import HistoryStart
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.no_progress import NoProgressCheck
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.state.broken_paths import BrokenPaths
 from everstep.core.lighthouse.state.job_config import JobConfig
@@ -221,7 +221,7 @@ class SabotagedLighthouse(LighthouseMachine):
     history_start_type: type[HistoryStart] = HistoryStart
     strangers_type: type[Strangers] = Strangers
     paths_type: type[BrokenPaths] = BrokenPaths
-    clock_type: type[JobClock] = JobClock
+    no_progress_type: type[NoProgressCheck] = NoProgressCheck
     completion_type: type[Completion] = Completion
 
     def __init__(
@@ -246,11 +246,16 @@ class SabotagedLighthouse(LighthouseMachine):
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._history_start, self._workers)
-        self._clock = self.clock_type(
+        self._no_progress = self.no_progress_type(
             self._state, self._workers, self._history_start, self._setup_hosts
         )
         self._completion = self.completion_type(
-            self._state, self._workers, self._history_start, self._clock, self._end, self._incidents
+            self._state,
+            self._workers,
+            self._history_start,
+            self._no_progress,
+            self._end,
+            self._incidents,
         )
 
 

@@ -12,8 +12,8 @@ when its workers have, but sends an EndReport and waits. This is rule G15 of doc
        it has finished                                 the job is complete
        it has not                                      all groups start again with the final state
 
-   A rerun needs such a state, and the job's clock may refuse it (job_clock.py). There is none if any
-   rank has exited with an error on purpose: a new process would not know why.
+   A rerun needs such a state, and the no-progress check may refuse it (no_progress.py). There is
+   none if any rank has exited with an error on purpose: a new process would not know why.
 3. If all agents are idle for `--no-progress-timeout`, nobody is waited for any longer.
 
 If rank 0 of a converted script ends by itself while the others train on, the job fails at once.
@@ -25,9 +25,9 @@ on each new link.
 from collections.abc import Iterable
 
 from everstep.core.lighthouse.failures.incidents import Incidents
-from everstep.core.lighthouse.job_clock import JobClock, JobFailure
 from everstep.core.lighthouse.membership.history_start import GROUP_ZERO, HistoryStart
 from everstep.core.lighthouse.membership.job_end import JobEnd
+from everstep.core.lighthouse.no_progress import JobFailure, NoProgressCheck
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
@@ -80,14 +80,14 @@ class Completion:
         state: JobState,
         registry: WorkerRegistry,
         history_start: HistoryStart,
-        clock: JobClock,
+        no_progress: NoProgressCheck,
         end: JobEnd,
         incidents: Incidents,
     ) -> None:
         self._state = state
         self._registry = registry
         self._history_start = history_start
-        self._clock = clock
+        self._no_progress = no_progress
         self._end = end
         self._incidents = incidents
         self._reports: dict[int, EndReport] = {}
@@ -240,8 +240,8 @@ class Completion:
     # ---- what is decided
 
     def check_failures(self, now: float) -> list[Effect]:
-        """End the job if its clock says so. After the training, only a rerun asks the clock."""
-        failure = self._clock.refused_start if self._is_open else self._clock.check(now)
+        """End the job if the no-progress check fails. After training, only a rerun is checked."""
+        failure = self._no_progress.refused_start if self._is_open else self._no_progress.check(now)
         return [] if failure is None else self._fail(failure)
 
     def tick(self, now: float) -> list[Effect]:
@@ -257,7 +257,7 @@ class Completion:
             why = _IDLE.format(now - self._idle_since)
             if not self._is_open and all(it.is_training_over for it in self._reports.values()):
                 why = _DECISION_LOST
-            return self._fail(self._clock.after_first_failure(JobFailure(why, CODE_FAILED)))
+            return self._fail(self._no_progress.after_first_failure(JobFailure(why, CODE_FAILED)))
         out: list[Effect] = []
         if self._after_training and not self._is_open and self._can_nobody_train_on():
             out += self._tell_all(EndOrder(EndDecision.TRAINING_IS_OVER))
@@ -305,7 +305,9 @@ class Completion:
         needed = [*mains, *[GROUP_ZERO] * needs_group_zero]
         if failed := next(filter(None, map(self._registry.no_longer_restarted.get, needed)), None):
             why = f"{_UNFINISHED}: {failed.cause}; {failed.then}"
-            return self._fail(self._clock.after_first_failure(JobFailure(why, failed.exit_code)))
+            return self._fail(
+                self._no_progress.after_first_failure(JobFailure(why, failed.exit_code))
+            )
         if not all(report.may_rerun for report in reports):
             return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
         # Each node of a group keeps its own ranks' part.
@@ -316,7 +318,7 @@ class Completion:
         if needs_group_zero and not any(report.group == GROUP_ZERO for report in reports):
             is_told = self._decision is EndDecision.WAIT
             return [] if is_told else self._tell_all(EndOrder(EndDecision.WAIT, _UNFINISHED))
-        if failure := self._clock.check_rerun(mains, now):
+        if failure := self._no_progress.check_rerun(mains, now):
             return self._fail(failure)
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
@@ -351,12 +353,12 @@ class Completion:
         return _order(order, self._reports)
 
     def _complete(self) -> list[Effect]:
-        self._clock.begin_anew()
+        self._no_progress.begin_anew()
         return self._tell_all(EndOrder(EndDecision.COMPLETE)) + self._state.forget_steps()
 
     def _fail(self, failure: JobFailure) -> list[Effect]:
         self._forget(None)
-        self._clock.begin_anew()
+        self._no_progress.begin_anew()
         out = self._incidents.end_job(failure.why, failure.exit_code, failure.culprit)
         return out + self._state.note_main_rank(None)
 

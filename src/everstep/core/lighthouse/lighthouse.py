@@ -19,7 +19,7 @@ This file receives every event, and hands most of the work on:
     group_numbers.py       the groups' numbers, for `manager.rank`
     job_end.py             the end of the job
     completion.py          whether the script's work is done
-    job_clock.py           whether failures end the job
+    no_progress.py         whether failures end the job
 
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
 """
@@ -41,7 +41,6 @@ from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.fencing import fence_evicted
 from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
-from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
 from everstep.core.lighthouse.membership.history_start import HistoryStart
@@ -49,6 +48,7 @@ from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.preemption import Preemption
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
+from everstep.core.lighthouse.no_progress import NoProgressCheck
 from everstep.core.lighthouse.overview import RecoveryTracker, overview
 from everstep.core.lighthouse.split_brain.conflicting_states import StateConflicts
 from everstep.core.lighthouse.split_brain.duplicate_halt import DuplicateHalt
@@ -167,9 +167,16 @@ class LighthouseMachine:
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._history_start, self._workers)
         self._setup_hosts = SetupHosts(self._state, self._workers)
-        self._clock = JobClock(self._state, self._workers, self._history_start, self._setup_hosts)
+        self._no_progress = NoProgressCheck(
+            self._state, self._workers, self._history_start, self._setup_hosts
+        )
         self._completion = Completion(
-            self._state, self._workers, self._history_start, self._clock, self._end, self._incidents
+            self._state,
+            self._workers,
+            self._history_start,
+            self._no_progress,
+            self._end,
+            self._incidents,
         )
         self._preemption = Preemption(self._state)
         self._own_pauses = OwnPauses()
@@ -213,7 +220,7 @@ class LighthouseMachine:
                     if isinstance(message, WorkersRunning) and message.end is not None:
                         out += self._completion.note_report(link, message.end, now)
                     elif isinstance(message, WorkersFailed):
-                        out += self._clock.note_failure(message, now)
+                        out += self._no_progress.note_failure(message, now)
                 else:
                     out += self._on_message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
@@ -424,7 +431,7 @@ class LighthouseMachine:
             self._stats.anomalies.heard(peer.member, beat.anomalies)
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
-                out += self._clock.note_step(beat.step)
+                out += self._no_progress.note_step(beat.step)
                 out += self._completion.note_training(beat)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         elif shows_progress and peer.left_history == state.quorums.history:
@@ -593,7 +600,7 @@ class LighthouseMachine:
     def _on_start_new_history(self) -> list[Effect]:
         former_members = list(self._state.quorums.known_members)
         self._strangers.discard_all()
-        self._clock.begin_anew()
+        self._no_progress.begin_anew()
         out = self._history_start.start_new_history()
         # That call has made joiners of the connected members that hold no training state. The
         # failure detector can forget all other members.
@@ -615,7 +622,7 @@ class LighthouseMachine:
         self._numbers.link_closed(link)
         is_last_agent = self._workers.workers_of.keys() == {link}
         if is_last_agent:
-            self._clock.begin_anew()
+            self._no_progress.begin_anew()
         # The link may have been an agent's. For any other link, these three calls do nothing.
         self._workers.agent_gone(link)
         self._incidents.link_closed(link)

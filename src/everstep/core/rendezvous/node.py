@@ -74,7 +74,7 @@ class NodeMachine:
         self.is_registered = False
         # These are from the last NodeWelcome too.
         self.decides_ends = False
-        self.has_clock = True
+        self.stops_stalled_jobs = True
 
         self.stage = NodeStage.IDLE
         # This is the last completed round that the node was in.
@@ -133,7 +133,7 @@ class NodeMachine:
                 self.lighthouse = lighthouse
                 self.is_registered = True
                 self.decides_ends = message.decides_ends
-                self.has_clock = message.has_clock
+                self.stops_stalled_jobs = message.stops_stalled_jobs
                 unsent = list(self._unsent)
                 self._unsent.clear()
                 return unsent

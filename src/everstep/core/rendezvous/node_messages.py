@@ -394,7 +394,7 @@ class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
 
 
 class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
-    """What the job's clock needs to know of a group's failure (core/lighthouse/job_clock.py)."""
+    """What the lighthouse needs to know of a group's failure (core/lighthouse/no_progress.py)."""
 
     # The attempt's rendezvous round. All nodes of a group name the same one.
     round: str = ""
@@ -454,7 +454,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     groups: int = 0
     # If the group is no longer restarted, its nodes exit with this code.
     exit_code: int = 0
-    # This is None if the node's options replace the job's clock, or the agent is older than 0.6.
+    # This is None if the node's options replace the no-progress check, or the agent is older than
+    # 0.6.
     attempt: FailedAttempt | None = None
     # This machine was excluded for the same failure, which has followed its rank to this node.
     exonerated: str = ""
@@ -521,7 +522,7 @@ class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     # The lighthouse answers EndReports. Release 0.4 does not.
     decides_ends: bool = msgspec.field(default=False, name="judges_ends")
     # The lighthouse ends a job that gets nowhere. Up to release 0.5, each agent did that itself.
-    has_clock: bool = False
+    stops_stalled_jobs: bool = msgspec.field(default=False, name="has_clock")
 
 
 class HostStore(msgspec.Struct, frozen=True, tag="host_store"):

@@ -424,7 +424,10 @@ class RendezvousMachine:
         node.restarts = max(node.restarts, hello.restarts)
         self._round.note_step_times(hello.step_times)
         welcome = NodeWelcome(
-            self._config.life, self._config.heartbeat_interval_s, decides_ends=True, has_clock=True
+            self._config.life,
+            self._config.heartbeat_interval_s,
+            decides_ends=True,
+            stops_stalled_jobs=True,
         )
         out.append(SendToNodes(welcome, (link,)))
         if self._exclusions.nodes:

@@ -1,7 +1,8 @@
 """Delays the restarts of a node's groups, and keeps the limits that the user has given in numbers.
 
 Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. Without them a node never stops
-restarting by itself: the lighthouse decides when the whole job ends (core/lighthouse/job_clock.py).
+restarting by itself: the lighthouse decides when the whole job ends
+(core/lighthouse/no_progress.py).
 """
 
 import dataclasses
@@ -36,10 +37,10 @@ class BudgetPolicy:
     quick_s: float = 10.0
     # A start that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
-    # If the user gives this number, it replaces the job's clock: a group is no longer restarted
-    # after so many starts in a row without progress, and with 0 never.
+    # If the user gives this number, it replaces the no-progress check: a group is no longer
+    # restarted after so many starts in a row without progress, and with 0 never.
     no_progress_cycles: int | None = None
-    # The job's clock ends a job that has been stalled for this long. None sets no limit.
+    # The lighthouse ends a job that has been stalled for this long. None sets no limit.
     no_progress_s: float | None = 1800.0
 
     @property

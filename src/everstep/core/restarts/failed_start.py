@@ -1,4 +1,4 @@
-"""Describes a failed start of a group, for the node's budget and for the job's clock."""
+"""Describes a failed start of a group, for the node's budget and for the no-progress check."""
 
 import msgspec
 
@@ -33,10 +33,10 @@ def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedSta
     )
 
 
-def attempt_for_clock(
+def attempt_to_report(
     start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
 ) -> FailedAttempt | None:
-    """Return what the job's clock is told, or None if the user's options replace that clock."""
+    """Return the report for the no-progress check, or None if the user's options replace it."""
     cannot_rejoin = any(note.cannot_rejoin for note in gone.notes)
     is_as_under_torchrun = start.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:

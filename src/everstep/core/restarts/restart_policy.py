@@ -25,7 +25,7 @@ Two kinds of failure are never followed by a restart:
 - A script without a Manager cannot start, as when a module is missing.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
-The lighthouse ends a job that gets nowhere (core/lighthouse/job_clock.py). And it says whether a
+The lighthouse ends a job that gets nowhere (core/lighthouse/no_progress.py). And it says whether a
 group whose workers have exited with 0, or have failed after their loop, is done or starts again.
 Until then the group is WAITING (after_loop_state.py).
 
@@ -37,7 +37,7 @@ from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, Failed
 from everstep.core.restarts.after_loop_state import AfterLoopState, is_after_training
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, RestartBudget
-from everstep.core.restarts.failed_start import attempt_for_clock, counts_steps, describe_start
+from everstep.core.restarts.failed_start import attempt_to_report, counts_steps, describe_start
 from everstep.core.restarts.group_state import (
     JOB_COMPLETE,
     SUCCESS,
@@ -571,7 +571,7 @@ class RestartMachine:
         if now < group.excused_until or any(note.waits_for_epoch for note in gone.notes):
             return self._restart_for_free(group, why, now)
         start = describe_start(group, gone, now)
-        attempt = attempt_for_clock(start, gone, self._config.budget)
+        attempt = attempt_to_report(start, gone, self._config.budget)
         answer = self._budget.ask(group.name, start)
         if isinstance(answer, Exhausted):
             return self._stop_restarting(group, answer.code, why, answer.why, now, attempt)

@@ -7,7 +7,7 @@ import pytest
 
 from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.failures.incident_lines import IncidentLines
-from everstep.core.lighthouse.job_clock import JobClock
+from everstep.core.lighthouse.no_progress import NoProgressCheck
 from everstep.core.rendezvous.node_messages import Ending
 from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd, Node
@@ -156,14 +156,14 @@ def test_a_rerun_that_fails_before_the_main_rank_has_joined_is_the_last():
     fail_before_the_main_rank_joins()
 
 
-def test_a_clock_that_blames_a_rerun_for_an_earlier_failure_is_caught():
-    class Clock(JobClock):
+def test_a_no_progress_check_that_blames_a_rerun_for_an_earlier_failure_is_caught():
+    class SabotagedCheck(NoProgressCheck):
         def check_rerun(self, mains, now):
             self._rerun_began_at = 0.0
             return super().check_rerun(mains, now)
 
     class Lighthouse(SabotagedLighthouse):
-        clock_type = Clock
+        no_progress_type = SabotagedCheck
 
     with pytest.raises(Violation, match="the reruns took"):
         fail_before_the_main_rank_joins(Lighthouse)
@@ -234,7 +234,7 @@ class _TakesAnExitForAnException(Completion):
         return super().note_report(link, report, now)
 
 
-class _HasNoClock(Completion):
+class _NeverTimesOut(Completion):
     _idle_until = None
 
 
@@ -245,7 +245,7 @@ class _HasNoClock(Completion):
         (_RerunsForAnyException, {"2": ["outage", "finishes"]}, "runs again"),
         (_TakesAKillInTheLoopForOneAfterIt, {"0": ["killed in the loop", "finishes"]}, "with 0"),
         (_TakesAnExitForAnException, {"0": ["exits with 3", "finishes"]}, "on purpose"),
-        (_HasNoClock, {"0": ["hangs"]}, "does not end"),
+        (_NeverTimesOut, {"0": ["hangs"]}, "does not end"),
     ],
 )
 def test_a_lighthouse_that_decides_the_end_wrongly_is_caught(sabotage, endings, violation):

@@ -1,7 +1,7 @@
 """Decides when a job's failures end it (rules G16 and G17 of docs/internals/protocol.md).
 
-Agents restart their groups, and report each failed attempt. The *clock* counts those since the job
-last made progress, and alone decides for the whole job:
+Agents restart their groups, and report each failed attempt. NoProgressCheck counts those since the
+job last made progress, and alone decides for the whole job:
 
     the job                                              ends                           code
     can make steps                                       never
@@ -115,7 +115,7 @@ class _Series:
         return self.repeats_error if self.latest.has_own_budget else self.is_full
 
 
-class JobClock:
+class NoProgressCheck:
     """Follows the progress and the failures of one job. A heartbeat costs O(1)."""
 
     def __init__(

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from everstep.core.error_kinds import ErrorKind
-from everstep.core.lighthouse.job_clock import JobClock
+from everstep.core.lighthouse.no_progress import NoProgressCheck
 from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.failing_jobs import BUDGET, TIMEOUT_S, FailingJob, Story
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
@@ -140,12 +140,12 @@ def test_a_main_rank_whose_error_may_pass_ends_no_job():
     assert FailingJob(0, story).play() == {0}
 
 
-class _TakesOneGroupForProof(JobClock):
+class _TakesOneGroupForProof(NoProgressCheck):
     def _groups_besides(self, failing):
         return set()
 
 
-class _TakesEveryGroupForMain(JobClock):
+class _TakesEveryGroupForMain(NoProgressCheck):
     def note_failure(self, failed, now):
         self._of_main.add(failed, failed.attempt, now)
         return super().note_failure(failed, now)
@@ -159,9 +159,9 @@ class _TakesEveryGroupForMain(JobClock):
         (_TakesEveryGroupForMain, "it cannot start"),
     ],
 )
-def test_a_clock_that_ends_a_job_for_one_broken_node_is_caught(sabotage, story):
+def test_a_no_progress_check_that_ends_a_job_for_one_broken_node_is_caught(sabotage, story):
     class Lighthouse(SabotagedLighthouse):
-        clock_type = sabotage
+        no_progress_type = sabotage
 
     with pytest.raises(Violation, match="could train"):
         FailingJob(0, BROKEN_NODES[story], lighthouse_type=Lighthouse).play()
