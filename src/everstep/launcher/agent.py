@@ -9,8 +9,9 @@ the threads that watch workers, from the threads that wait for rendezvous rounds
 Each replica group of this node has its own link to the lighthouse. The workers keep running while
 the lighthouse is down, and the links reconnect by themselves.
 
-A plain world is handled as one group with an empty name. If its script asks for replica groups, the
-world is regrouped: the Agent stops the workers and returns, and run.py starts them again as groups.
+A job without replica groups is handled as one group with an empty name. If its script asks for
+replica groups, the world is regrouped: the Agent stops the workers and returns, and run.py starts
+them again as groups.
 
 A script may also ask for *job ranks*: a RANK and a WORLD_SIZE that cover all groups. Its workers
 have contacted nobody by then, so each node replaces its own within the same rendezvous round. To
@@ -362,7 +363,8 @@ class Agent:
 
         - Workers that have left a warning, have a Checkpointer, or are writing a checkpoint.
         - Workers that wait for job ranks, have made their first step, or have left their loop.
-        - In a plain world: a script's request for replica groups, and its in-memory checkpoints.
+        - Without replica groups: a script's request for replica groups, and its in-memory
+          checkpoints.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
         """
@@ -470,7 +472,8 @@ class Agent:
 
     def _carry_out(self, order: Order, now: float) -> None:
         """Carry out an operator's order, which the lighthouse has passed on."""
-        # The lighthouse may know a plain world by the name that `--rdzv-conf group` gives it.
+        # The lighthouse may know a job without replica groups by the name that `--rdzv-conf group`
+        # gives it.
         group = order.group if self.settings.replica_groups else WORLD
         workers = self._workers.get(group)
         match order.kind:

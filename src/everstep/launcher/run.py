@@ -6,8 +6,9 @@ node runs, and has an Agent (agent.py) run their workers. There are three cases:
 - The command line names the groups, or their number.
 - With `--replica-groups auto` each node is a group, or each worker if the job has only one node
   (automatic_groups.py).
-- Otherwise the job is a plain world. If its script asks for replica groups, the world is regrouped:
-  the first Agent stops the workers, and a second one starts them again as automatic groups.
+- Otherwise the job has no replica groups. If its script asks for replica groups, the world is
+  regrouped: the first Agent stops the workers, and a second one starts them again as automatic
+  groups.
 """
 
 import contextlib
@@ -79,7 +80,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         if settings.has_automatic_groups:
             why = "--job-ranks" if settings.has_job_ranks else "--replica-groups auto"
             return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
-        # Run a plain world, or the groups that the command line names.
+        # Run a job without replica groups, or the groups that the command line names.
         if settings.replica_groups:
             log_which_node_is_needed(settings)
             if access.hosted is not None:
@@ -116,7 +117,7 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
-        # By default, a job that began as a plain world has had no failover so far. `regroup`
+        # By default, a job that began without replica groups has had no failover so far. `regroup`
         # switches failover on, if the job's settings allow it.
         access.regroup()
         # `regroup` may have changed `access.url`, so give the notifier the current URL.

@@ -342,24 +342,26 @@ def test_all_is_well_only_while_the_steps_come_on_time(silence_s, usual_s, says)
     assert says in text.splitlines()[-1]
 
 
-def plain_job(registry, *events, now=1.0):
+def job_without_manager(registry, *events, now=1.0):
     return seen(job(pace=NO_STATS, expected_groups=0, agents=registry.status(now)), *events)
 
 
 def test_the_steps_of_an_earlier_attempt_are_no_evidence():
     registry = registry_of("")
     registry.heard(0, NodeNews(round="1", steps=60), 0.5)
-    assert "The job is healthy" in explanation.of_job(plain_job(registry, WORLD_RUNS), HERE)
+    assert "The job is healthy" in explanation.of_job(
+        job_without_manager(registry, WORLD_RUNS), HERE
+    )
     registry.heard(0, NodeNews(round="2"), 0.9)
     assert "No step of the running workers" in explanation.of_job(
-        plain_job(registry, WORLD_RUNS), HERE
+        job_without_manager(registry, WORLD_RUNS), HERE
     )
 
 
 def test_a_new_lighthouse_knows_that_an_unchanged_script_runs():
     registry = registry_of("")
     registry.heard(0, NodeNews(round="1", steps=60), 0.5)
-    assert plain_job(registry)["state"] == "running"
+    assert job_without_manager(registry)["state"] == "running"
 
 
 def test_a_node_without_steps_hangs_only_while_no_other_is_through_its_start():
@@ -371,7 +373,7 @@ def test_a_node_without_steps_hangs_only_while_no_other_is_through_its_start():
     assert registry.link_of_hung(1, 1.0) == ("", 1)
     registry.heard(0, NodeNews(round="2", steps=50), 0.6)
     assert registry.link_of_hung(1, 1.0) is None
-    assert plain_job(registry, WORLD_RUNS)["why"] == ""
+    assert job_without_manager(registry, WORLD_RUNS)["why"] == ""
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -394,7 +396,7 @@ def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
 def test_the_metrics_show_a_stalled_script_as_down():
     registry = registry_of("")
     registry.heard(0, NodeNews(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5)
-    status = job(doors=[]) | {"summary": plain_job(registry, WORLD_RUNS)}
+    status = job(doors=[]) | {"summary": job_without_manager(registry, WORLD_RUNS)}
     assert 'everstep_group_up{job="night",job_id="night",group=""} 0' in exposition(
         {"night": status}
     )

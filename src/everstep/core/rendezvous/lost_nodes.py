@@ -3,10 +3,10 @@
 Such a loss uses up no restart, but it is a failure like any other. No agent is left to report it,
 so the rendezvous does. The report waits for proof:
 
-    the node                                        is reported
-    is dead or excluded, in a plain world           at once
-    is dead or excluded, in a replica group         when its round cannot be restored any more
-    has left a plain world, as when preempted       when the next round is formed without it
+    the node                                           is reported
+    is dead or excluded, in a job without groups       at once
+    is dead or excluded, in a replica group            when its round cannot be restored any more
+    has left a job without groups, as when preempted   when the next round is formed without it
 
 A node that is back in its round is not reported, and neither is a node of a job that ends.
 """

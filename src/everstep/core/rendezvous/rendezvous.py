@@ -12,8 +12,8 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     group_exclusions.py           machines that are barred from the job
     lost_nodes.py                 when people are told that a node is lost
 
-All nodes of a plain world meet in one rendezvous, as with torchrun. If its script asks for replica
-groups, the world is regrouped:
+All nodes of a job without replica groups meet in one rendezvous, as with torchrun. If its script
+asks for replica groups, the world is regrouped:
 
 1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
 2. Each node asks for a group assignment (group_assignments.py), and becomes that group.
@@ -329,7 +329,7 @@ class RendezvousMachine:
         if is_excluded:
             self._note_exclusion(node)
         elif not node.spec.is_of_replica_group:
-            # The other replica groups train on when one leaves. In a plain world, all restart.
+            # The other replica groups train on when one leaves. Without groups, all restart.
             what = f"has left ({reason})" if reason else "has left"
             self._lost_nodes.note(node.spec, what, has_left=True)
         is_last_spare = self._spare_count == 1 and self.spares() == [node.spec.node_id]

@@ -99,7 +99,7 @@ def who_holds_up(job: Job) -> str:
     return f": group {name} is{where}" if culprit.get("place") else ""
 
 
-def of_plain_job(job: Job, why_not_back: str) -> tuple[OverallState, str]:
+def of_job_without_manager(job: Job, why_not_back: str) -> tuple[OverallState, str]:
     """Return the state of a job whose script has no Manager, and the reason for it."""
     agents = job.get("agents", {})
     stalls = _stalls(job)

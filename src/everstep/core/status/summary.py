@@ -271,10 +271,10 @@ def _job_state(
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
     if world is not None and world.state in (GroupState.RUNNING, GroupState.RESTARTING):
-        return stall_descriptions.of_plain_job(job, restarts.why_not_back(job, world))
+        return stall_descriptions.of_job_without_manager(job, restarts.why_not_back(job, world))
     if any(record.state is GroupState.RUNNING for record in records):
         # The groups' script has no Manager.
-        return stall_descriptions.of_plain_job(job, why_not_back="")
+        return stall_descriptions.of_job_without_manager(job, why_not_back="")
     if not mode.has_groups:
         why = (
             "the workers have ended"

@@ -81,7 +81,7 @@ class JobSettings:
     # What this node tells the lighthouse about itself. Its `nonce`, a random id, is empty here:
     # each of the node's groups has a rendezvous of its own, which fills it in.
     node: NodeSpec
-    # The replica groups that have ranks on this node. It is empty for a plain world.
+    # The replica groups that have ranks on this node. It is empty if the job has none.
     replica_groups: tuple[str, ...]
     # The number of groups that the first step waits for (NUM_REPLICA_GROUPS), or 0 if unknown.
     replica_groups_total: int
@@ -93,8 +93,8 @@ class JobSettings:
     has_job_ranks: bool = False
 
     # True with `--replica-groups auto`: each node, or on a single node each worker, is a group.
-    # In that case this file fills the other fields as for a plain world, and automatic_groups.py
-    # later derives the settings with groups from them.
+    # In that case this file fills the other fields as for a job without replica groups, and
+    # automatic_groups.py later derives the settings with groups from them.
     has_automatic_groups: bool = False
 
     restart_policy: RestartPolicyName

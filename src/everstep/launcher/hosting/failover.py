@@ -7,10 +7,10 @@
   agent that listens at an endpoint creates the cluster if there is none. The cluster elects the
   agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
   to their own agent's proxy.
-- IF_REGROUPED: The job begins as a plain world. Only the agent at the endpoint is in the cluster.
-  The other agents ask the cluster where the lighthouse is, and connect to the lighthouse directly.
-  The script may later ask to be restarted as replica groups. Then all agents join the cluster
-  (`Access.regroup`).
+- IF_REGROUPED: The job begins without replica groups. Only the agent at the endpoint is in the
+  cluster. The other agents ask the cluster where the lighthouse is, and connect to the lighthouse
+  directly. The script may later ask to be restarted as replica groups. Then all agents join the
+  cluster (`Access.regroup`).
 
 An agent talks to the Raft cluster through a `FailoverNode`. A `ClusterView` is what the agent knows
 of the cluster at one moment.
@@ -121,7 +121,7 @@ class Access:
             self._remote_entry.enter_context(entry)
 
     def regroup(self) -> None:
-        """Switch failover on, if the job allows it, when a plain world restarts as groups."""
+        """Switch failover on, if the job allows it, when it restarts as replica groups."""
         if self._cluster_watch is not None:
             # This agent is in the Raft cluster already, but its ClusterWatch has been idle so far.
             if self._cluster_watch.is_quiet:

@@ -90,7 +90,7 @@ def rank_environment(
 
 
 def spare_environments(settings: JobSettings) -> list[dict[str, str]]:
-    """Return what a spare of a plain world knows of its workers' environments, without a round."""
+    """Return what a spare knows of its workers' environments, in a job without replica groups."""
     local_ranks = range(settings.node.local_world_size)
     return [{**settings.environment, **_device_variables(settings, "", it)} for it in local_ranks]
 

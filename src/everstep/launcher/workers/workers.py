@@ -408,8 +408,8 @@ class GroupWorkers:
         settings = self._node.settings
         variables = {}
         # A mistake raises the same exception on every rank at every start, and the console shows it
-        # once. A plain world may count no steps that would tell its failures apart, so it shows the
-        # exception once for each start.
+        # once. A job without replica groups may count no steps that would tell its failures apart,
+        # so it shows the exception once for each start.
         if files.is_shown and not files.log:
             spans_starts = settings.has_automatic_restarts or bool(self._start.group)
             scope = "1" if spans_starts else f"start {self._start.start_number}"
