@@ -30,14 +30,14 @@ AUTO = f"--replica-groups auto {MEETING}"
         (f"--nnodes 3 {AUTO}", "0", Failover.OFF),
         (f"--nnodes 3 {AUTO} --failover", "0", Failover.ON),
         (f"--nnodes 3 {AUTO} --lighthouse other:1", "1", Failover.OFF),
-        (f"--nnodes 3 {MEETING}", "", Failover.IF_REGROUPED),
+        (f"--nnodes 3 {MEETING}", "", Failover.WITH_GROUPS),
         (f"--replica-groups 1 --num-replica-groups 3 {MEETING}", "", Failover.OFF),
         (f"--replica-groups 1 --nnodes 4 {MEETING} --replica-group-id a", "", Failover.OFF),
         (f"--replica-groups 1 --num-replica-groups 3 {MEETING}", "1", Failover.ON),
         ("--replica-groups auto --nproc-per-node 4", "1", Failover.OFF),
         (f"--nnodes 2 {AUTO} --discovery-dir /shared", "", Failover.ON),
         (f"--replica-groups 1 {MEETING} --discovery-dir s3://bucket", "", Failover.ON),
-        (f"--nnodes 3 {MEETING} --discovery-dir /shared", "", Failover.IF_REGROUPED),
+        (f"--nnodes 3 {MEETING} --discovery-dir /shared", "", Failover.WITH_GROUPS),
     ],
 )
 def test_failover_is_the_default_only_for_three_automatic_groups(line, variable, failover):

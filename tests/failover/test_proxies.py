@@ -50,13 +50,13 @@ def test_every_proxy_leads_to_the_lighthouse_before_and_after_its_agent_has_ende
         assert len(local_lighthouses.running("job")) == 1
 
 
-def test_a_world_has_voters_only_once_it_is_regrouped(agents):
+def test_a_world_has_voters_only_once_it_restarts_as_groups(agents):
     first, second, third = (agents.start("") for _ in range(3))
     assert (second.url, second.hosted, third.hosted) == (first.url, None, None)
     with party(first.url):
         agents.until_voters(first, [first])
         for access in (first, second, third):
-            access.regroup()
+            access.enable_failover()
         agents.until_voters(third, [first, second, third])
 
 

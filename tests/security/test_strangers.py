@@ -64,7 +64,7 @@ def held_by(member: Running) -> tuple[int, int]:
 
 
 @pytest.mark.timed
-def test_strangers_at_every_port_neither_get_in_nor_hold_up_a_regrouping(token_file: Path) -> None:
+def test_strangers_at_every_port_neither_get_in_nor_hold_up_a_new_quorum(token_file: Path) -> None:
     besiege(token_file, idle_max=200, rounds=1)
 
 

@@ -48,7 +48,7 @@ from everstep.engine.plain_steps import PlainSteps
 from everstep.engine.range_loop import RangeLoop, Unit
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.rank_layout import RankLayout
-from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.ranks.restart_as_groups import start_again_as_groups
 from everstep.engine.reductions.gather import gather
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.reduction_log import Reduction, TensorReduction

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import IterableDataset, RandomSampler
 
 from everstep.engine.api import Trait
-from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.ranks.restart_as_groups import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
 from everstep.recovery.loader_batches import loader_like

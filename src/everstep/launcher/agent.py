@@ -10,7 +10,7 @@ Each replica group of this node has its own link to the lighthouse. The workers 
 the lighthouse is down, and the links reconnect by themselves.
 
 A job without replica groups is handled as one group with an empty name. If its script asks for
-replica groups, the world is regrouped: the Agent stops the workers and returns, and run.py starts
+replica groups, the Agent stops the workers and returns, and run.py starts
 them again as groups.
 
 A script may also ask for *job ranks*: a RANK and a WORLD_SIZE that cover all groups. Its workers
@@ -133,7 +133,7 @@ class JobYielded(Exception):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Regrouped:
+class RestartAsGroups:
     """The world's workers were killed, and must start again as replica groups."""
 
     wants_job_ranks: bool
@@ -220,7 +220,7 @@ class Agent:
         self._latest_report: Report | None = None
         self._exit_code: int | None = None
         # The world's workers are being stopped, so that they can start again as replica groups.
-        self._is_stopping_to_regroup = False
+        self._is_restarting_as_groups = False
         # The job ended before any worker of this node had made its es.Manager.
         self._job_ended_during_start = False
         self._has_job_yielded = False
@@ -229,7 +229,7 @@ class Agent:
 
     # ---- the loop
 
-    def run(self) -> int | Regrouped:
+    def run(self) -> int | RestartAsGroups:
         """Return the exit code, unless the workers must be restarted as replica groups.
 
         Raises JobYielded.
@@ -248,11 +248,11 @@ class Agent:
                 now = time.monotonic()
                 self._poll_groups()
                 self._explain_wait(now)
-                if isinstance(event, Closed) and self._has_world_closed_to_regroup():
+                if isinstance(event, Closed) and self._must_restart_as_groups():
                     # A script has asked for replica groups, and the lighthouse has answered by
                     # closing the world's rendezvous. The workers must stop now. The machine lets
                     # them run on after a Closed without an exit code, so give the event a code.
-                    self._is_stopping_to_regroup = True
+                    self._is_restarting_as_groups = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, RoundOver | WorkerGone):
                     # Without all ranks, the workers cannot reach a step boundary.
@@ -273,13 +273,13 @@ class Agent:
                     self._perform(self._machine.receive(event, now))
         finally:
             self._shut_down()
-        if self._is_stopping_to_regroup:
+        if self._is_restarting_as_groups:
             closed = self._rendezvous[WORLD].closed
             has_any_node_asked = closed is not None and closed.wants_job_ranks
-            regrouped = Regrouped(
+            as_groups = RestartAsGroups(
                 wants_job_ranks=has_any_node_asked or self._node.wants_job_ranks()
             )
-            return CODE_DRAINED if self.signals.was_signalled else regrouped
+            return CODE_DRAINED if self.signals.was_signalled else as_groups
         return self._conclude(self._exit_code)
 
     def _start(self) -> None:
@@ -394,7 +394,9 @@ class Agent:
         if WORLD in self._rendezvous:
             self._rendezvous[WORLD].share_imports(self._node.starter.standbys)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
-            self._rendezvous[WORLD].regroup(wants_job_ranks=self._node.wants_job_ranks())
+            self._rendezvous[WORLD].request_restart_as_groups(
+                wants_job_ranks=self._node.wants_job_ranks()
+            )
         if self._assignment_client is None:
             return
         group = self.settings.replica_groups[0]
@@ -446,8 +448,8 @@ class Agent:
         self._workers[group] = self._workers[group].replaced()
         self._workers[group].start()
 
-    def _has_world_closed_to_regroup(self) -> bool:
-        return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
+    def _must_restart_as_groups(self) -> bool:
+        return WORLD in self._rendezvous and self._rendezvous[WORLD].restarts_as_groups
 
     def _move(self, old: str, new: str) -> None:
         """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
@@ -652,7 +654,7 @@ class Agent:
         stop_signal = self._stop_signal_for(group)
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
-        if self._is_stopping_to_regroup:
+        if self._is_restarting_as_groups:
             how = Stop.KILL
         if how is Stop.ASK and group == WORLD:
             is_leaving = self.signals.was_signalled or self._is_ordered_to_end
@@ -756,7 +758,7 @@ class Agent:
             code,
             why,
         )
-        if not self._is_stopping_to_regroup:
+        if not self._is_restarting_as_groups:
             lighthouse_knows = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
             self._notifier.group_ended(code, why, is_known=lighthouse_knows)
             has_trained = group == WORLD and self._earlier_runs.has_noted_step

@@ -47,21 +47,21 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     # No value that is shown depends on which node hosts the lighthouse, so no name is looked up.
     machine = dataclasses.replace(this_machine(environ), is_here=is_loopback)
     parsed = {option.name: getattr(options, option.name) for option in OPTIONS}
-    at_start, if_regrouped = _derive(options, machine)
+    at_start, with_groups = _derive(options, machine)
     if "json" in switches:
         _show_as_json(options, parsed | at_start, with_origin="origin" in switches)
         return
     texts = _as_texts(options, parsed | at_start, notified)
     given = _as_texts(options, parsed, notified)
-    regrouped = _as_texts(options, parsed | if_regrouped, notified)
+    texts_with_groups = _as_texts(options, parsed | with_groups, notified)
     width = max(len(option.flag) for option in OPTIONS)
     for option in OPTIONS:
         name = option.name
         origin = options.origin(name)
         if options.is_given(name) and given[name] != texts[name]:
             origin += f"; given as {given[name]}"
-        if regrouped[name] != texts[name]:
-            origin += f"; {regrouped[name]} if the script asks for replica groups"
+        if texts_with_groups[name] != texts[name]:
+            origin += f"; {texts_with_groups[name]} if the script asks for replica groups"
         elif not options.is_given(name) and not texts[name] and option.default_in_words:
             origin += f": {option.default_in_words}"
         sys.stdout.write(f"{option.flag:{width}}  {texts[name]}  ({origin})\n")
@@ -111,8 +111,8 @@ def _values_of(settings: JobSettings, machine: Machine) -> _Values:
     """Return the value of each option that the settings may have changed, or filled in."""
     options = settings.options
     endpoints = settings.endpoints
-    is_regrouped = endpoints.failover is Failover.IF_REGROUPED and settings.has_automatic_groups
-    has_failover = endpoints.failover is Failover.ON or is_regrouped
+    gains_failover = endpoints.failover is Failover.WITH_GROUPS and settings.has_automatic_groups
+    has_failover = endpoints.failover is Failover.ON or gains_failover
     # A job that nobody else can join gets a random name at each start.
     known_ids = (options.rdzv_id, name_in(machine.environ, "EVERSTEP_JOB_ID"), "default")
     values: _Values = {

@@ -148,14 +148,14 @@ class GroupRendezvous(NodeClient):
                 f"group {self.group} has" if self.group else "the workers have",
             )
 
-    def regroup(self, *, wants_job_ranks: bool) -> None:
+    def request_restart_as_groups(self, *, wants_job_ranks: bool) -> None:
         """Ask all nodes to restart their workers as replica groups. Does nothing while offline."""
         with self._changed:
-            self._send(self._machine.regroup(wants_job_ranks=wants_job_ranks))
+            self._send(self._machine.request_restart_as_groups(wants_job_ranks=wants_job_ranks))
 
     @property
-    def is_regrouped(self) -> bool:
-        return self.closed is not None and self.closed.is_regrouped
+    def restarts_as_groups(self) -> bool:
+        return self.closed is not None and self.closed.restarts_as_groups
 
     @property
     def excluded(self) -> tuple[ExcludedNode, ...]:

@@ -6,9 +6,8 @@ node runs, and has an Agent (agent.py) run their workers. There are three cases:
 - The command line names the groups, or their number.
 - With `--replica-groups auto` each node is a group, or each worker if the job has only one node
   (automatic_groups.py).
-- Otherwise the job has no replica groups. If its script asks for replica groups, the world is
-  regrouped: the first Agent stops the workers, and a second one starts them again as automatic
-  groups.
+- Otherwise the job has no replica groups. If its script asks for replica groups, the first Agent
+  stops the workers, and a second one starts them again as automatic groups.
 """
 
 import contextlib
@@ -23,7 +22,7 @@ from everstep.core.import_plan import COMPILER
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
-from everstep.launcher.agent import Agent, JobYielded, Regrouped, link_target
+from everstep.launcher.agent import Agent, JobYielded, RestartAsGroups, link_target
 from everstep.launcher.config import automatic_groups
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.health.cordon import cordon_if_excluded
@@ -94,7 +93,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         code = _run_until_kept(
             access, lambda: _run_agent(settings, budget, lighthouse_url, access, notifier)
         )
-        if not isinstance(code, Regrouped):
+        if not isinstance(code, RestartAsGroups):
             return code
         settings = dataclasses.replace(settings, has_job_ranks=code.wants_job_ranks)
         option = "--job-ranks" if code.wants_job_ranks else "--replica-groups auto"
@@ -117,10 +116,10 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
-        # By default, a job that began without replica groups has had no failover so far. `regroup`
-        # switches failover on, if the job's settings allow it.
-        access.regroup()
-        # `regroup` may have changed `access.url`, so give the notifier the current URL.
+        # By default, a job that began without replica groups has had no failover so far.
+        # `enable_failover` switches failover on, if the job's settings allow it.
+        access.enable_failover()
+        # `enable_failover` may have changed `access.url`, so give the notifier the current URL.
         notifier.follow(link_target(settings, access.url))
         code = _run_until_kept(
             access, lambda: _run_node_as_group(settings, budget, access, notifier)
@@ -133,11 +132,13 @@ def _run_automatic_groups(
         code = _run_until_kept(
             access, lambda: _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
         )
-    assert not isinstance(code, Regrouped), "only a world is regrouped"
+    assert not isinstance(code, RestartAsGroups), "the job has replica groups already"
     return code
 
 
-def _run_until_kept(access: Access, run_groups: Callable[[], int | Regrouped]) -> int | Regrouped:
+def _run_until_kept(
+    access: Access, run_groups: Callable[[], int | RestartAsGroups]
+) -> int | RestartAsGroups:
     """Return what `run_groups` does. Call it again whenever the job yields to a duplicate."""
     while True:
         try:
@@ -156,7 +157,7 @@ def _run_node_as_group(
     budget: BudgetPolicy | None,
     access: Access,
     notifier: Notifier,
-) -> int | Regrouped:
+) -> int | RestartAsGroups:
     """Wait until the lighthouse gives this node a group number, and run that group."""
     lighthouse_url = access.url
     assignment_client = automatic_groups.assignment_client(
@@ -204,7 +205,7 @@ def _run_agent(
     access: Access,
     notifier: Notifier,
     assignment_client: AssignmentClient | None = None,
-) -> int | Regrouped:
+) -> int | RestartAsGroups:
     """Run an Agent. Return its exit code, unless the job must restart as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     if settings.replica_groups:

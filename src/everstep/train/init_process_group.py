@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.group_registry import make_default_group
-from everstep.engine.ranks.regrouping import start_again_with_job_ranks
+from everstep.engine.ranks.restart_as_groups import start_again_with_job_ranks
 from everstep.errors import ConfigError
 from everstep.settings.worker_environment import local_rank, show_job_ranks
 from everstep.train.manager import Manager, engine_of

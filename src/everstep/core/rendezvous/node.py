@@ -161,7 +161,7 @@ class NodeMachine:
                 # The assignment is kept in the wish, so that the next hello reports it to a
                 # lighthouse that may have restarted.
                 self.wish = SeatWish(self.wish.preferred, assignment)
-            case RendezvousClosed(is_regrouped=True) if self.wish is not None:
+            case RendezvousClosed(restarts_as_groups=True) if self.wish is not None:
                 # The rendezvous is closed only so that each node becomes a replica group of its
                 # own. This node has asked for just that with its SeatWish, so it carries on.
                 pass
@@ -301,6 +301,6 @@ class NodeMachine:
         """Close the rendezvous for all nodes. With an exit code, their agents end with it."""
         return [CloseRendezvous(reason, exit_code=exit_code)]
 
-    def regroup(self, *, wants_job_ranks: bool) -> list[FromNode]:
+    def request_restart_as_groups(self, *, wants_job_ranks: bool) -> list[FromNode]:
         """Close the job-wide rendezvous, so that each node continues as its own replica group."""
-        return [CloseRendezvous(regroups=True, wants_job_ranks=wants_job_ranks)]
+        return [CloseRendezvous(restarts_as_groups=True, wants_job_ranks=wants_job_ranks)]

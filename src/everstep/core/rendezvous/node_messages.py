@@ -14,7 +14,6 @@ The nodes of a job are organised in one of three ways:
   node a group assignment, which is the number of its group (group_assignments.py).
 
 A job that began as a world switches to group assignments if its script asks for replica groups.
-That switch is called "regrouping".
 """
 
 import enum
@@ -244,11 +243,12 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
     """The node closes the rendezvous for all nodes, for good."""
 
     reason: str = ""
-    # The world closes for regrouping: each node continues as a replica group by itself.
-    regroups: bool = False
+    # The world closes for a restart as groups: each node continues as a replica group by itself.
+    restarts_as_groups: bool = msgspec.field(default=False, name="regroups")
     # All agents are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
-    # With `regroups`: the script also wants a RANK and a WORLD_SIZE that cover the whole job.
+    # With `restarts_as_groups`: the script also wants a RANK and a WORLD_SIZE that cover the whole
+    # job.
     wants_job_ranks: bool = False
 
 
@@ -577,8 +577,9 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     reason: str
     # This node was a spare: it waited while the round already had `max_nodes`.
     was_spare: bool = False
-    # The world has closed for regrouping: each node continues as a replica group by itself.
-    is_regrouped: bool = False
+    # The world has closed for a restart as groups: each node continues as a replica group by
+    # itself.
+    restarts_as_groups: bool = msgspec.field(default=False, name="is_regrouped")
     # This is the code that CloseRendezvous gave.
     exit_code: int | None = None
     # An operator has stopped the job, whose training is not complete. No more groups are assigned.

@@ -13,7 +13,7 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     lost_nodes.py                 when people are told that a node is lost
 
 All nodes of a job without replica groups meet in one rendezvous, as with torchrun. If its script
-asks for replica groups, the world is regrouped:
+asks for replica groups, the job restarts as groups:
 
 1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
 2. Each node asks for a group assignment (group_assignments.py), and becomes that group.
@@ -115,7 +115,7 @@ class RendezvousMachine:
         self._return_window = ReturnWindow()
         # `_closure.message` tells nodes why the rendezvous is closed. It is None while it is open.
         self._closure = Closure(self._roster, config.closed_kept_s)
-        # Only a world that was regrouped has assignments.
+        # Only a job that has restarted as groups has assignments.
         self._assignments: GroupAssignments | None = None
         self._own_pauses = OwnPauses()
 
@@ -355,8 +355,8 @@ class RendezvousMachine:
 
     def _on_close(self, node: Node, close: CloseRendezvous) -> list[Effect]:
         """Handle a node's request to close the rendezvous."""
-        if close.regroups:
-            return self._regroup(wants_job_ranks=close.wants_job_ranks)
+        if close.restarts_as_groups:
+            return self._restart_as_groups(wants_job_ranks=close.wants_job_ranks)
         reason = close.reason[:REASON_CHARS_MAX]
         if self._assignments is not None and self._assignments.has(node.spec.node_id):
             # The node holds or awaits an assignment, so the world is closed already. End the whole
@@ -440,7 +440,7 @@ class RendezvousMachine:
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)
         # The node wants an assignment. The first such node turns the world into replica groups.
-        out += self._regroup()
+        out += self._restart_as_groups()
         assert self._assignments is not None
         return out + self._assignments.come(spec, hello.wish)
 
@@ -556,8 +556,8 @@ class RendezvousMachine:
         if self._assignments is not None and self._assignments.has(node_id):
             self._assignments.go(node_id)
             if not self._roster.nodes:
-                # The last node is gone. Undo the regrouping, since the next job with this id may
-                # want to run as a world.
+                # The last node is gone. Undo the switch to groups, since the next job with this id
+                # may want to run as a world.
                 self._reopen()
         self._closure.note_gone(node_id, now)
         return out
@@ -611,7 +611,7 @@ class RendezvousMachine:
         self._vacancies.set_lacking(self._config.group, lacking=0, now=0.0)
         return self._rounds.close(closed)
 
-    def _regroup(self, *, wants_job_ranks: bool = False) -> list[Effect]:
+    def _restart_as_groups(self, *, wants_job_ranks: bool = False) -> list[Effect]:
         """Begin to assign groups and close the world's rendezvous, unless that is done already."""
         # A node is here, so cancel any planned reopening.
         self._closure.reopen_at = None
@@ -620,7 +620,7 @@ class RendezvousMachine:
         self._assignments = self._make_assignments()
         # If the rendezvous was closed for another reason, this message replaces the earlier one.
         self._closure.message = RendezvousClosed(
-            "each node is a replica group", is_regrouped=True, wants_job_ranks=wants_job_ranks
+            "each node is a replica group", restarts_as_groups=True, wants_job_ranks=wants_job_ranks
         )
         return self._rounds.close(self._closure.message)
 

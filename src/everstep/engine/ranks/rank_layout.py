@@ -32,7 +32,7 @@ from everstep.engine.divergence.weight_digest import digest_of_all
 from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import has_parameters_of_each_rank, spans_ranks
-from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.ranks.restart_as_groups import start_again_as_groups
 from everstep.engine.reductions.module_buffers import buffers_of
 from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
@@ -206,7 +206,7 @@ class RankLayout:
 
         By default the agent starts all workers as one torch.distributed world, since the model may
         be sharded over all of them. Workers that hold copies can run as separate replica groups
-        instead, and the job then survives the death of some of them (regrouping.py).
+        instead, and the job then survives the death of some of them (restart_as_groups.py).
 
         If the agent restarts the workers, this call does not return. The call does nothing if:
 

@@ -44,7 +44,7 @@ class Failover(enum.Enum):
     OFF = enum.auto()
     ON = enum.auto()
     # The job begins without replica groups. It gets failover if it restarts as replica groups.
-    IF_REGROUPED = enum.auto()
+    WITH_GROUPS = enum.auto()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -160,7 +160,7 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
     if options.max_nodes < FAILOVER_NODES_MIN and not options.discovery_dir:
         return Failover.OFF
     # The job has either automatic replica groups, or no replica groups at all.
-    return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED
+    return Failover.ON if options.replica_groups == AUTO else Failover.WITH_GROUPS
 
 
 def _rdzv_endpoints(options: ParsedOptions) -> list[str]:

@@ -7,10 +7,10 @@
   agent that listens at an endpoint creates the cluster if there is none. The cluster elects the
   agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
   to their own agent's proxy.
-- IF_REGROUPED: The job begins without replica groups. Only the agent at the endpoint is in the
+- WITH_GROUPS: The job begins without replica groups. Only the agent at the endpoint is in the
   cluster. The other agents ask the cluster where the lighthouse is, and connect to the lighthouse
   directly. The script may later ask to be restarted as replica groups. Then all agents join the
-  cluster (`Access.regroup`).
+  cluster (`Access.enable_failover`).
 
 An agent talks to the Raft cluster through a `FailoverNode`. A `ClusterView` is what the agent knows
 of the cluster at one moment.
@@ -120,7 +120,7 @@ class Access:
             entry = embedded.registered(self._settings, self.url, is_hosted_here=False)
             self._remote_entry.enter_context(entry)
 
-    def regroup(self) -> None:
+    def enable_failover(self) -> None:
         """Switch failover on, if the job allows it, when it restarts as replica groups."""
         if self._cluster_watch is not None:
             # This agent is in the Raft cluster already, but its ClusterWatch has been idle so far.
@@ -237,7 +237,7 @@ class Access:
         """Log changes in the Raft cluster, and save its voters' addresses, until `stack` closes.
 
         If the job has ended by then, drop the saved addresses. With `is_quiet`, logging and saving
-        begin only at `regroup`.
+        begin only at `enable_failover`.
         """
         settings = self._settings
         known = KnownNodes(
@@ -269,7 +269,7 @@ class Access:
     def _connect_to_leader(self, leader: Peer, view: ClusterView) -> None:
         """Connect straight to the cluster's leader, if possible at the address that the user gave.
 
-        This agent stays outside the Raft cluster, and may join it later (`regroup`).
+        This agent stays outside the Raft cluster, and may join it later (`enable_failover`).
         """
         first_endpoint = self._settings.endpoints.given[0]
         # `view.reasons` has an entry for each address at which the job was not found. A dead

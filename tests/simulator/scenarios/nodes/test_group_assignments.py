@@ -109,7 +109,7 @@ class World:
 
     def _act(self, node):
         machine = node.machine
-        if machine.closed is not None and machine.closed.is_regrouped:
+        if machine.closed is not None and machine.closed.restarts_as_groups:
             self.say(node, machine.leave(""))
             node.machine, node.link = NodeMachine("", machine.spec), 0
             node.machine.wish = SeatWish()
