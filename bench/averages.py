@@ -134,11 +134,11 @@ def main() -> None:
         launcher = job.launch("the launcher", command)
         steps = Steps(job, launcher, groups)
         strike(steps, options.kills, options.cuts)
-        wrong = sum(not step.is_right for step in steps.heard)
+        wrong = sum(not step.is_right for step in steps.received)
         if wrong:
             print(launcher.log()[-LOG_CHARS:])
     found = {"groups": groups, "kills": options.kills, "cuts": options.cuts}
-    found |= {"reductions": len(steps.heard) * REDUCTIONS_PER_STEP, "wrong_steps": wrong}
+    found |= {"reductions": len(steps.received) * REDUCTIONS_PER_STEP, "wrong_steps": wrong}
     print(json.dumps(found))
     sys.exit(1 if wrong else 0)
 

@@ -64,7 +64,7 @@ class Steps:
     """The steps that the workers of one launcher have reported, as far as they were asked for."""
 
     def __init__(self, job: Job, launcher: Process, workers: int) -> None:
-        self.heard: list[Step] = []
+        self.received: list[Step] = []
         # The process that each worker is at the moment.
         self.pids: dict[int, int] = {}
         self.workers = workers
@@ -74,14 +74,14 @@ class Steps:
     def until(self, is_wanted: Callable[[Step], bool]) -> Step:
         while True:
             step = Step(**self._job.next_report(self.launcher))
-            self.heard.append(step)
+            self.received.append(step)
             self.pids[step.worker] = step.pid
             if is_wanted(step):
                 return step
 
     def until_warm(self) -> Step:
         self.until(lambda _: len(self.pids) == self.workers)
-        first = self.heard[-1].step
+        first = self.received[-1].step
         return self.until(lambda step: step.step >= first + WARM_STEPS)
 
     def until_standbys_wait(self) -> None:
@@ -102,7 +102,7 @@ class Steps:
     def new_steps(self) -> list[Step]:
         """Return the first report of each step, in order."""
         first: dict[int, Step] = {}
-        for step in self.heard:
+        for step in self.received:
             first.setdefault(step.step, step)
         return [first[number] for number in sorted(first)]
 
@@ -147,7 +147,7 @@ def measure(steps: Steps, seconds: float) -> dict[str, float]:
             step.participants < steps.workers or step.pid not in old_pids
         )
 
-    highest = max(step.step for step in steps.heard)
+    highest = max(step.step for step in steps.received)
     steps.until(lambda step: step.at >= window_ends_at and step.step > highest)
     new = steps.new_steps()
     after = [step for step in new if killed_at < step.at <= window_ends_at]
@@ -155,7 +155,7 @@ def measure(steps: Steps, seconds: float) -> dict[str, float]:
     # Under torchrun all workers return together, so the two pauses are one.
     at_return = next(step for step in new if step.step >= back.step and step.at > killed_at)
     before_return = new[new.index(at_return) - 1]
-    of_first_worker = [step.step for step in steps.heard if step.worker == 0]
+    of_first_worker = [step.step for step in steps.received if step.worker == 0]
     return {
         "tokens_per_s": tokens_per_s,
         "tokens_per_s_through_kill": round(
@@ -182,7 +182,7 @@ def kill_in_turn(steps: Steps, kills: int) -> dict[str, Any]:
     return {
         "kills": kills,
         "neighbours_died": died,
-        "wrong_averages": sum(not step.is_right for step in steps.heard),
+        "wrong_averages": sum(not step.is_right for step in steps.received),
         "illegal_memory_accesses": steps.launcher.log().count("illegal memory access"),
     }
 

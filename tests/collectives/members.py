@@ -148,9 +148,9 @@ def outcomes_in_any_order(
     asked = list(zip(group, orders, strict=True))
     while silent := [member for member, order in asked if not member.has_answered(order)]:
         if not wait([member.pipe for member in silent], max(0.0, deadline - time.monotonic())):
-            came = [member.outcome(order) for member, order in asked if member not in silent]
+            arrived = [member.outcome(order) for member, order in asked if member not in silent]
             raise AssertionError(
-                f"members {[member.pid for member in silent]} do not answer; the others: {came}"
+                f"members {[member.pid for member in silent]} do not answer; the others: {arrived}"
             )
     return [member.outcome(order) for member, order in asked]
 

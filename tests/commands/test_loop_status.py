@@ -31,7 +31,7 @@ def summary_after(*beats, rows=None, silence_s=0.0):
     """Return the summary of a job of two groups that has sent these heartbeats, one a minute."""
     stats = TrainingStats()
     for minute, beat in enumerate(beats):
-        stats.heard(beat, minute * MINUTE_S)
+        stats.record_heartbeat(beat, minute * MINUTE_S)
     rows = rows or [member(name) | {"last_step": beats[-1].last_step} for name in "01"]
     return seen(job(*rows, pace=stats.status((len(beats) - 1) * MINUTE_S + silence_s)))
 

@@ -76,11 +76,11 @@ class AgentStage(Stage):
             if isinstance(effect, SendToNodes):
                 for name in [name for name, link in self._agents.items() if link in effect.links]:
                     self._write(f"    lighthouse -> agent of {name}: {_described(effect.message)}")
-                    self._hear(name, effect.message)
+                    self._receive(name, effect.message)
             else:
                 super()._lighthouse_did([effect])
 
-    def _hear(self, name: str, message: ToNode) -> None:
+    def _receive(self, name: str, message: ToNode) -> None:
         state = self._states.get(name, "S")
         if isinstance(message, VouchFor) and state != "unknown":
             self._say(name, Vouched(message.worker, "" if state == "gone" else state))

@@ -107,7 +107,7 @@ class GroupStage(Stage):
         while self.now < until:
             for follower in self.followers.values():
                 if follower.is_alive and not follower.is_held:
-                    self._hear(follower, follower.replica.beat(self.now))
+                    self._receive(follower, follower.replica.beat(self.now))
             super().do_wait(str(min(BEAT_S, until - self.now)))
             self.now = min(self.now, until) if until - self.now > 1e-9 else until
 
@@ -249,7 +249,7 @@ class GroupStage(Stage):
     def _tell_follower(self, follower: Rank, event: ToFollower | ReplicaEvent) -> None:
         self._follower_did(follower, follower.replica.receive(event, self.now))
 
-    def _hear(self, follower: Rank, message: object) -> None:
+    def _receive(self, follower: Rank, message: object) -> None:
         event = FromRank(follower.rank, message)  # type: ignore[arg-type]
         self._member_did(follower.leader, follower.leader.replica.receive(event, self.now))  # type: ignore[arg-type]
 
@@ -283,7 +283,7 @@ class GroupStage(Stage):
                     self._tell_follower(follower, follower.down.pop(0))  # type: ignore[arg-type]
                 while follower.up:
                     moved = True
-                    self._hear(follower, follower.up.pop(0))
+                    self._receive(follower, follower.up.pop(0))
         for name in [*self.actors, *self.followers]:
             if self._machine(name).next_move() == Apply():
                 self._write(f"{name} applies what it fetched")

@@ -32,7 +32,7 @@ def test_silence_is_suspected_once_at_its_deadline() -> None:
 def test_a_word_puts_the_deadline_off() -> None:
     watch = detector()
     watch.watch(A, 0.0)
-    watch.heard(A, 1.5)
+    watch.record_contact(A, 1.5)
     watch.next_deadline()
     assert suspected(watch, 2.0) == []
     assert watch.next_deadline() == 3.5
@@ -43,7 +43,7 @@ def test_who_is_heard_after_it_was_declared_dead_is_watched_again() -> None:
     watch = detector()
     watch.watch(A, 0.0)
     assert suspected(watch, 2.0) == [(A, Cause.SILENT)]
-    watch.heard(A, 2.5)
+    watch.record_contact(A, 2.5)
     assert suspected(watch, 4.5) == [(A, Cause.SILENT)]
 
 
@@ -62,7 +62,7 @@ def test_a_word_under_way_when_the_link_closed_is_no_return() -> None:
     watch = detector()
     watch.watch(A, 0.0)
     watch.link_closed(A, "reset", 1.0)
-    watch.heard(A, 1.001)
+    watch.record_contact(A, 1.001)
     assert suspected(watch, 1.02) == [(A, Cause.LINK_CLOSED)]
 
 
@@ -83,7 +83,7 @@ def test_its_own_lateness_accuses_nobody() -> None:
     assert watch.next_deadline() == 2.0
     late = 2.0 + LATENESS_MIN_S + 5.0
     assert suspected(watch, late) == []
-    watch.heard(B, late)  # what had arrived is read first
+    watch.record_contact(B, late)  # what had arrived is read first
     deadline = watch.next_deadline()
     assert deadline == late + LATENESS_MIN_S
     assert suspected(watch, deadline) == [(A, Cause.SILENT)]
@@ -102,12 +102,12 @@ def test_words_cost_no_entry_each() -> None:
     watch = detector()
     watch.watch(A, 0.0)
     for i in range(1000):
-        watch.heard(A, i / 1000)
+        watch.record_contact(A, i / 1000)
     assert len(watch._heap) == 1
 
 
 EVENTS = st.tuples(
-    st.sampled_from(["watch", "heard", "link_closed", "confirm", "forget"]),
+    st.sampled_from(["watch", "record_contact", "link_closed", "confirm", "forget"]),
     st.sampled_from([A, B]),
     st.floats(0, 3),
 )
@@ -123,8 +123,8 @@ def test_after_expiring_the_next_deadline_is_in_the_future(
         match event:
             case "watch":
                 watch.watch(member, now)
-            case "heard":
-                watch.heard(member, now)
+            case "record_contact":
+                watch.record_contact(member, now)
             case "link_closed":
                 watch.link_closed(member, "", now)
             case "confirm":

@@ -20,21 +20,21 @@ def library_gathers(value, **group):
 
 
 def listen():
-    heard = io.StringIO()
-    handler = logging.StreamHandler(heard)
+    logged = io.StringIO()
+    handler = logging.StreamHandler(logged)
     # On a slow machine a group also logs that it waits for the other.
     handler.addFilter(lambda record: "default group" in record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
-    return heard
+    return logged
 
 
 def gathers_in_each_way(manager, group):
-    heard = listen()
+    logged = listen()
     manager.start_step()
     # torch's own wrappers are meant to stay within the group.
     torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
     advised = library_gathers(group, group=manager.process_group)
-    assert heard.getvalue() == ""
+    assert logged.getvalue() == ""
     as_ever = [library_gathers(group) for _ in range(2)]
     manager.process_group.make_default()
     unchanged_code = library_gathers(group)
@@ -44,7 +44,7 @@ def gathers_in_each_way(manager, group):
     else:
         manager.shutdown()
         assert dist.get_world_size() == 1
-    return advised, unchanged_code, as_ever, heard.getvalue()
+    return advised, unchanged_code, as_ever, logged.getvalue()
 
 
 def test_the_warning_names_the_call_and_both_of_its_remedies_reach_all_groups():
@@ -52,18 +52,18 @@ def test_the_warning_names_the_call_and_both_of_its_remedies_reach_all_groups():
     for group, (advised, unchanged_code, as_ever, _) in enumerate(found):
         assert advised == unchanged_code == [0, 1]
         assert as_ever == [[group]] * 2
-    (line,) = "".join(heard for *_, heard in found).splitlines()
+    (line,) = "".join(logged for *_, logged in found).splitlines()
     assert f"{__file__}:17: dist.all_gather() on torch's default group" in line
     assert "dist.all_gather(..., group=manager.process_group)" in line
     assert "manager.process_group.make_default()" in line
 
 
 def gathers_objects(manager, group):
-    heard = listen()
+    logged = listen()
     manager.start_step()
     dist.all_gather_object([None] * 2, group, manager.process_group)
     dist.gather_object(group, [None] * 2 if dist.get_rank() == 0 else None)
-    return heard.getvalue()
+    return logged.getvalue()
 
 
 @pytest.mark.soak
@@ -75,38 +75,38 @@ def test_a_collective_for_objects_is_named_too():
 
 
 def sums_in_each_way(manager, group):
-    heard = listen()
+    logged = listen()
     manager.start_step()
     with pytest.raises(es.ConfigError, match="each process as its own replica group"):
         manager.process_group.make_default()
     meant = torch.ones(1)
     dist.all_reduce(meant, group=dist.group.WORLD)
     dist.gather(meant, [torch.ones(1), torch.ones(1)] * (dist.get_rank() == 0), 0, dist.group.WORLD)
-    assert heard.getvalue() == ""
+    assert logged.getvalue() == ""
     total = torch.ones(1)
     dist.all_reduce(total)
     dist.all_reduce(total, group=manager.process_group)
     assert manager.should_commit()
-    return meant.item(), total.item(), heard.getvalue()
+    return meant.item(), total.item(), logged.getvalue()
 
 
 @pytest.mark.soak
 def test_a_group_of_several_ranks_may_name_the_default_group_on_purpose():
     found = run_groups(2, sums_in_each_way, on=Processes(ranks=2, has_process_group=True))
     assert [sums for *sums, _ in found] == [[2, 4]] * 4
-    (line,) = "".join(heard for *_, heard in found).splitlines()
+    (line,) = "".join(logged for *_, logged in found).splitlines()
     assert "reaches only the 2 ranks of this replica group" in line
 
 
 def gathers_on_a_default_group_of_all(store_path, manager, group):
-    heard = listen()
+    logged = listen()
     dist.init_process_group("gloo", f"file://{store_path}", rank=group, world_size=2)
     manager.start_step()
     library_gathers(group, group=dist.group.WORLD)
-    assert heard.getvalue() == ""
+    assert logged.getvalue() == ""
     assert library_gathers(group) == [0, 1]
     assert manager.should_commit()
-    return heard.getvalue()
+    return logged.getvalue()
 
 
 @pytest.mark.soak

@@ -133,7 +133,7 @@ class Blackouts:
     def _pass(self, seconds: float) -> None:
         until = time.monotonic() + seconds
         while (left_s := until - time.monotonic()) > 0:
-            self._job.hear(left_s)
+            self._job.read_reports(left_s)
 
     def _heal(self, holders: list[Running]) -> None:
         """Wait until all have made some steps together. Keep the holders' state if asked to."""

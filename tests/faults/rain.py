@@ -203,10 +203,10 @@ class Rain(Job):
         while not until():
             if time.monotonic() > deadline:
                 raise AssertionError(f"{what}: not within {deadline_s:g} s\n{self.describe()}")
-            self._hear()
+            self._read_new_reports()
 
-    def _hear(self) -> None:
-        self.hear(0.02)
+    def _read_new_reports(self) -> None:
+        self.read_reports(0.02)
         self._look()
 
     # ---- faults
@@ -224,11 +224,11 @@ class Rain(Job):
             while not self._strike(first):
                 if time.monotonic() > patient_until and any(self._strike(kind) for kind in others):
                     break
-                self._hear()
+                self._read_new_reports()
 
     def _wait_until(self, instant: float) -> None:
         while time.monotonic() < instant:
-            self._hear()
+            self._read_new_reports()
 
     def _healthy(self) -> list[int]:
         """Groups that train, and that we have left alone for a while."""

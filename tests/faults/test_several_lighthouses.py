@@ -121,14 +121,14 @@ def test_a_leader_that_was_stopped_in_a_round_wakes_up_and_decides_nothing(
         job.kill_group(1)
         survivors = job.living()
         assert job.until_they_are(2) < TAKEOVER_S
-        heard = [len(member.logs) for member in survivors]
+        log_lengths = [len(member.logs) for member in survivors]
         job.leader.kill(signal.SIGCONT)
         job.leader.expect_line("deposed:")
         job.start(1)
         job.until_they_are(3)
         later = [
             line
-            for member, count in zip(survivors, heard, strict=True)
+            for member, count in zip(survivors, log_lengths, strict=True)
             for line in member.logs[count:]
         ]
         assert not [line for line in later if line.startswith(("notice", "granted", "evicted"))]

@@ -93,12 +93,12 @@ def watched(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) ->
 
 def drained(sock: socket.socket, quiet_s: float = QUIET_S) -> bytes:
     """What it says until it closes, or is silent for a moment."""
-    heard = b""
+    received = b""
     sock.settimeout(quiet_s)
     with contextlib.suppress(OSError):
         while more := sock.recv(1 << 16):
-            heard += more
-    return heard
+            received += more
+    return received
 
 
 @cases(50)
@@ -115,8 +115,8 @@ def test_any_request_is_answered_without_an_error_of_the_server(
             with contextlib.suppress(OSError):
                 stranger.sendall(b"".join(parts))
                 stranger.shutdown(socket.SHUT_WR)
-            heard = drained(stranger)
-        assert b"500 Internal" not in heard
+            received = drained(stranger)
+        assert b"500 Internal" not in received
         watched.check()
 
     fuzz(holds)
@@ -144,8 +144,8 @@ def test_any_job_group_and_cursor_of_a_request_is_answered_in_words(
             stranger.sendall(
                 head + b"Connection: close\r\nAuthorization: Bearer " + key + b"\r\n\r\n"
             )
-            heard = drained(stranger, DEADLINE_S)
-        assert heard[9:12] in (b"200", b"400", b"404"), heard[:300]
+            received = drained(stranger, DEADLINE_S)
+        assert received[9:12] in (b"200", b"400", b"404"), received[:300]
         watched.check()
 
     fuzz(holds)
@@ -176,15 +176,15 @@ FRAMES = st.builds(
 def opened(stranger: socket.socket, watched: Watched, job_id: str) -> bytes:
     """The WebSocket's upgrade; returns the frame that answers the challenge."""
     stranger.sendall(UPGRADE)
-    heard = b""
+    received = b""
     while (
-        b"challenge" not in heard
-        or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]
+        b"challenge" not in received
+        or len(received.partition(b"\r\n\r\n")[2]) < 2 + received.partition(b"\r\n\r\n")[2][1]
     ):
         more = stranger.recv(1 << 12)
-        assert more, heard
-        heard += more
-    asked = auth.decode_from_server(heard.partition(b"\r\n\r\n")[2][2:])
+        assert more, received
+        received += more
+    asked = auth.decode_from_server(received.partition(b"\r\n\r\n")[2][2:])
     assert isinstance(asked, auth.Challenge)
     return auth.encode(
         auth.make_answer(asked, auth.Credentials(job_id=job_id, token=watched.token))

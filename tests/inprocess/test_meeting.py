@@ -30,4 +30,4 @@ def tell_the_host_of_rank_0(address: str, pipe: Connection) -> None:
 def test_rank_0_announces_master_addr_although_it_connects_there_from_another_address() -> None:
     # Debian resolves a host's own name to 127.0.1.1. A connection to it comes from 127.0.0.1.
     with Forked(tell_the_host_of_rank_0, "127.0.1.1") as rank:
-        assert rank.hear() == "127.0.1.1"
+        assert rank.receive() == "127.0.1.1"

@@ -273,5 +273,5 @@ def host_a_round_without_descriptors(address: str, pipe: Connection) -> None:
 
 def test_a_store_that_cannot_be_opened_raises_its_own_error(agents: Agents) -> None:
     with Forked(host_a_round_without_descriptors, agents.address) as agent:
-        is_the_stores_error, text = agent.hear()
+        is_the_stores_error, text = agent.receive()
     assert is_the_stores_error, text

@@ -32,7 +32,7 @@ class Forked:
     def __exit__(self, *_):
         self.end()
 
-    def hear(self):
+    def receive(self):
         """Return the next thing that the process sends."""
         assert self.pipe.poll(DEADLINE_S), "the other process said nothing"
         return self.pipe.recv()

@@ -163,7 +163,7 @@ class _Start:
         for ending in self.endings:
             assert not ending.has_raised or "GroupFailed" in ending.traceback, ending.traceback
 
-    def hear(self):
+    def receive(self):
         """Take the endings that have come, and wait for their processes."""
         for rank in self._ranks:
             if rank in self._endings or not rank.pipe.poll():
@@ -186,7 +186,7 @@ def _in_processes(job, on):
         while pipes := [pipe for start in starts for pipe in start.open_pipes]:
             assert wait(pipes, DEADLINE_S), "a group has not ended"
             for group, start in enumerate(starts):
-                start.hear()
+                start.receive()
                 if start.was_killed and not start.open_pipes:
                     start.assert_no_other_fault()
                     crashed.add(group)

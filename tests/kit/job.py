@@ -170,9 +170,9 @@ class Job:
             left = deadline - time.monotonic()
             if left <= 0 or all(r.has_ended for r in self.all):
                 raise AssertionError(f"{what}: not within {deadline_s:g} s\n{self.describe()}")
-            self.hear(left)
+            self.read_reports(left)
 
-    def hear(self, timeout_s: float) -> None:
+    def read_reports(self, timeout_s: float) -> None:
         """Take what has been reported; wait for the first of it."""
         open_pipes = {r.pipe: r for r in self.all if not r.has_ended}
         for pipe in wait(list(open_pipes), timeout_s):
@@ -216,7 +216,7 @@ class Job:
             for _ in range(BACKLOG_MAX):
                 if not any(member.pipe.poll() for member in members if not member.has_ended):
                     break
-                self.hear(0.0)
+                self.read_reports(0.0)
             step = max(member.step for member in members) + STEPS_TO_END
             for member in members:
                 member.pipe.send(step)

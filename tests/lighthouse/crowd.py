@@ -110,13 +110,13 @@ def linked(url: str, job_id: str = "job", receive_bytes: int = 0) -> socket.sock
     """An authenticated link as a bare socket, of a lighthouse without token."""
     sock = connection_to(url, receive_bytes)
     sock.sendall(UPGRADE)
-    heard = b""
+    received = b""
     while (
-        b"challenge" not in heard
-        or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]
+        b"challenge" not in received
+        or len(received.partition(b"\r\n\r\n")[2]) < 2 + received.partition(b"\r\n\r\n")[2][1]
     ):
-        heard += sock.recv(1 << 12)
-    asked = auth.decode_from_server(heard.partition(b"\r\n\r\n")[2][2:])
+        received += sock.recv(1 << 12)
+    asked = auth.decode_from_server(received.partition(b"\r\n\r\n")[2][2:])
     assert isinstance(asked, auth.Challenge)
     answer = auth.encode(auth.make_answer(asked, auth.Credentials(job_id=job_id)))
     sock.sendall(framed(answer))

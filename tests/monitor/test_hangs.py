@@ -310,11 +310,11 @@ def test_a_monitor_whose_thread_is_stuck_costs_the_worker_nothing_and_the_last_r
 ) -> None:
     """Whoever listens to the first event does not come back."""
     is_stuck, may_go = threading.Event(), threading.Event()
-    heard: list[Finding] = []
+    received: list[Finding] = []
 
     def listen(event: Finding) -> None:
-        heard.append(event)
-        if len(heard) == 1:
+        received.append(event)
+        if len(received) == 1:
             is_stuck.set()
             assert may_go.wait(DEADLINE_S)
 
@@ -336,7 +336,7 @@ for _ in range(1000):
         child.send("go")
         assert child.wait() == 0
         monitor.remove_rank(0)
-        assert len(heard) > 1
+        assert len(received) > 1
         may_go.set()
 
 

@@ -20,7 +20,7 @@ def far_donors(count: int, mib: float, token: bytes = b"") -> Iterator[list[tupl
     """Each with its URL; they serve the same state, `state_of(mib)`."""
     with contextlib.ExitStack() as stack:
         donors = [stack.enter_context(Forked(_donate, mib, token)) for _ in range(count)]
-        yield [(donor, donor.hear()) for donor in donors]
+        yield [(donor, donor.receive()) for donor in donors]
 
 
 def _donate(mib: float, token: bytes, pipe: Connection) -> None:

@@ -238,11 +238,11 @@ def saying(*answers: bytes, token: bytes = b"") -> Iterator[str]:
         with contextlib.suppress(OSError):
             with accept_proven(listener, PURPOSE, token) as near:
                 for answer in answers:
-                    heard = b""
-                    while b"\r\n\r\n" not in heard:
+                    received = b""
+                    while b"\r\n\r\n" not in received:
                         if not (more := near.recv(1 << 16)):
                             return
-                        heard += more
+                        received += more
                     near.sendall(answer)
                 near.shutdown(socket.SHUT_WR)
                 while near.recv(1 << 16):

@@ -163,9 +163,9 @@ def test_a_stop_or_a_signal_waits_for_nobody_not_even_for_another_release(
 
 def test_the_ledger_adds_up_a_groups_processes_and_the_time_between_them() -> None:
     ledgers = GroupLedgers()
-    ledgers.heard("a", "first", Spent(training_ms=1000), now=11.0)
-    ledgers.heard("a", "first", Spent(training_ms=3000, waiting_ms=1000), now=14.0)
-    ledgers.heard("a", "second", Spent(training_ms=500, recovering_ms=1500), now=20.0)
+    ledgers.record_time_spent("a", "first", Spent(training_ms=1000), now=11.0)
+    ledgers.record_time_spent("a", "first", Spent(training_ms=3000, waiting_ms=1000), now=14.0)
+    ledgers.record_time_spent("a", "second", Spent(training_ms=500, recovering_ms=1500), now=20.0)
     spent = {"training_s": 3.5, "waiting_s": 1.0, "recovering_s": 1.5}
     unused = {"detecting_s": 0.0, "reconfiguring_s": 0.0}
     assert ledgers.status() == {"a": spent | unused | {"absent_s": 4.0, "wall_s": 10.0}}

@@ -111,11 +111,11 @@ def overheard(address: tuple[str, int]) -> Iterator[tuple[tuple[str, int], list[
 
 
 def everything(sock: socket.socket) -> bytes:
-    heard = b""
+    received = b""
     with contextlib.suppress(ConnectionResetError):
         while more := sock.recv(4096):
-            heard += more
-    return heard
+            received += more
+    return received
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ class Agent:
         if self._up is not None:
             self._up.stalled_until = self._world.now + seconds
 
-    def hear(self, link: int, message: ToNode) -> None:
+    def receive(self, link: int, message: ToNode) -> None:
         if link == self._link and self._down is not None:
             self._down.send(lambda: self._arrived(link, message))
 

@@ -104,9 +104,9 @@ class End:
         if self.carries():
             self.owner.from_lighthouse(link, message)
 
-    def hear(self, link, message):
+    def receive(self, link, message):
         if self.carries():
-            self.owner.hear(link, message)
+            self.owner.receive(link, message)
 
     def link_ends(self, link, detail):
         if self.carries():

@@ -24,7 +24,7 @@ class LeaderParty(RankParty):
         self.replica = team.world.leader_type(team.config, team.world.ranks, team.world.now)
         self.replica.stopwatch.ledger.begin(team.world.now)
 
-    def hear(self, message: FromRank) -> None:
+    def receive(self, message: FromRank) -> None:
         if isinstance(message.message, RankBeat):
             self._perform(self.replica.receive(message, self._world.now))
             return
@@ -72,7 +72,7 @@ class FollowerParty(RankParty):
     def drain(self) -> None:
         self._wants_to_leave = True
 
-    def hear(self, message: object) -> None:
+    def receive(self, message: object) -> None:
         if isinstance(message, GroupEnds):
             if not self.replica.have_all_scripts_ended:
                 self.team.fail(self, message.detail)

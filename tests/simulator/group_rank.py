@@ -46,7 +46,7 @@ class GroupRank(Trainer):
             self._inbox.popleft()()
 
     @abc.abstractmethod
-    def hear(self, message: Any) -> None: ...
+    def receive(self, message: Any) -> None: ...
 
     def lose(self, ended: "GroupRank") -> None:
         if not self.replica.have_all_scripts_ended:

@@ -180,7 +180,7 @@ class LighthouseNode:
             case LinkClosed(link):
                 self._losses.linked.pop(link, None)
             case LinkMessage(link, Hello() as hello):
-                self._losses.heard(link, hello)
+                self._losses.record_hello(link, hello)
         self._perform(self.machine.receive(event, self._world.now))
 
     def _perform(self, effects: list[Effect]) -> None:
@@ -207,7 +207,7 @@ class LighthouseNode:
                         agent = self._agent_links.get(link)
                         if agent is not None:
                             self._world.count_message()
-                            agent.hear(link, to_agent)
+                            agent.receive(link, to_agent)
                 case Persist(record) if self._only_notes_first_step(record):
                     self.disk = self._records[-1] = record
                 case Persist(record):

@@ -61,7 +61,7 @@ class LossWatch:
             for quorum in filter(None, (record.current, *record.proposals)):
                 self._name(record.lighthouse, quorum.member_ids)
 
-    def heard(self, link: int, hello: Hello) -> None:
+    def record_hello(self, link: int, hello: Hello) -> None:
         sender = self.linked.get(link)
         if sender is None or not hello.report.has_state:
             return

@@ -217,7 +217,7 @@ ALL_DONORS_DIE = (*ONE_DONOR_DIES, _in_the_middle("kill", "g2"))
 # A rank of g0 has let go of those that served it the state, who continue;
 # the other has yet to let go of those that served it.
 DIES_AS_IT_LETS_GO = (_G0_RETURNS, at("Apply", "kill", by="g0"))
-UNHEARD_ROUND = (_G0_RETURNS, _in_the_middle("link", after_s=0.3, seconds=8.0))
+MISSED_ROUND = (_G0_RETURNS, _in_the_middle("link", after_s=0.3, seconds=8.0))
 OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     "nothing happens": (3, (_G0_RETURNS,)),
     "one donor dies": (3, ONE_DONOR_DIES),
@@ -229,7 +229,7 @@ OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     "the joiner dies": (3, (_G0_RETURNS, _in_the_middle("kill"))),
     "the joiner dies when it has everything": (3, (_G0_RETURNS, at("Fetched", "kill", by="g0"))),
     "the joiner's death is not noticed": (3, (_G0_RETURNS, _in_the_middle("kill_unnoticed"))),
-    "the joiner hears nothing of a round": (3, UNHEARD_ROUND),
+    "the joiner hears nothing of a round": (3, MISSED_ROUND),
     "the joiner hears nothing for a while": (
         3,
         (*ONE_DONOR_DIES, _in_the_middle("stall_down", seconds=8.0)),
@@ -291,7 +291,7 @@ MOVING_STATE = Faults(
 )
 
 # The only member loses its link and trains on; somebody else comes meanwhile.
-NEWCOMER_WHILE_UNHEARD = (
+NEWCOMER_WHILE_DISCONNECTED = (
     at("VoteEnded", "link", nth=3, seconds=3.0),
     at("VoteEnded", "join", nth=4),
 )

@@ -67,12 +67,12 @@ class Team:
     def to_leader(self, rank: int, message: object) -> None:
         self.world.count_message()
         event = FromRank(rank, message)  # type: ignore[arg-type]
-        self._up[rank].send(lambda: self.leader.deliver(lambda: self.leader.hear(event)))
+        self._up[rank].send(lambda: self.leader.deliver(lambda: self.leader.receive(event)))
 
     def to_followers(self, message: object) -> None:
         for party in self.followers:
             self.world.count_message()
-            self._down[party.rank].send(lambda p=party: p.deliver(lambda: p.hear(message)))  # type: ignore[misc]
+            self._down[party.rank].send(lambda p=party: p.deliver(lambda: p.receive(message)))  # type: ignore[misc]
 
     def stall(self, rank: int, seconds: float, *, up: bool, down: bool) -> None:
         for channel, is_stalled in ((self._up[rank], up), (self._down[rank], down)):

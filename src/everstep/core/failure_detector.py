@@ -21,7 +21,7 @@ LATENESS_MIN_S = 0.05
 
 
 class SilenceWarning(msgspec.Struct, Generic[MemberT], frozen=True):
-    """This member is about to be suspected for its silence, unless `heard` is called first."""
+    """This member is about to be suspected for its silence, unless `record_contact` is called first."""
 
     member: MemberT
 
@@ -43,8 +43,8 @@ class FailureDetector(Generic[MemberT]):
     timeout of 2 s and an `ask_before_s` of 0.5 s, the warning comes after 1.5 s and the Suspicion
     after 2 s. If `ask_before_s` is 0, there are no warnings.
 
-    The deadlines are found through a heap. To stay O(1), `heard` leaves the heap alone, and
-    `expire` corrects an outdated entry when it comes to the top.
+    The deadlines are found through a heap. To stay O(1), `record_contact` leaves the heap alone,
+    and `expire` corrects an outdated entry when it comes to the top.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class FailureDetector(Generic[MemberT]):
         self._overdue.discard(member)
         self._set_deadline(member, now + self._silence_s)
 
-    def heard(self, member: MemberT, now: float) -> None:
+    def record_contact(self, member: MemberT, now: float) -> None:
         """Note that something arrived on the member's open link.
 
         A member that is no longer watched, because it had timed out, is watched again.

@@ -145,7 +145,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # state there before joining (see AskDonor). This is empty if the member does not offer that.
     serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The member knows the message Death, which release 0.3 lacks.
-    hears_deaths: bool = False
+    accepts_death_messages: bool = msgspec.field(default=False, name="hears_deaths")
     # The member knows `Refused.grace_s`. Release 0.3 would ignore it, and hang for ever.
     knows_stuck_grace: bool = msgspec.field(default=False, name="takes_reprieve")
     # The member sends `Heartbeat.pause` as soon as it has measured it. Release 0.3 does not.
@@ -335,7 +335,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     is_preempted: bool = False
     loop: LoopProgress | None = None
     # The member that the latest Preempted has named.
-    heard_preempted: MemberId | None = None
+    acknowledged_preempted: MemberId | None = msgspec.field(default=None, name="heard_preempted")
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

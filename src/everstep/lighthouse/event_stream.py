@@ -48,7 +48,7 @@ class Feed:
 
     def append(self, event: JobEvent) -> None:
         assert self.log is not None
-        self.tracker.hear(self.log.append(event, time.time()))
+        self.tracker.record_event(self.log.append(event, time.time()))
         self.wake()
 
     async def wait_for_change(self, timeout_s: float) -> bool:

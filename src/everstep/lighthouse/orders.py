@@ -63,7 +63,7 @@ class Orders:
     def on_report(self, link: int, report: NodeNews) -> None:
         """Record an agent's report. If its node is to blame for a hang, answer with END_HUNG."""
         now = time.monotonic()
-        self.registry.heard(link, report, now)
+        self.registry.record_report(link, report, now)
         if report.stall is None or not report.stall.is_overdue:
             return
         hung = self.registry.link_of_hung(link, now)
@@ -77,7 +77,7 @@ class Orders:
 
     def on_ranks(self, link: int, ranks: NodeRanks) -> None:
         """Record the states of a node's ranks, and tell its group's nodes what follows."""
-        if (due := self.registry.heard_ranks(link, ranks, time.monotonic())) is not None:
+        if (due := self.registry.record_ranks(link, ranks, time.monotonic())) is not None:
             self._send(*due)
 
     # ---- one group

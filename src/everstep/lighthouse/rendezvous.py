@@ -295,7 +295,7 @@ class RendezvousServer:
         self._pass_to_job(link, WorkersRunning((), nonce=hello.node.nonce))
         # `registry` records the job's agents: which group each runs, and what it has launched.
         registry = self._jobs.orders(self._job_of[link]).registry
-        if registry.came(link, hello.group, hello.node):
+        if registry.add_node(link, hello.group, hello.node):
             for each in self._all_of(self._job_of[link]):
                 each.receive(NewRun())
         if options := registry.take_differing_limits(hello.node):

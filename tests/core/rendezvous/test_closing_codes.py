@@ -71,10 +71,10 @@ def test_the_code_and_not_the_reason_says_whether_a_group_is_shown_as_failed(clo
     lighthouse.start(0.0)
     lighthouse.receive(NodeMessage(1, hello("a")), 0.0)
     tracker = GroupTracker()
-    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED))
+    tracker.record_event(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED))
     for effect in lighthouse.receive(NodeMessage(1, close), 0.0):
         if isinstance(effect, Publish):
-            tracker.hear(effect.event)
+            tracker.record_event(effect.event)
     assert tracker.groups[""].state is state
 
 

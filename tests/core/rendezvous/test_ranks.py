@@ -18,8 +18,8 @@ def test_newcomers_are_ranked_in_natural_order() -> None:
 
 
 def test_survivors_keep_their_ranks_and_newcomers_fill_the_gaps() -> None:
-    came = nodes("c", "new10", "a", "new2")
-    assert assign(came, {"c": 2, "a": 0}) == ("a", "new2", "c", "new10")
+    arrived = nodes("c", "new10", "a", "new2")
+    assert assign(arrived, {"c": 2, "a": 0}) == ("a", "new2", "c", "new10")
 
 
 def test_a_survivor_whose_rank_is_beyond_the_smaller_world_takes_the_first_gap() -> None:
@@ -42,9 +42,9 @@ def test_previous_gives_every_rank_once_and_moves_no_survivor_without_need(
         for i, rank in enumerate(previous)
         if rank is not None and rank not in previous[:i]
     }
-    came = [f"n{i}" for i in range(len(previous))]
-    chosen = assign(nodes(*came, most=nodes_max), held) if came else ()
-    assert len(chosen) == len(set(chosen)) == min(nodes_max, len(came))
+    arrived = [f"n{i}" for i in range(len(previous))]
+    chosen = assign(nodes(*arrived, most=nodes_max), held) if arrived else ()
+    assert len(chosen) == len(set(chosen)) == min(nodes_max, len(arrived))
     for node_id, rank in held.items():
         if rank < len(chosen) and node_id in chosen:
             assert chosen[rank] == node_id
@@ -53,11 +53,11 @@ def test_previous_gives_every_rank_once_and_moves_no_survivor_without_need(
 def test_infrastructure_ranks_are_the_schedulers_numbers_in_every_round() -> None:
     numbers = {"a": 2, "b": 0, "c": 1}
     specs = nodes(*numbers, ranks=RankPolicy.INFRASTRUCTURE)
-    came = [
+    arrived = [
         msgspec.structs.replace(spec, infrastructure_rank=numbers[spec.node_id]) for spec in specs
     ]
-    assert assign(came, {"a": 0, "b": 1, "c": 2}) == ("b", "c", "a")
-    assert assign(came[:2], {}) == ("b", "a")  # a lost node's number is closed up, in order
+    assert assign(arrived, {"a": 0, "b": 1, "c": 2}) == ("b", "c", "a")
+    assert assign(arrived[:2], {}) == ("b", "a")  # a lost node's number is closed up, in order
 
 
 def test_topology_puts_whole_domains_first_and_keeps_each_together() -> None:

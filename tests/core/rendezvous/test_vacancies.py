@@ -133,9 +133,9 @@ class Job:
         for effect in effects:
             if isinstance(effect, SendToNodes):
                 for node in [node for node, link in self._links.items() if link in effect.links]:
-                    self._hear(node, effect.message)
+                    self._receive(node, effect.message)
 
-    def _hear(self, node: str, message: object) -> None:
+    def _receive(self, node: str, message: object) -> None:
         match message:
             case HostStore(round_):
                 self._say(node, StoreHosted(round_, "here:1"))

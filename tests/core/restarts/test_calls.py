@@ -136,13 +136,13 @@ class _Rank:
     """As inprocess/restartable.py behaves: in its function, out of it, or gone; it hears messages later than sent."""
 
     def __init__(self) -> None:
-        self.heard: list[ToRank] = []
+        self.received: list[ToRank] = []
         self.call: int | None = None  # it is in
         self.is_done = False  # it has returned, and waits
         self.is_over = False
 
-    def hear(self) -> list[FromRank]:
-        message = self.heard.pop(0)
+    def receive(self) -> list[FromRank]:
+        message = self.received.pop(0)
         if isinstance(message, Begin):
             assert self.call is None, "it begins before it has left the last call"
             self.call = message.number
@@ -160,7 +160,9 @@ class _Rank:
 
 @given(
     st.lists(
-        st.tuples(st.integers(0, 3), st.sampled_from(["hear", "hear", "fail", "finish", "die"])),
+        st.tuples(
+            st.integers(0, 3), st.sampled_from(["receive", "receive", "fail", "finish", "die"])
+        ),
         max_size=200,
     )
 )
@@ -174,15 +176,15 @@ def test_whatever_happens_in_whatever_order_all_that_live_finish_the_same_call(
         for message in messages:
             for to, reply in calls.receive(number, message, 0.0):
                 if to in ranks:
-                    ranks[to].heard.append(reply)
+                    ranks[to].received.append(reply)
 
     def move(number: int, what: str) -> None:
         rank = ranks.get(number)
         if rank is None:
             return
         runs = rank.call is not None and not rank.is_done
-        if what == "hear" and rank.heard:
-            say(number, rank.hear())
+        if what == "receive" and rank.received:
+            say(number, rank.receive())
         elif what == "fail" and runs:
             say(number, [Failed("it"), *rank.leave()])
         elif what == "finish" and runs:
@@ -191,7 +193,7 @@ def test_whatever_happens_in_whatever_order_all_that_live_finish_the_same_call(
         elif what == "die" and len(ranks) > 1 and not rank.is_over:
             del ranks[number]
             for to, reply in calls.lose(number, 0.0):
-                ranks[to].heard.append(reply)
+                ranks[to].received.append(reply)
 
     for number in ranks:
         say(number, [Ready()])
@@ -199,7 +201,7 @@ def test_whatever_happens_in_whatever_order_all_that_live_finish_the_same_call(
         move(number, what)
     for _ in range(40):  # no more failures
         for number in [*ranks]:
-            move(number, "hear")
+            move(number, "receive")
             move(number, "finish")
     assert all(rank.is_over for rank in ranks.values())
     assert len({rank.call for rank in ranks.values()}) == 1

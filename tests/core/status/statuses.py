@@ -49,7 +49,7 @@ def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
 def seen(status: dict[str, Any], *events: JobEvent, rows_max: int | None = None) -> Any:
     tracker = GroupTracker()
     for event in events:
-        tracker.hear(event)
+        tracker.record_event(event)
     return summary("night", status, tracker, 100.0, rows_max)
 
 

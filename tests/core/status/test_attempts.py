@@ -20,7 +20,7 @@ HUNG = attempt("a", 600, 100, ended_s=7200, gone_s=7230)
 def figures(launches, now, *, is_down=False, attempts=None):
     attempts = attempts or Attempts()
     for launched_at, report in launches.items():
-        attempts.heard(replace(report, age_s=now - launched_at), now)
+        attempts.record_report(replace(report, age_s=now - launched_at), now)
     return goodput_entries(attempts.status(now, now), is_down=is_down, has_failed=False)
 
 
@@ -62,7 +62,7 @@ def test_a_validation_is_lost_only_if_it_is_repeated():
         attempts = Attempts()
         for steps in range(1, 21):
             now = 60 * steps + 1000 * (steps > 15)
-            attempts.heard(attempt("a", 0, steps, last_step_s=now, age_s=now), now)
+            attempts.record_report(attempt("a", 0, steps, last_step_s=now, age_s=now), now)
         resumed = {now: attempt("b", 0, 9, repeated=repeated)}
         assert figures(resumed, 3000, attempts=attempts)["lost_s"] == lost_s
 

@@ -50,7 +50,7 @@ class Job(AgentStage):
     def _lighthouse_did(self, effects):
         for effect in effects:
             if isinstance(effect, Publish):
-                self.tracker.hear(msgspec.structs.replace(effect.event, at=self.now))
+                self.tracker.record_event(msgspec.structs.replace(effect.event, at=self.now))
             elif isinstance(effect, SendToNodes) and isinstance(effect.message, Incident):
                 self.log.append(effect.message.text)
         super()._lighthouse_did(effects)

@@ -9,7 +9,7 @@ from everstep.core.types import Cause
 def told(*events: JobEvent) -> GroupTracker:
     tracker = GroupTracker()
     for event in events:
-        tracker.hear(event)
+        tracker.record_event(event)
     return tracker
 
 
@@ -55,7 +55,7 @@ def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return()
     assert incident.sentence == (
         "group 1 failed: ValueError: bad, train.py:48, gpu02; others went on after 4 ms, 0 steps lost; restart 2 of 10"
     )
-    tracker.hear(BACK)
+    tracker.record_event(BACK)
     assert incident.sentence.endswith("0 steps lost; back after 1.1 s")
 
 
@@ -63,7 +63,7 @@ def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None
     tracker = told(STARTED, FAILED, CONTINUED)
     group = tracker.groups["1"]
     assert (group.state, group.since, group.step) == (GroupState.FAILED, 200.0, 7)
-    tracker.hear(AGENT_SAYS)
+    tracker.record_event(AGENT_SAYS)
     assert (group.state, group.since, group.host, group.restarts) == (
         GroupState.RESTARTING,
         200.0,
@@ -92,7 +92,7 @@ def test_a_silent_group_has_failed_once_the_others_continued_without_it() -> Non
     tracker = told(STARTED, silent)
     group = tracker.groups["1"]
     assert group.state is GroupState.SILENT
-    tracker.hear(CONTINUED)
+    tracker.record_event(CONTINUED)
     assert (group.state, group.failure) == (GroupState.FAILED, "nothing heard for 2 s")
 
 

@@ -23,7 +23,7 @@ def run(
         for member, ms in zip(MEMBERS, computes_ms, strict=False):
             computed_ms = {LOADING: steps * (ms - 90), MODEL: steps * 90}
             beat = Heartbeat(steps=steps, computed_ms=computed_ms, slowest_rank=rank)
-            for effect in stragglers.heard(member, beat, quorum, float(second)):
+            for effect in stragglers.record_heartbeat(member, beat, quorum, float(second)):
                 assert isinstance(effect, Publish)
                 assert effect.event.kind is EventKind.GROUP_SLOW
                 named.append(effect.event.replica_id)

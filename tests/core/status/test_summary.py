@@ -55,8 +55,8 @@ def test_commands_can_be_pasted_whatever_the_jobs_name() -> None:
         kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action="no restarts (--max-restarts)"
     )
     tracker = GroupTracker()
-    tracker.hear(died("1"))
-    tracker.hear(gone)
+    tracker.record_event(died("1"))
+    tracker.record_event(gone)
     row: Any = summary("night run", job(member("0")), tracker, 100.0)["groups"]
     assert "--rdzv-id 'night run' --replica-group-id 1" in row[1]["next"]
 
@@ -118,7 +118,7 @@ def test_a_group_that_restarts_is_replaced_only_once_its_node_is_gone() -> None:
     restarts = JobEvent(kind=EventKind.GROUP_FAILED, at=97.1, replica_id="b", is_restarted=True)
     tracker = GroupTracker()
     for event in (died("b"), restarts, joined("c", 98.0)):
-        tracker.hear(event)
+        tracker.record_event(event)
     for nodes, wanted in ((1, 3), (0, 2)):
         status = job(member("a"), member("c"), rendezvous={"b": {"nodes": nodes}})
         assert summary("night", status, tracker, 100.0, rows_max=0)["wanted"] == wanted
@@ -126,8 +126,8 @@ def test_a_group_that_restarts_is_replaced_only_once_its_node_is_gone() -> None:
 
 def test_a_starting_group_has_failed_for_as_long_as_its_node_is_gone() -> None:
     tracker = GroupTracker()
-    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0, group="1"))
-    tracker.hear(JobEvent(kind=EventKind.RENDEZVOUS_DISSOLVED, at=55.0, group="1"))
+    tracker.record_event(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0, group="1"))
+    tracker.record_event(JobEvent(kind=EventKind.RENDEZVOUS_DISSOLVED, at=55.0, group="1"))
 
     def row_with(nodes: int) -> Any:
         status = job(member("0"), rendezvous={"1": {"nodes": nodes, "closed": None}})

@@ -13,7 +13,9 @@ def after(seconds: int, rate: int = 4, stalled_s: int = 0) -> dict[str, Any]:
     stats = TrainingStats()
     for tick in range(2 * (seconds + stalled_s) + 1):
         step = min(tick * rate // 2, seconds * rate)
-        stats.heard(Heartbeat(step=step, loss=(step, 100.0 - step) if tick % 3 else None), tick / 2)
+        stats.record_heartbeat(
+            Heartbeat(step=step, loss=(step, 100.0 - step) if tick % 3 else None), tick / 2
+        )
     return stats.status(float(seconds + stalled_s))
 
 
@@ -42,9 +44,9 @@ def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it
 ):
     stats = TrainingStats()
     for second, loss in enumerate([(1, 3.0), (2, 2.5), (1, 3.0), None]):
-        stats.heard(Heartbeat(step=2, loss=loss), float(second))
+        stats.record_heartbeat(Heartbeat(step=2, loss=loss), float(second))
     assert stats.status(3.0)["loss"] == 2.5
-    stats.heard(Heartbeat(step=3, loss=(3, float("nan"))), 4.0)
+    stats.record_heartbeat(Heartbeat(step=3, loss=(3, float("nan"))), 4.0)
     status: Any = stats.status(4.0)
     assert status["loss"] == "nan"
     assert [loss for _, _, loss in status["history"]] == [2.5, 2.5, 2.5, "nan"]
@@ -53,7 +55,7 @@ def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it
 def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_once() -> None:
     stats = TrainingStats()
     for now, step in enumerate([-1, 2000, 2000, 1000, 1004, -1, 1008, 1007]):
-        stats.heard(Heartbeat(step=step), float(now))
+        stats.record_heartbeat(Heartbeat(step=step), float(now))
     status = stats.status(7.0)
     assert (status["step"], status["steps_per_s"]) == (1008, 2.0)
 
@@ -61,7 +63,7 @@ def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_on
 def test_steps_of_half_a_minute_have_a_speed_too() -> None:
     stats = TrainingStats()
     for second in range(200):
-        stats.heard(Heartbeat(step=second // 30), float(second))
+        stats.record_heartbeat(Heartbeat(step=second // 30), float(second))
     status = stats.status(199.0)
     assert status["steps_per_s"] == status["usual_steps_per_s"] == round(1 / 30, 6)
 
@@ -71,18 +73,20 @@ def test_the_usual_speed_is_that_of_all_groups_however_long_some_have_been_missi
     step = 0
     for second in range(200):
         step += 10 if second < 20 else 3
-        stats.heard(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
+        stats.record_heartbeat(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
     status = stats.status(199.0)
     assert (status["steps_per_s"], status["usual_steps_per_s"]) == (3.0, 10.0)
 
 
 def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint() -> None:
     stats = TrainingStats()
-    stats.heard(Heartbeat(step=1, saved_s_ago=9.0, failed_save=(2.0, "the disk is full")), 10.0)
-    stats.heard(Heartbeat(step=1, saved_s_ago=9.0), 10.0)
+    stats.record_heartbeat(
+        Heartbeat(step=1, saved_s_ago=9.0, failed_save=(2.0, "the disk is full")), 10.0
+    )
+    stats.record_heartbeat(Heartbeat(step=1, saved_s_ago=9.0), 10.0)
     assert stats.status(10.0)["save_failure"] == "the disk is full"
-    stats.heard(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
-    stats.heard(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
+    stats.record_heartbeat(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
+    stats.record_heartbeat(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
     assert stats.status(20.0)["save_failure"] == ""
 
 
@@ -96,10 +100,10 @@ def minutes_overdue(saves, *, every_s=600, drift_s=0, stalled_during=range(0)):
     overdue = []
     for now in range(60, 3 * 3600, 60):
         begun = [begun_at for begun_at, complete_at in saves if complete_at <= now]
-        stats.heard(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
+        stats.record_heartbeat(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
         last_step_at = stalled_during.start if now in stalled_during else now
         due_at = (last_step_at - drift_s) // every_s * every_s + drift_s
-        stats.heard(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
+        stats.record_heartbeat(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
         if stats.status(now)["save_failure"]:
             assert "checkpoints are overdue" in stats.status(now)["save_failure"]
             overdue.append(now // 60)
@@ -134,11 +138,13 @@ def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_s
         before = before.after(groups, took_s)
     stats = TrainingStats()
     for second in range(30):
-        stats.heard(Heartbeat(step=100 + second, full_speed=before), second, groups=2)
+        stats.record_heartbeat(Heartbeat(step=100 + second, full_speed=before), second, groups=2)
     assert (stats.status(29.0)["steps_per_s"], stats.status(29.0)["usual_steps_per_s"]) == (
         1.0,
         4.0,
     )
     for second in range(1, 30):
-        stats.heard(Heartbeat(step=129 + 5 * second, full_speed=before), 29 + second, groups=3)
+        stats.record_heartbeat(
+            Heartbeat(step=129 + 5 * second, full_speed=before), 29 + second, groups=3
+        )
     assert stats.status(58.0)["usual_steps_per_s"] == 5.0

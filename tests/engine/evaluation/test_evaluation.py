@@ -176,14 +176,14 @@ def test_a_group_that_catches_up_and_validates_alone_lets_the_others_continue(on
 def test_a_group_that_catches_up_waits_for_a_long_validation_of_the_others():
     def script(run):
         model, optimizer = wrap(run.manager, torch.nn.Linear(1, 1))
-        heard = {}
+        received = {}
         while run.manager.current_step() < run.end:
             result = run.note(make_step(model, optimizer, run.batch(2, 1)))
             if result:
                 seconds = 3.0 if result.listeners else 0.0
                 total = run.manager.evaluate([seconds], lambda it: compute_for(it) + run.group)
-                heard[result.step] = float(total)
-        return heard
+                received[result.step] = float(total)
+        return received
 
     _, returned = with_a_return(script)
     assert 1.0 in [returned.seen[step] for step in returned.catch_up_steps]

@@ -62,7 +62,7 @@ def until_in_the_middle(job: Job, joiner: Running) -> None:
     """Nobody reports anything meanwhile: the others wait."""
 
     def is_reading() -> bool:
-        job.hear(0.0)
+        job.read_reports(0.0)
         rows = [
             row for row in job.status()["members"] if row["replica_id"] == str(joiner.plan.group)
         ]

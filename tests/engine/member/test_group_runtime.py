@@ -112,7 +112,7 @@ def test_a_script_that_does_not_react_to_the_failure_of_its_group_is_ended(victi
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     with contextlib.ExitStack() as stack:
         team = [stack.enter_context(Forked(obstinate, rank, store.port)) for rank in range(RANKS)]
-        assert [rank.hear() for rank in team] == ["in"] * RANKS
+        assert [rank.receive() for rank in team] == ["in"] * RANKS
         team[victim].signal(signal.SIGKILL)
         killed_at = time.monotonic()
         for rank, forked in enumerate(team):

@@ -152,7 +152,7 @@ def test_nobody_catches_up_if_the_others_are_to_wait_or_must_anyway(options):
 
 
 def test_a_group_that_catches_up_brings_nothing_to_the_scripts_own_reductions():
-    heard = {0: {}, 1: {}}
+    received = {0: {}, 1: {}}
 
     def script(run):
         manager = run.manager
@@ -168,14 +168,14 @@ def test_a_group_that_catches_up_brings_nothing_to_the_scripts_own_reductions():
             if result := run.note(optimizer.step()):
                 total = manager.evaluate([1.0, 2.0], lambda x: x * (1 + 10 * run.group))
                 found = [*map(float, numbers.values()), *counts, float(total)]
-                heard[run.group][result.step] = (found, manager.is_participating())
+                received[run.group][result.step] = (found, manager.is_participating())
         return weights(net)
 
     lives = with_a_return(script)
     assert_caught_up(lives)
     for step in lives[1].catch_up_steps:
-        assert heard[0][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], True)
-        assert heard[1][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], False)
+        assert received[0][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], True)
+        assert received[1][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], False)
 
 
 def test_the_others_train_on_while_the_first_pass_is_cold():

@@ -141,8 +141,8 @@ class BatchWorld:
 
     def _inquire(self, accounts):
         suspects = self.suspect_batches.suspects
-        heard = [it for account in accounts for it in of_group([account], suspects)]
-        resolution = self.suspect_batches.hear(heard, self.members, self.step)
+        received = [it for account in accounts for it in of_group([account], suspects)]
+        resolution = self.suspect_batches.resolve_reports(received, self.members, self.step)
         for fault in resolution.faults:
             is_bad = positions_in(fault.samples) & self.not_finite
             if not is_bad and not fault.is_fatal and fault.member.replica_id != self.bad_machine:

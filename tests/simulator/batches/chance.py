@@ -85,7 +85,7 @@ class ChanceWorld:
             )
             for place, samples in held.items()
         ]
-        resolution = self.suspect_batches.hear(rank_reports, self.members, self.step)
+        resolution = self.suspect_batches.resolve_reports(rank_reports, self.members, self.step)
         if resolution.stop:
             raise Violation(f"B6 the job ends: {resolution.stop}")
         for member, why in resolution.excluded.items():

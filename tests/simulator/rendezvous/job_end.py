@@ -100,7 +100,7 @@ class Node:
             self.tell(events.LinkChanged(self.group, is_open=False))
             self.job.after(self.job.rng.uniform(0.1, 3.0), self.connect)
 
-    def hear(self, link, message):
+    def receive(self, link, message):
         def arrive():
             is_failure = isinstance(message, Incident) and message.ends_with
             if link != self.link or not (is_failure or isinstance(message, EndOrder)):
@@ -337,4 +337,4 @@ class JobEnd:
             if isinstance(effect, SendToNodes):
                 for node in self.nodes.values():
                     if node.link in effect.links:
-                        node.hear(node.link, effect.message)
+                        node.receive(node.link, effect.message)

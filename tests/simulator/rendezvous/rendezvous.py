@@ -165,7 +165,7 @@ class RendezvousWorld:
         node, down = self._by_link.get(link, (None, None))
         if node is not None and down is not None:
             self.messages += 1
-            down.send(lambda: node.run(lambda: node.heard(link, message)))
+            down.send(lambda: node.run(lambda: node.receive(link, message)))
 
     def _arm(self) -> None:
         deadline = self._machine.next_deadline() if self._machine is not None else None

@@ -52,8 +52,8 @@ class RoundChecker:
     def stage(self, members: "list[SimNode]", now: float) -> None:
         """Of those that must have heard by now, all are in one round. Which is newest their numbers do not say: a
         lighthouse that was started again learns the numbers of before only from nodes that come back."""
-        heard = [m for m in members if now > m.must_have_heard_at()]
-        rounds = {m.machine.last.round: m for m in heard if m.machine.last is not None}
+        informed = [m for m in members if now > m.must_know_at()]
+        rounds = {m.machine.last.round: m for m in informed if m.machine.last is not None}
         if len(rounds) > 1 and now > max(self.completed_at[r] for r in rounds) + LAG_MAX_S:
             raise Violation(
                 "two rounds stand: " + ", ".join(f"{m.name} in {r}" for r, m in rounds.items())
@@ -112,7 +112,7 @@ class SimNode:
         for call in held:
             self.run(call)
 
-    def must_have_heard_at(self) -> float:
+    def must_know_at(self) -> float:
         """From then on it knows which round stands: a lighthouse tells it with the welcome, and lets it wait for that
         only while another process holds its id and is silent."""
         if self.is_stopped or self.up_since is None:
@@ -162,7 +162,7 @@ class SimNode:
             self.world.messages += 1
             up.send(lambda message=message: self.world.to_lighthouse(link, message))  # type: ignore[misc]
 
-    def heard(self, link: int, message: ToNode) -> None:
+    def receive(self, link: int, message: ToNode) -> None:
         if link != self.link:
             return
         was, was_registered = self.machine.stage, self.machine.is_registered

@@ -422,14 +422,14 @@ class SwitchesFirstMembersAgain(SabotagedLighthouse):
     admission_type = _SwitchesFirstMembersAgain
 
 
-class _TakesTheUnheardForDead(HistoryStart):
+class _TakesTheUnconnectedForDead(HistoryStart):
     known_dead = (Cause.PROCESS_EXITED, Cause.LEFT, Cause.LINK_CLOSED, Cause.SILENT)
 
 
-class TakesTheUnheardForDead(SabotagedLighthouse):
+class TakesTheUnconnectedForDead(SabotagedLighthouse):
     """G8: who cannot be heard may train on."""
 
-    history_start_type = _TakesTheUnheardForDead
+    history_start_type = _TakesTheUnconnectedForDead
 
 
 class _EvictsNobody(BrokenPaths):

@@ -57,13 +57,13 @@ class WritesOnDuringAHandover(Raft):
 class DropsSilentVotersAtOnce(RaftCluster):
     """The leader makes those that answer the voters, without waiting for any commit."""
 
-    def _change_voters(self, now, just_heard):
+    def _change_voters(self, now, just_answered):
         answering = self._attendance.answering(now)
         current = self.raft.entry.voters
         voters = tuple(voter for voter in current if voter == self.me or voter in answering)
         if self.raft.leads and voters != current:
             return self._posts(self.raft._set_voters(voters, now))
-        return super()._change_voters(now, just_heard)
+        return super()._change_voters(now, just_answered)
 
 
 class IgnoresItsNotice(RaftCluster):
@@ -97,7 +97,7 @@ class NeverGivesWay(RaftCluster):
         return not self.id and super()._gives_way_to(cluster, view)
 
 
-class StaysWithTheFirstThatItHears(RaftCluster):
+class StaysWithItsFirstContact(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
         self._has_known_leader = True

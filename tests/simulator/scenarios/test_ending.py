@@ -83,7 +83,7 @@ class EndingWorld(World):
     def __init__(self, seed, faults, **options):
         options = {"groups": 2 + seed % 3, "steps": STEPS // 2} | options
         super().__init__(seed, faults=faults, process_type=CountsByItself, **options)
-        self.hears_every_goodbye = faults is not ANYTHING and self.climate.name == "lan"
+        self.receives_every_goodbye = faults is not ANYTHING and self.climate.name == "lan"
 
     def _job_config(self):
         return dataclasses.replace(super()._job_config(), min_replicas=1)
@@ -119,7 +119,7 @@ class EndingWorld(World):
 
     def check_step(self, process):
         replica = process.replica
-        if replica.is_learner or not self.hears_every_goodbye:
+        if replica.is_learner or not self.receives_every_goodbye:
             return
         before = self.checkers.parent_of(replica.lineage)
         finishers = [other for other in self._started if other.finished_at == before]

@@ -30,7 +30,8 @@ from tests.simulator.schedules import (
     LAN,
     LEAVER_LEFT_ALONE,
     LEAVER_SURVIVES_ALONE,
-    NEWCOMER_WHILE_UNHEARD,
+    MISSED_ROUND,
+    NEWCOMER_WHILE_DISCONNECTED,
     ONE_DONOR_DIES,
     PROPOSAL_MISSED,
     PROPOSALS_APART,
@@ -38,7 +39,6 @@ from tests.simulator.schedules import (
     SLOW_DISK,
     SLOW_RESULTS,
     SLUGGISH,
-    UNHEARD_ROUND,
     WHO_COMMITS_FIRST_DIES,
 )
 from tests.simulator.world import World
@@ -231,12 +231,12 @@ CASES = {
         triggers=FIRST_SWITCH_NOT_SENT,
     ),
     "a history begins beside one whose only member cannot be heard": Sabotage(
-        lighthouse=sabotage.TakesTheUnheardForDead,
+        lighthouse=sabotage.TakesTheUnconnectedForDead,
         expect="I1",
         groups=1,
         climate=LAN,
         faults=NOTHING,
-        triggers=NEWCOMER_WHILE_UNHEARD,
+        triggers=NEWCOMER_WHILE_DISCONNECTED,
     ),
     "nobody makes way for a broken path": Sabotage(
         lighthouse=sabotage.ToleratesBrokenPaths,
@@ -308,7 +308,7 @@ CASES = {
     "a joiner believes what it read before the look at the offer": Sabotage(
         transfer=sabotaged_offers.BelievesWithoutALook,
         expect="R3",
-        **(_OFFER | {"triggers": UNHEARD_ROUND, "seeds": 40}),
+        **(_OFFER | {"triggers": MISSED_ROUND, "seeds": 40}),
     ),
     "a history starts from weights that are half overwritten": Sabotage(
         process=sabotaged_offers.StartsHistoryWhileTorn,
@@ -342,7 +342,7 @@ CASES = {
         transfer=sabotaged_offers.BelievesWithoutALook,
         expect="R3",
         seed=1,
-        **(_OFFER_OF_RANKS | {"triggers": UNHEARD_ROUND}),
+        **(_OFFER_OF_RANKS | {"triggers": MISSED_ROUND}),
     ),
     "a rank begins its leader's step in the quorum of later on": Sabotage(
         follower=sabotaged_ranks.BeginsInItsOwnQuorum,

@@ -138,7 +138,7 @@ def classify_read_error(raised, read, url, folder, pipe):
 @pytest.mark.parametrize("read", CLIENTS)
 def test_only_a_missing_file_is_certain(read, fault, raised, url, tmp_path):
     with Forked(classify_read_error, raised, read, url, tmp_path) as process:
-        kind, text = process.hear()
+        kind, text = process.receive()
     assert kind is (ErrorKind.BAD_DATA if fault == 404 else ErrorKind.MAY_PASS), text
 
 

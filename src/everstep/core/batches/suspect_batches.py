@@ -108,7 +108,7 @@ class SuspectBatches(msgspec.Struct):
         """Return what still holds for a job that resumes, perhaps on other machines."""
         return SuspectBatches(cases=self.cases, skips=self.skips)
 
-    def hear(
+    def resolve_reports(
         self,
         rank_reports: Sequence[RankReport],
         members: Sequence[MemberId],

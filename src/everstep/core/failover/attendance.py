@@ -49,20 +49,20 @@ class Attendance:
         }
         self._began_at = now
         # The inherited addresses at which no agent has been heard yet.
-        self.unheard = OrderedSet(addresses)
+        self.never_seen = OrderedSet(addresses)
         # When the next check begins, and when the last one began.
         self._check_at = now
         self._checked_at = now
         # The addresses that have not answered the last check.
         self._unanswered: OrderedSet[str] = OrderedSet()
 
-    def heard(self, peer: Peer, now: float, view: View | None = None) -> None:
+    def record_contact(self, peer: Peer, now: float, view: View | None = None) -> None:
         """Note a message from `peer`. Only a View says whether it is willing to vote."""
         if peer not in self._contacts and len(self._contacts) >= AGENTS_MAX:
             return
         contact = self._contacts.setdefault(peer, _LastContact(now))
         contact.at = now
-        self.unheard.discard(peer.address)
+        self.never_seen.discard(peer.address)
         if view is not None:
             contact.volunteers = view.volunteers
             contact.stands_in = view.stands_in
@@ -85,7 +85,7 @@ class Attendance:
             return []
         self._check_at = math.inf
         self._checked_at = now
-        self._unanswered = OrderedSet((*(voter.address for voter in voters), *self.unheard))
+        self._unanswered = OrderedSet((*(voter.address for voter in voters), *self.never_seen))
         return list(self._unanswered)
 
     def is_checking(self, now: float, wait_s: float = CHECK_S) -> bool:
@@ -108,11 +108,11 @@ class Attendance:
         """Forget the agents that have been silent for too long."""
         self._contacts = {p: last for p, last in self._contacts.items() if now < last.at + GONE_S}
         if now >= self._began_at + GONE_S:
-            self.unheard.clear()
+            self.never_seen.clear()
 
     def addresses(self) -> list[str]:
         """Return the addresses of the agents that do not count as gone."""
-        return [*self.unheard, *(peer.address for peer in self._contacts)]
+        return [*self.never_seen, *(peer.address for peer in self._contacts)]
 
     def answering(self, now: float) -> set[Peer]:
         return {

@@ -64,7 +64,7 @@ class Role(enum.Enum):
 class Progress(msgspec.Struct):
     """What a leader knows of one voter."""
 
-    heard_at: float
+    last_seen_at: float
     # The index of the newest entry that the voter has acknowledged in the leader's term, or 0.
     index: int = 0
 
@@ -90,7 +90,7 @@ class Raft:
         self.role = Role.FOLLOWER
         # The leader of this term, or None if it is unknown or has fallen silent.
         self.leader: Peer | None = None
-        self.leader_heard_at = now
+        self.leader_last_seen_at = now
         self._voted_for = ""
         # The next election begins at this time, unless a leader is heard before.
         self._election_at = now + ELECTION_TIMEOUT_S
@@ -163,7 +163,7 @@ class Raft:
             self._voted_for = ""
             self._become_follower(now)
 
-    def hear_leader(self, leader: Peer, term: int, now: float) -> bool:
+    def on_leader_message(self, leader: Peer, term: int, now: float) -> bool:
         """Follow a peer that leads in this term. Return False if the term is over."""
         self.see_term(term, now)
         if term < self.term:
@@ -172,7 +172,7 @@ class Raft:
         self.role = Role.FOLLOWER
         self._vote_request = None
         self.leader = leader
-        self.leader_heard_at = now
+        self.leader_last_seen_at = now
         self._is_election_postponed = False
         self._election_at = now + ELECTION_TIMEOUT_S + self._stagger_s()
         return True
@@ -188,7 +188,7 @@ class Raft:
         self._vote_request = None
 
     def _on_append(self, sender: Peer, append: Append, now: float) -> Appended:
-        is_current = self.hear_leader(sender, append.term, now)
+        is_current = self.on_leader_message(sender, append.term, now)
         entry = append.entry
         # A mere heartbeat has no entry. An entry's position is its (term, index).
         if is_current and entry is not None and entry.position > self.entry.position:
@@ -221,7 +221,7 @@ class Raft:
 
     def _has_live_leader(self, now: float) -> bool:
         return self.leads or (
-            self.leader is not None and now < self.leader_heard_at + LEADER_LEASE_S
+            self.leader is not None and now < self.leader_last_seen_at + LEADER_LEASE_S
         )
 
     def _is_up_to_date(self, asked: AskVote) -> bool:
@@ -374,7 +374,7 @@ class Raft:
         self.see_term(appended.term, now)
         progress = self._progress.get(voter.id)
         if self.leads and appended.term == self.term and progress is not None:
-            progress.heard_at = now
+            progress.last_seen_at = now
             progress.index = max(progress.index, appended.index)
             self._commit()
 
@@ -389,9 +389,9 @@ class Raft:
         if lateness > LATE_S:
             # This process was paused. That time does not count as silence of the voters.
             for progress in self._progress.values():
-                progress.heard_at = min(now, progress.heard_at + lateness)
+                progress.last_seen_at = min(now, progress.last_seen_at + lateness)
         answering = sum(
-            now < progress.heard_at + RESIGN_AFTER_S for progress in self._progress.values()
+            now < progress.last_seen_at + RESIGN_AFTER_S for progress in self._progress.values()
         )
         answering_with_us = answering + 1
         if answering_with_us < self._majority:

@@ -279,7 +279,7 @@ class RaftCluster:
             # This Raft message is not for our Raft. But its sender may know a cluster to join.
             self._hinted_addresses.add(sender.address)
             return out
-        self._attendance.heard(sender, now)
+        self._attendance.record_contact(sender, now)
         could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not could_change_voters:
@@ -369,7 +369,7 @@ class RaftCluster:
             self._nodes_position = view.position
             self.nodes = view.nodes
         if view.leader == sender:
-            self.raft.hear_leader(sender, view.term, now)
+            self.raft.on_leader_message(sender, view.term, now)
         elif view.leader is not None:
             self._hinted_addresses.add(view.leader.address)
         if sender in self.voters:
@@ -447,7 +447,7 @@ class RaftCluster:
     def _poll_for_leader(self, now: float) -> list[Post]:
         """Poll the leader. If it has missed a poll, ask everybody who may know a new leader."""
         leader = self.raft.leader
-        if leader is not None and now < self.raft.leader_heard_at + 1.5 * POLL_S:
+        if leader is not None and now < self.raft.leader_last_seen_at + 1.5 * POLL_S:
             self._poll_at = now + POLL_S
             self._hinted_addresses.clear()
             view = self._view(leader.address, now)
@@ -523,7 +523,7 @@ class RaftCluster:
         attendance = self._attendance
         polled = attendance.begin_check_if_due(self._other_voters, now)
         self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))
-        out = self._revise_nodes(now) + self._change_voters(now, just_heard=None)
+        out = self._revise_nodes(now) + self._change_voters(now, just_answered=None)
         out += self._write_decision(self.duplicates.withdrawal(self.id, now), now)
         if not self._is_volunteer and not attendance.is_checking(now):
             out += self._hand_over(now)
@@ -548,7 +548,7 @@ class RaftCluster:
 
     def _invited(self) -> list[str]:
         lost = node_list.invited(self.nodes.lost, self._invitation_rounds)
-        return [*self._endpoints, *self._attendance.unheard, *lost, *self._listed]
+        return [*self._endpoints, *self._attendance.never_seen, *lost, *self._listed]
 
     def _note_attendance(self, sender: Peer, view: View, now: float) -> list[Post]:
         """Note the View of an agent of this cluster, and act at once if it was waited for."""
@@ -556,11 +556,11 @@ class RaftCluster:
         was_checking = attendance.is_checking(now)
         if not view.volunteers and sender in self.voters and attendance.counts_on(sender):
             attendance.plan_check(now)
-        attendance.heard(sender, now, view)
+        attendance.record_contact(sender, now, view)
         if attendance.is_checking(now) != was_checking:
             self._poll_at = now
         if view.is_answer and sender == self._next_voter:
-            return self._change_voters(now, just_heard=sender)
+            return self._change_voters(now, just_answered=sender)
         return []
 
     def _revise_nodes(self, now: float) -> list[Post]:
@@ -579,12 +579,12 @@ class RaftCluster:
         # a lighthouse to finish their step.
         return self._attendance.stand_ins(now)
 
-    def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
+    def _change_voters(self, now: float, just_answered: Peer | None) -> list[Post]:
         """Make the next change of the voters, if one is due.
 
         Adding an agent that has just died could cost the majority. So an addition takes two calls.
-        The periodic call, with `just_heard=None`, only polls the agent. When its answer comes, this
-        is called with that agent as `just_heard`, and adds it.
+        The periodic call, with `just_answered=None`, only polls the agent. When its answer comes,
+        this is called with that agent as `just_answered`, and adds it.
         """
         if not self.raft.may_change_voters or self._attendance.is_checking(now):
             return []
@@ -603,9 +603,9 @@ class RaftCluster:
         if voters is None:
             return []
         added = voters[-1] if len(voters) > len(current) else None
-        if added is None or added == just_heard:
+        if added is None or added == just_answered:
             return self._posts(self.raft.change_voters(voters, now))
-        if just_heard is not None:
+        if just_answered is not None:
             # The answer is not from the agent to be added. Leave the polling to the periodic call.
             return []
         self._next_voter = added

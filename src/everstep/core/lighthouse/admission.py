@@ -167,7 +167,7 @@ class Admission:
         # A peer that has been silent for two heartbeats may be dead, and keeps nobody out.
         since = now - 2 * self._config.heartbeat_interval_s
         live_others = (
-            peer for group, peer in groups.items() if group != name and peer.heard_at >= since
+            peer for group, peer in groups.items() if group != name and peer.last_seen_at >= since
         )
         staying = (
             peer
@@ -215,7 +215,7 @@ class Admission:
             # Only a message that arrives two heartbeats from now, or later, proves life. An earlier
             # one may have been sent just before the other process died.
             self._proof_of_life_after[hello.nonce] = now + 2 * self._config.heartbeat_interval_s
-        if other.heard_at >= self._proof_of_life_after[hello.nonce]:
+        if other.last_seen_at >= self._proof_of_life_after[hello.nonce]:
             detail = (
                 f"replica_id {name} is in use by another live process of job "
                 f"{self._config.job_id!r}; give each group its own REPLICA_GROUP_ID, "
@@ -270,7 +270,7 @@ class Admission:
 
     def _add_peer(self, member: MemberId, link: int, hello: Hello, now: float) -> Peer:
         """Enter the process in the roster, and have the failure detector watch it."""
-        peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
+        peer = Peer(member, hello, link, last_seen_at=now, holds_state=hello.report.has_state)
         peer.is_away = hello.report.is_away
         # After an eviction, a process says Hello again on the same link, under a new incarnation.
         # The entry of its evicted incarnation is then still on that link, and is replaced.

@@ -295,7 +295,9 @@ class LighthouseMachine:
         self._blamed_in = {m: at for m, at in self._blamed_in.items() if at == current.id}
         # Until a living member has made a step, only the dead show that the job has ever trained.
         if any(map(has_stepped, self._state.connected_holders())):
-            self._forget_if_gone(p for p in self._roster.peers() if now > p.heard_at + GONE_KEPT_S)
+            self._forget_if_gone(
+                p for p in self._roster.peers() if now > p.last_seen_at + GONE_KEPT_S
+            )
 
     def _forget_if_gone(self, peers: Iterable[Peer]) -> None:
         for peer in list(peers):
@@ -373,10 +375,10 @@ class LighthouseMachine:
         peer = self._roster.on(link)
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
-        peer.heard_at = now
+        peer.last_seen_at = now
         # A message postpones the member's timeout, unless the member has said Goodbye.
         if not peer.has_said_goodbye:
-            self._detector.heard(peer.member, now)
+            self._detector.record_contact(peer.member, now)
         out: list[Effect] = []
         match message:
             case Heartbeat():
@@ -412,7 +414,7 @@ class LighthouseMachine:
         begins_to_hold = beat.may_hold_joiners and not peer.heartbeat.may_hold_joiners
         peer.heartbeat = beat
         peer.is_away = beat.is_away
-        self._ledgers.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
+        self._ledgers.record_time_spent(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
         # A Hello or a Ready says whether the member holds the training state. If the member gets
         # that state afterwards, the lighthouse learns of it only from a heartbeat.
         if beat.step > 0 and not beat.is_learner:
@@ -427,22 +429,26 @@ class LighthouseMachine:
             and state.quorums.current is not None
             and state.quorums.is_current(peer.member)
         ):
-            self._current_stats().heard(beat, now, groups=len(state.quorums.current.members))
-            self._stats.anomalies.heard(peer.member, beat.anomalies)
+            self._current_stats().record_heartbeat(
+                beat, now, groups=len(state.quorums.current.members)
+            )
+            self._stats.anomalies.record(peer.member, beat.anomalies)
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
                 out += self._no_progress.note_step(beat.step)
                 out += self._completion.note_training(beat)
-            out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
+            out += self._stragglers.record_heartbeat(peer.member, beat, state.quorums.current, now)
         elif shows_progress and peer.left_history == state.quorums.history:
-            self._current_stats().heard_from_leaver(beat, now)
+            self._current_stats().record_leaver_heartbeat(beat, now)
         if shows_progress and beat.step:
             self._ledgers.note_step(peer.member.replica_id, beat.step)
-        out += self._incidents.lines.heard(beat.pause, now)
+        out += self._incidents.lines.record_pause(beat.pause, now)
         is_in_quorum = peer.member in state.quorums.known_members
-        out += self._recoveries.heard(peer.member, beat.recovery, is_in_quorum=is_in_quorum)
+        out += self._recoveries.record_progress(
+            peer.member, beat.recovery, is_in_quorum=is_in_quorum
+        )
         out += self._stuck.check(peer, beat, now)
-        return out + self._preemption.heard(peer.member, beat)
+        return out + self._preemption.record_heartbeat(peer.member, beat)
 
     def _current_stats(self) -> TrainingStats:
         """Return the TrainingStats of the current history. Each history is measured afresh."""
@@ -661,8 +667,8 @@ class LighthouseMachine:
         known = state.quorums.known_members
         names = [member.replica_id for member in known if state.quorums.is_current(member)]
         # `return_deadlines` lists the members that have not connected since the lighthouse's start.
-        unheard = [m.replica_id for m in known if m in state.return_deadlines]
-        return list(dict.fromkeys([*names, *unheard, *state.holders.missed]))
+        not_reconnected = [m.replica_id for m in known if m in state.return_deadlines]
+        return list(dict.fromkeys([*names, *not_reconnected, *state.holders.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:
         """Return whether this group is being waited for, or may hold state outside the quorum."""

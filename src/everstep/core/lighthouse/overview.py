@@ -39,7 +39,7 @@ class RecoveryTracker:
     def __init__(self) -> None:
         self._reports: dict[MemberId, RecoveryReport] = BoundedDict(MEMBERS_MAX)
 
-    def heard(
+    def record_progress(
         self, member: MemberId, report: RecoveryReport | None, *, is_in_quorum: bool
     ) -> list[Effect]:
         """Note the report that a heartbeat carries, and return its events. This is O(1).
@@ -185,7 +185,7 @@ def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[s
         "state": peer_state,
         "host": peer.hello.store.rpartition(":")[0],
         "connected": peer.link is not None,
-        "heard_s_ago": round(max(0.0, now - peer.heard_at), 3),
+        "heard_s_ago": round(max(0.0, now - peer.last_seen_at), 3),
         "step": beat.step,
         # "step" is the job's step number. "steps" counts only what this process has committed.
         "steps": beat.steps,

@@ -29,7 +29,7 @@ class Successor(LighthouseMachine):
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
                 # If the member is evicted while in this set, incidents.py reports its node lost.
-                self._workers.agent_not_heard_from.add(member)
+                self._workers.with_silent_agent.add(member)
                 # Until agents report all its workers, the member gets only a short wait.
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out
@@ -52,7 +52,7 @@ class Successor(LighthouseMachine):
             return
         if any(other in self._unconfirmed_workers for other in state.workers_of(member)):
             return
-        self._workers.agent_not_heard_from.discard(member)
+        self._workers.with_silent_agent.discard(member)
         # There is no wait to extend if the member has connected, or if its short wait has run out.
         # In the second case the failure detector suspects it, and has stopped watching it.
         if member in state.return_deadlines and self._detector.is_watched(member):

@@ -39,9 +39,9 @@ class GroupReporter:
         self.interval_s = 0.0
         # For each follower: when it was last heard, its latest heartbeat, and the newest failure
         # round for which it has frozen.
-        self.heard_at = dict.fromkeys(ranks, now)
+        self.last_seen_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
-        self._frozen_round: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
+        self._frozen_round: dict[int, FailureRound] = dict.fromkeys(self.last_seen_at, NO_ROUND)
         # Whether a Ready, or a Hello, was held back and must be sent as soon as that is allowed.
         self._is_ready_pending = False
         self._is_hello_pending = False
@@ -76,7 +76,9 @@ class GroupReporter:
             longest_s=max(beat.longest_s for beat in beats),
             computed_ms=_computed_by_group(computed_ms),
             slowest_rank=_slowest_rank(computed_ms),
-            recovery=merge_reports([beat.recovery for beat in beats], ranks=1 + len(self.heard_at)),
+            recovery=merge_reports(
+                [beat.recovery for beat in beats], ranks=1 + len(self.last_seen_at)
+            ),
         )
 
     def froze(self, rank: int, round_: FailureRound) -> None:
@@ -121,7 +123,7 @@ class GroupReporter:
 
     def _is_anyone_silent(self, now: float) -> bool:
         limit = self.interval_s or SILENT_AFTER_S
-        return any(now - heard_at > limit for heard_at in self.heard_at.values())
+        return any(now - last_seen_at > limit for last_seen_at in self.last_seen_at.values())
 
 
 def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, int]:

@@ -273,7 +273,7 @@ class Leader(Replica):
             raise LocalProtocolError(
                 f"a message from rank {rank} in a group of {self.group_size} ranks"
             )
-        self._reporter.heard_at[rank] = now
+        self._reporter.last_seen_at[rank] = now
         match message:
             case RankBeat():
                 self._reporter.beats[rank] = message

@@ -460,7 +460,7 @@ class ReplicaState:
             gaps=self._link.gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
-            hears_deaths=True,
+            accepts_death_messages=True,
             knows_stuck_grace=True,
             reentry_s=config.reentry_s,
             backend=config.backend,
@@ -498,7 +498,7 @@ class ReplicaState:
             is_away=self._must_not_be_proposed,
             stays_out_for=self.joining.drop_outs.stays_out_for,
             serves_at=self.joining.serves_at if self.joining.has_allowed_late else (),
-            heard_preempted=self.departure.preempted,
+            acknowledged_preempted=self.departure.preempted,
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:

@@ -31,7 +31,7 @@ class Contenders:
         if nonce not in self._proof_of_life_after:
             # A message that arrives sooner may have been sent just before the old process died.
             self._proof_of_life_after[nonce] = now + self._heartbeat_interval_s
-        if old.heard_at < self._proof_of_life_after[nonce]:
+        if old.last_seen_at < self._proof_of_life_after[nonce]:
             why = (
                 f"node id {node_id} is connected from another process; checking whether that "
                 "process is alive"

@@ -296,7 +296,7 @@ class RendezvousMachine:
             # The node was refused, and has not read that yet.
             return []
         node_id = node.spec.node_id
-        self._roster.heard(node, now)
+        self._roster.record_contact(node, now)
         match message:
             case JoinRound(last_round, restarts):
                 # The bound only guards against an absurd count from a faulty node.

@@ -64,7 +64,7 @@ class Node(msgspec.Struct, kw_only=True):
     # The group's workers were restarted this often, as far as this node knows.
     restarts: int = 0
     health: NodeHealth = NodeHealth.HEALTHY
-    heard_at: float = 0.0
+    last_seen_at: float = 0.0
     # The node is sent to no other group before this instant.
     stays_until: float = 0.0
 
@@ -81,7 +81,7 @@ class NodeRoster:
         self._by_infrastructure_rank: dict[int, str] = {}
         self._timeout_s = config.heartbeat_timeout_s
         # When any node was last heard, and when a silence of all nodes has last ended.
-        self._heard_at = -math.inf
+        self._last_seen_at = -math.inf
         self._silence_ended_at = -math.inf
 
     def register(self, spec: NodeSpec, link: int, now: float) -> Node:
@@ -101,12 +101,12 @@ class NodeRoster:
         self.detector.watch(spec.node_id, now)
         return node
 
-    def heard(self, node: Node, now: float) -> None:
-        self.detector.heard(node.spec.node_id, now)
-        node.heard_at = now
+    def record_contact(self, node: Node, now: float) -> None:
+        self.detector.record_contact(node.spec.node_id, now)
+        node.last_seen_at = now
         if self._are_all_silent(now):
             self._silence_ended_at = now
-        self._heard_at = now
+        self._last_seen_at = now
 
     def were_all_silent(self, now: float) -> bool:
         """Return whether all nodes were silent together, at some time within the last timeout.
@@ -117,7 +117,7 @@ class NodeRoster:
 
     def _are_all_silent(self, now: float) -> bool:
         # A node sends four heartbeats within the timeout.
-        return now > self._heard_at + self._timeout_s / 2
+        return now > self._last_seen_at + self._timeout_s / 2
 
     def on_link(self, link: int) -> Node | None:
         """Return the node that is registered on this link, if there is one."""

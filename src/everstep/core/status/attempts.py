@@ -140,7 +140,7 @@ class Attempts:
         self._by_round: dict[str, _Attempt] = {}
         self._latest: _Attempt | None = None
 
-    def heard(self, report: AttemptReport, now: float) -> None:
+    def record_report(self, report: AttemptReport, now: float) -> None:
         attempt = self._by_round.get(report.round)
         if attempt is None:
             attempt = self._by_round[report.round] = _Attempt(report, now)

@@ -17,7 +17,7 @@ GROUPS_MAX = 10_000
 @dataclasses.dataclass
 class _Group:
     began_at: float
-    heard_at: float
+    last_seen_at: float
     # The random id of the group's latest process. `current` is the time that it has reported.
     nonce: str
     current: Spent
@@ -38,7 +38,7 @@ class GroupLedgers:
     def __init__(self) -> None:
         self._groups: dict[str, _Group] = BoundedDict(GROUPS_MAX)
 
-    def heard(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:
+    def record_time_spent(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:
         """Note the time that a heartbeat reports. A new nonce means a new process of the group."""
         group = self._groups.get(replica_id)
         if group is None:
@@ -49,13 +49,13 @@ class GroupLedgers:
             group.earlier_ms = group.totals_ms
             group.nonce = nonce
         group.current = spent
-        group.heard_at = now
+        group.last_seen_at = now
 
     def forget(self, replica_id: str) -> None:
         self._groups.pop(replica_id, None)
 
     def note_step(self, replica_id: str, step: int) -> None:
-        """Note the step of the heartbeat that was just passed to `heard`."""
+        """Note the step of the heartbeat that was just passed to `record_time_spent`."""
         self._groups[replica_id].step = step
 
     def steps(self) -> dict[str, int | None]:
@@ -75,6 +75,6 @@ def _seconds(group: _Group) -> dict[str, float]:
         account.name.lower(): ms for account, ms in zip(Account, group.totals_ms, strict=True)
     }
     present_ms = sum(spent_ms.values())
-    wall_ms = max(present_ms, round((group.heard_at - group.began_at) * 1e3))
+    wall_ms = max(present_ms, round((group.last_seen_at - group.began_at) * 1e3))
     spent_ms |= {"absent": wall_ms - present_ms, "wall": wall_ms}
     return {f"{name}_s": ms / 1e3 for name, ms in spent_ms.items()}

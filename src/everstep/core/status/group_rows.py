@@ -127,8 +127,8 @@ def _step(record: GroupRecord, job: Job) -> int | None:
         return int(attempts["step"])
     # An agent counts the steps of a script without a Manager.
     counted: int | None = _agent_report(job, record.name).get("step")
-    last_heard: int | None = job.get("group_steps", {}).get(record.name)
-    return counted or record.step or last_heard
+    last_reported: int | None = job.get("group_steps", {}).get(record.name)
+    return counted or record.step or last_reported
 
 
 def _missed_group_entries(

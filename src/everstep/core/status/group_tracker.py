@@ -181,7 +181,7 @@ class Resumed(msgspec.Struct, frozen=True):
 class GroupTracker:
     """The records of a job's groups, and its latest incidents.
 
-    Pass every event of the job to `hear`, in order. An event costs O(groups that it names).
+    Pass every event of the job to `record_event`, in order. An event costs O(groups that it names).
     """
 
     def __init__(self) -> None:
@@ -205,7 +205,7 @@ class GroupTracker:
         # Every group that held the trained weights has died, and no new history has begun yet.
         self._is_history_lost = False
 
-    def hear(self, event: JobEvent) -> None:
+    def record_event(self, event: JobEvent) -> None:
         at = event.at
         self.began_at = self.began_at or at
         match event.kind:

@@ -21,7 +21,7 @@ class JobAnomalies:
         # The groups that have reported that divergence, and whether it has begun with each.
         self._witnesses: dict[MemberId, bool] = {}
 
-    def heard(self, member: MemberId, anomalies: Troubles) -> None:
+    def record(self, member: MemberId, anomalies: Troubles) -> None:
         abort = anomalies.last_abort
         if abort is not None and (self._last_abort is None or abort[0] >= self._last_abort[0]):
             self._last_abort = abort

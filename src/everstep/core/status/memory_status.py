@@ -26,7 +26,7 @@ class MemoryStatus:
         self._repeated_steps = 0
         self._warnings: BoundedSet[str] = BoundedSet(WARNINGS_MAX)
 
-    def heard(self, round_: str, report: MemoryNews, now: float) -> None:
+    def record_report(self, round_: str, report: MemoryNews, now: float) -> None:
         for warning in report.warnings[-WARNINGS_MAX:]:
             self._warnings.add(warning[:TEXT_CHARS_MAX])
         if report.stored_age_s is not None:

@@ -43,7 +43,7 @@ class _Node:
     group: str
     spec: NodeSpec
     report: NodeNews = dataclasses.field(default_factory=NodeNews)
-    heard_at: float = -math.inf
+    last_seen_at: float = -math.inf
     # The last report with a stall. It is kept until the next step or rendezvous round, because the
     # reports no longer show the stall once the workers have ended.
     last_stall_report: NodeNews | None = None
@@ -102,7 +102,7 @@ class NodeRegistry:
         self._do_limits_differ = bool(differing)
         return sorted({option for option, _ in differing})
 
-    def came(self, link: int, group: str, spec: NodeSpec) -> bool:
+    def add_node(self, link: int, group: str, spec: NodeSpec) -> bool:
         """Note an agent that has connected, and return whether it begins a new run.
 
         Agents that do not say what they have launched (Everstep 0.2.0, torchrun) are ignored.
@@ -145,18 +145,18 @@ class NodeRegistry:
         self._steps = 0
         self._earlier_steps = 0
 
-    def heard(self, link: int, report: NodeNews, now: float) -> None:
+    def record_report(self, link: int, report: NodeNews, now: float) -> None:
         """Note an agent's report: of steps and stalls or, with an exit code, of the group's end."""
         node = self._nodes.get(link)
         group = self._groups.get(node.group) if node is not None else None
         if node is None or group is None:
             return
         if report.memory is not None:
-            self._memory.heard(report.round, report.memory, now)
+            self._memory.record_report(report.round, report.memory, now)
             return
         if report.exit_code is None:
             node.report = report
-            node.heard_at = now
+            node.last_seen_at = now
             self._note_stall(node, report)
             if report.attempts:
                 self._note_attempts(link, node.group, report, now)
@@ -174,7 +174,7 @@ class NodeRegistry:
         self.gone(link, now)
         self._ended_last = node.group
 
-    def heard_ranks(
+    def record_ranks(
         self, link: int, ranks: NodeRanks, now: float
     ) -> tuple[HangNotice, list[int]] | None:
         """Note the states of a node's ranks. If a notice is due, return it with its receivers."""
@@ -208,7 +208,7 @@ class NodeRegistry:
 
     def _note_attempts(self, link: int, group: str, report: NodeNews, now: float) -> None:
         for attempt in report.attempts:
-            self._attempts.heard(attempt, now)
+            self._attempts.record_report(attempt, now)
         latest = self._attempts.latest
         assert latest is not None
         self._attempt_links.add(link)
@@ -230,7 +230,7 @@ class NodeRegistry:
         self._steps = max(self._steps, steps)
         # TrainingStats takes heartbeats, which a script without a Manager does not send. So one is
         # made up.
-        self._stats.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
+        self._stats.record_heartbeat(Heartbeat(step=self._earlier_steps + self._steps), now)
 
     def gone(self, link: int, now: float) -> None:
         node = self._nodes.pop(link, None)
@@ -299,7 +299,7 @@ class NodeRegistry:
         fresh = {
             link: node.report
             for link, node in nodes.items()
-            if now < node.heard_at + REPORT_MAX_AGE_S
+            if now < node.last_seen_at + REPORT_MAX_AGE_S
         }
         is_starting = all(report.steps < WARM_UP for report in fresh.values())
         return {link: report for link, report in fresh.items() if report.steps or is_starting}

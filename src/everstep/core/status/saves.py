@@ -43,13 +43,13 @@ class Saves:
         self._why_nobody_saves = ""
         # Checkpoints that came due before the first heartbeat are not checked. Their writer may
         # have told an earlier lighthouse of them.
-        self._first_heard_at: float | None = None
+        self._first_heartbeat_at: float | None = None
         self._missing: _Missing | None = None
 
-    def heard(self, beat: Heartbeat, now: float) -> None:
+    def record_heartbeat(self, beat: Heartbeat, now: float) -> None:
         """Keep the newest checkpoint and the newest failed save, whichever members report them."""
-        if self._first_heard_at is None:
-            self._first_heard_at = now
+        if self._first_heartbeat_at is None:
+            self._first_heartbeat_at = now
         self.folder = beat.saves_to or self.folder
         # A group that waits to join knows nothing of that.
         if beat.steps:
@@ -76,7 +76,7 @@ class Saves:
     @property
     def _known_good_at(self) -> float:
         """The latest time at which no checkpoint is known to have been missing."""
-        return max(self._first_heard_at or 0.0, self.saved_at or 0.0)
+        return max(self._first_heartbeat_at or 0.0, self.saved_at or 0.0)
 
     def failure(self, now: float) -> str:
         """Return why the job's newest checkpoint was not written, or "" if none is missing."""

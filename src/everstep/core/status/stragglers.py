@@ -59,7 +59,7 @@ class Stragglers:
         self._sorted_ms: list[float] = []
         self._quorum: Quorum | None = None
 
-    def heard(
+    def record_heartbeat(
         self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float
     ) -> list[Effect]:
         """Note a member's heartbeat, and return an event if it has just become a straggler."""

@@ -86,10 +86,10 @@ class TrainingStats:
         # The durations of the latest steps in seconds, as estimated from heartbeats.
         self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
 
-    def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
+    def record_heartbeat(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
-        self.saves.heard(beat, now)
+        self.saves.record_heartbeat(beat, now)
         self._note_full_speed(beat.full_speed)
         if beat.loss is not None:
             self._note_loss(_Loss(*beat.loss))
@@ -101,10 +101,10 @@ class TrainingStats:
         self._recent.clear()
         self._first_step = self._step
 
-    def heard_from_leaver(self, beat: Heartbeat, now: float) -> None:
+    def record_leaver_heartbeat(self, beat: Heartbeat, now: float) -> None:
         """Note the heartbeat of a group that has left the quorum. It may have made the last step."""
         self._note_step(beat, now)
-        self.saves.heard(beat, now)
+        self.saves.record_heartbeat(beat, now)
         if beat.loss is not None:
             self._note_loss(_Loss(*beat.loss))
 
@@ -124,7 +124,7 @@ class TrainingStats:
             self._points.clear()
             self._position = LoopPosition()
         if beat.step >= self._step:
-            self._position.heard(beat.loop, is_new_step=beat.step > self._step)
+            self._position.record_progress(beat.loop, is_new_step=beat.step > self._step)
         if beat.step > self._step:
             # If `_first_step` is 100, the time until step 101 includes the job's start. So the
             # durations are recorded only from step 101 on.

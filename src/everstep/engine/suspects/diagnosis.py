@@ -26,7 +26,7 @@ from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.step.stepper import Stepper
-from everstep.engine.suspects.exchange import await_all, hear_all
+from everstep.engine.suspects.exchange import await_all, exchange_reports
 from everstep.engine.suspects.probes import AttemptProbes, Probes
 from everstep.engine.suspects.resolution_log import ResolutionLog
 from everstep.engine.suspects.sources import StreamTracker, Tracker, Trackers
@@ -164,24 +164,27 @@ class Diagnosis:
         self._live_state.load_late()
         if self._shared.is_due:
             self._shared.is_due = False
-            self._hear(runtime, stepper)
+            self._exchange_and_resolve(runtime, stepper)
         if (order := self._order) is not None:
             for name in self._trackers.by_name.keys() - order.done:
                 self._trackers.carry_out(name, order.resolution, order.step, order.members)
                 order.done.add(name)
 
-    def _hear(self, runtime: MemberRuntime, stepper: Stepper) -> None:
+    def _exchange_and_resolve(self, runtime: MemberRuntime, stepper: Stepper) -> None:
         begun = stepper.current_beginning()
         step = begun.attempt_id.step + 1
         suspect_batches = self._shared.suspect_batches
         suspects = suspect_batches.suspects
         own = self._make_report(runtime, begun.member, suspects)
-        hearing = hear_all(own, suspects, runtime, stepper)
-        if hearing is None:
+        exchanged = exchange_reports(own, suspects, runtime, stepper)
+        if exchanged is None:
             return
         keeps_order = any(tracker.keeps_order for tracker in self._trackers.by_name.values())
-        resolution = suspect_batches.hear(
-            hearing.rank_reports, hearing.members, begun.attempt_id.step, keeps_order=keeps_order
+        resolution = suspect_batches.resolve_reports(
+            exchanged.rank_reports,
+            exchanged.members,
+            begun.attempt_id.step,
+            keeps_order=keeps_order,
         )
         self._log.note(resolution, step, runtime)
         runtime.status.note_anomalies(skips=suspect_batches.skips)
@@ -199,7 +202,7 @@ class Diagnosis:
                 "its memory"
             )
         self.probes.is_trial = any(case.is_measured for case in resolution.trials)
-        staying = tuple(member for member in hearing.members if member not in resolution.excluded)
+        staying = tuple(member for member in exchanged.members if member not in resolution.excluded)
         self._order = _Order(resolution, step, staying, done=set())
 
     def _make_report(

@@ -16,15 +16,15 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[RankReport]).decode
 
 
-class Hearing(NamedTuple):
+class ExchangedReports(NamedTuple):
     rank_reports: list[RankReport]
     # The full members that have taken part.
     members: tuple[MemberId, ...]
 
 
-def hear_all(
+def exchange_reports(
     own: RankReport, suspects: set[Sample], runtime: MemberRuntime, stepper: Stepper
-) -> Hearing | None:
+) -> ExchangedReports | None:
     """Exchange the reports. Return None if this group loses its place meanwhile."""
     ranks = [own]
     if runtime.group_peers is not None:
@@ -37,8 +37,8 @@ def hear_all(
     values = gather(content, me, stepper.reduce_optional, INQUIRY, is_alike_in_group=True)
     if values is None:
         return None
-    heard = [rank_report for each in values.values() if each for rank_report in _decode(each)]
-    return Hearing(heard, tuple(values))
+    received = [rank_report for each in values.values() if each for rank_report in _decode(each)]
+    return ExchangedReports(received, tuple(values))
 
 
 def await_all(stepper: Stepper) -> None:

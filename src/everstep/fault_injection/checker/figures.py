@@ -123,11 +123,11 @@ def _of_status(shown: Shown, history: History, records: Records) -> Iterator[_Fi
     line = [commit for commit in history.main_line if commit.at <= shown.at]
     if not line or not _counts_alike(history):
         return
-    certainly_heard = sum(commit.at <= shown.asked_at - STATUS_AGE_S for commit in line)
+    certainly_reported = sum(commit.at <= shown.asked_at - STATUS_AGE_S for commit in line)
     # A step commits a moment before the optimizer makes it.
-    yield _Figure("the status's step", shown.step, certainly_heard, len(line) + 1)
-    if shown.goodput is not None and certainly_heard > 1:
-        ranges = [_goodput(it, shown, history, records) for it in (line[:certainly_heard], line)]
+    yield _Figure("the status's step", shown.step, certainly_reported, len(line) + 1)
+    if shown.goodput is not None and certainly_reported > 1:
+        ranges = [_goodput(it, shown, history, records) for it in (line[:certainly_reported], line)]
         least = round(min(low for low, _ in ranges) - GOODPUT_SLACK, 2)
         most = round(max(high for _, high in ranges) + GOODPUT_SLACK, 2)
         yield _Figure("the status's goodput", shown.goodput, least, most)

@@ -106,7 +106,7 @@ def test_silence_is_a_warning_first_and_a_suspicion_at_the_timeout() -> None:
 def test_a_message_clears_a_silence_warning() -> None:
     watched = detector()
     watched.expire(1.75)
-    watched.heard(A, 1.8)
+    watched.record_contact(A, 1.8)
     assert not watched.is_overdue(A)
     assert watched.expire(2.1) == []
     assert watched.expire(3.55) == [SilenceWarning(A)]
@@ -128,7 +128,7 @@ class _Told(AgentStage):
     def _lighthouse_did(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Publish):
-                self.tracker.hear(msgspec.structs.replace(effect.event, at=self.now))
+                self.tracker.record_event(msgspec.structs.replace(effect.event, at=self.now))
         super()._lighthouse_did(effects)
 
 

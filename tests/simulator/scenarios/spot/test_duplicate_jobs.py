@@ -409,7 +409,7 @@ def the_first_node_restarts_beside_a_dead_job(**sabotage):
 def test_a_starting_node_prefers_a_job_that_has_a_leader_and_trains():
     story = the_first_node_restarts_beside_a_dead_job
     assert story()
-    assert not story(cluster_type=sabotaged.StaysWithTheFirstThatItHears)
+    assert not story(cluster_type=sabotaged.StaysWithItsFirstContact)
 
 
 def test_a_starting_node_prefers_a_job_that_trains_to_an_ended_one_that_answers_first():

@@ -131,7 +131,7 @@ class Agents:
         out: list[Effect] = [Log("worker ended", fields)]
         self._note_stranger_gone(report.worker)
         if peer is None:
-            return out + self._unheard_member_ended(report.worker, now)
+            return out + self._on_unconnected_member_exited(report.worker, now)
         if peer.has_said_goodbye:
             # Its end is expected.
             return out
@@ -159,7 +159,7 @@ class Agents:
             if ended_worker in stranger.hello.workers:
                 self._state.holders.note_gone(name)
 
-    def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
+    def _on_unconnected_member_exited(self, worker: str, now: float) -> list[Effect]:
         """Find the ended worker's member by the journal, and suspect that member.
 
         After a restart of the lighthouse, a worker may end before its member has said Hello again.
@@ -243,10 +243,11 @@ class Agents:
 
     def _check_silent_member(self, peer: Peer, now: float) -> list[Effect]:
         """Check the progress of a silent but living member, by extrapolating its last heartbeat."""
-        # This restarts the timeout for silence. `peer.heard_at` stays the time of the last message.
-        self._detector.heard(peer.member, now)
+        # This restarts the timeout for silence. `peer.last_seen_at` stays the time of the last
+        # message.
+        self._detector.record_contact(peer.member, now)
         beat = peer.heartbeat
-        silent_s = now - peer.heard_at
+        silent_s = now - peer.last_seen_at
         if self._is_frozen(peer, silent_s, now):
             why = _FROZEN.format(seconds=silent_s)
             agents = (

@@ -19,6 +19,8 @@ def announce_death(
     is_left_behind: bool = False,
 ) -> list[Effect]:
     peers = (state.roster.of(each) for each in state.quorums.member_ids if each != member)
-    listeners = [peer.member for peer in peers if peer is not None and peer.hello.hears_deaths]
+    listeners = [
+        peer.member for peer in peers if peer is not None and peer.hello.accepts_death_messages
+    ]
     death = Death(member, why[:DETAIL_CHARS_MAX], batch, is_left_behind)
     return [*state.roster.send(death, listeners)]

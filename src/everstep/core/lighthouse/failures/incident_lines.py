@@ -59,7 +59,7 @@ class IncidentLines:
     def add(self, line: Line) -> None:
         self._held.append(line)
 
-    def heard(self, pause: Pause | None, now: float) -> list[Effect]:
+    def record_pause(self, pause: Pause | None, now: float) -> list[Effect]:
         """Note the pause in a heartbeat, and send the lines that are due."""
         granted = self._state.suspicions.granted_round
         if pause is None or not self._measured_round < pause.last_round <= granted:

@@ -103,10 +103,10 @@ class Incidents:
           does not count as dead.
         - As in the second case, but the restart was a failover, whose likeliest cause is a dead
           node. The node counts as dead if one of the workers has had no report from an agent since
-          the failover. successor.py keeps such members in `agent_not_heard_from`.
+          the failover. successor.py keeps such members in `with_silent_agent`.
         """
         has_said_hello = self._roster.of(member) is not None
-        is_silent_since_failover = member in self._registry.agent_not_heard_from
+        is_silent_since_failover = member in self._registry.with_silent_agent
         return has_said_hello or is_silent_since_failover
 
     def _report_node_lost(self, group: str) -> None:
@@ -149,10 +149,10 @@ class Incidents:
         # Groups that only wait to join cannot carry the job on.
         holders = {name for name, peer in self._roster.groups.items() if peer.holds_state}
         is_history_lost = self._state.quorums.current is None and not holders - failed_groups
-        unheard = {
+        not_reconnected = {
             m.replica_id for m in self._state.return_deadlines if self._state.quorums.is_current(m)
         }
-        may_return = {*unheard, *awaited_groups(self._state, now)} - failed_groups
+        may_return = {*not_reconnected, *awaited_groups(self._state, now)} - failed_groups
         for failed in self._pending_failures:
             survived_round = self._aftermaths.pop(failed.group, _Aftermath()).round
             about_others = ""

@@ -6,7 +6,7 @@ holds it back until the lighthouse says that every member has answered:
 
     member -> lighthouse   Heartbeat(is_preempted)
     lighthouse -> all      Preempted
-    each -> lighthouse     Heartbeat(heard_preempted)
+    each -> lighthouse     Heartbeat(acknowledged_preempted)
     lighthouse -> all      Preempted(is_known_to_all)
 
 A group's leader answers for all its ranks. They get the reduction's result with a later View of the
@@ -28,7 +28,7 @@ class Preemption:
         self._preempted: MemberId | None = None
         self._unaware: OrderedSet[MemberId] = OrderedSet()
 
-    def heard(self, member: MemberId, beat: Heartbeat) -> list[Send]:
+    def record_heartbeat(self, member: MemberId, beat: Heartbeat) -> list[Send]:
         """Return the messages that follow from this heartbeat."""
         quorum, roster = self._state.quorums.current, self._state.roster
         if quorum is None:
@@ -39,7 +39,7 @@ class Preemption:
             self._told_in, self._preempted = quorum.id, member
             self._unaware = OrderedSet(quorum.member_ids)
             return roster.send(Preempted(member), quorum.member_ids)
-        preempted = beat.heard_preempted
+        preempted = beat.acknowledged_preempted
         if preempted is None or preempted != self._preempted or member not in self._unaware:
             return []
         self._unaware.discard(member)

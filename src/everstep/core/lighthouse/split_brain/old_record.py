@@ -52,9 +52,11 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
         return False
     # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
     # The name of the history stays empty, since `has_passed` does not need it.
-    heard_of = Branch(lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps)
+    reported_branch = Branch(
+        lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps
+    )
     # `has_passed` says whether the branch includes a quorum id, here that of the current quorum.
-    return heard_of.has_passed(served.newest)
+    return reported_branch.has_passed(served.newest)
 
 
 def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:

@@ -32,26 +32,26 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
             return None, _explain_wait(state, now, reason)
     branch = newest_branches(strangers)[0]
     quorum = quorum_of(state, branch)
-    members_unheard = (
+    members_missing = (
         f"the lighthouse continues from quorum {branch.newest} "
         "once it has heard from all of that quorum's members"
     )
     if quorum is None:
-        return None, _explain_wait(state, now, members_unheard)
+        return None, _explain_wait(state, now, members_missing)
     # Wait for every member of the quorum, and not just for a majority. One absent member may have
     # trained on alone, and hold a newer state.
     absent = _first_absent_group(state, quorum, now)
     if absent is not None:
         # Add the absent group to those that the job waits for because they may hold state.
         state.holders.note_missed(absent, now, branch)
-        return None, _explain_wait(state, now, members_unheard)
-    first_came_at = min(stranger.came_at for stranger in strangers)
+        return None, _explain_wait(state, now, members_missing)
+    earliest_seen_at = min(stranger.first_seen_at for stranger in strangers)
     is_in_record = state.quorums.has_issued(branch.lighthouse, branch.newest)
     # Suppose that other groups trained on without the strangers, saved a checkpoint, and died.
     # Those groups restart, connect as joiners, and report the checkpoint. The job should resume
     # from that checkpoint, so wait a while for a first joiner. The wait is of use only if the
     # strangers' quorum is in the record: strangers.py lets a checkpoint overrule only such a state.
-    if is_in_record and not state.joiners and now < first_came_at + state.config.join_timeout_s:
+    if is_in_record and not state.joiners and now < earliest_seen_at + state.config.join_timeout_s:
         return (
             None,
             "the lighthouse is waiting, because a restarted group may have a newer checkpoint",
@@ -106,8 +106,8 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
     """
     if not state.has_lost_quorums or now >= state.returns_due_at:
         return False
-    heard = {stranger.hello.report.member for stranger in state.holders.strangers.values()}
-    return not heard.issuperset(quorum.member_ids)
+    seen = {stranger.hello.report.member for stranger in state.holders.strangers.values()}
+    return not seen.issuperset(quorum.member_ids)
 
 
 def _are_all_members_overdue(state: JobState, now: float) -> bool:

@@ -17,11 +17,11 @@ class Stranger(msgspec.Struct, frozen=True):
 
     hello: Hello
     branch: Branch
-    heard_at: float  # the time of its most recent Hello
-    came_at: float  # the time of the Hello that made it a stranger
+    last_seen_at: float  # the time of its most recent Hello
+    first_seen_at: float  # the time of the Hello that made it a stranger
 
     def is_here(self, now: float) -> bool:
-        return now < self.heard_at + STRANGER_TIMEOUT_S
+        return now < self.last_seen_at + STRANGER_TIMEOUT_S
 
 
 class Missed(msgspec.Struct, frozen=True):
@@ -80,8 +80,10 @@ class Holders:
         """Remember a stranger, and miss it and its peers. Returns whether `missed` has grown."""
         name = hello.report.member.replica_id
         before = self.strangers.get(name)
-        came_at = before.came_at if before else now
-        self.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
+        first_seen_at = before.first_seen_at if before else now
+        self.strangers[name] = Stranger(
+            hello, branch, last_seen_at=now, first_seen_at=first_seen_at
+        )
         # The stranger names its peers, so the lighthouse now knows which groups may hold state.
         self.are_unknown = False
         # The first Hello of a stranger names only a few members of its quorum, in `hello.peers`.

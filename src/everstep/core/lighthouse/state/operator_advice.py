@@ -39,7 +39,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
             if stranger.is_here(now):
                 missed.pop(name, None)
             else:
-                missed[name] = stranger.heard_at
+                missed[name] = stranger.last_seen_at
         return missed
     # A job with a quorum waits for a group only during a failure round.
     if state.suspicions.round is None:
@@ -71,11 +71,11 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         are_all_answers_in = not state.suspicions.round.unanswered
         if has_never_connected or (is_suspect and are_all_answers_in):
             peer = state.roster.of(member)
-            heard_at = peer.heard_at if peer is not None else state.began_at
+            last_seen_at = peer.last_seen_at if peer is not None else state.began_at
             # The time at which a member went missing is usually the time of its latest message.
             # Exception: a suspect whose training hangs still sends heartbeats. For such a suspect,
             # take the time at which the round opened.
-            missed[member.replica_id] = min(heard_at, state.suspicions.round.opened_at)
+            missed[member.replica_id] = min(last_seen_at, state.suspicions.round.opened_at)
     return missed
 
 

@@ -30,8 +30,8 @@ def of_job(state: JobState) -> tuple[str, ...] | None:
     first one that is found will do.
     """
     members = state.quorums.member_ids
-    heard = (peer for peer in map(state.roster.of, members) if peer is not None)
-    return next((peer.hello.releases for peer in heard), None)
+    seen = (peer for peer in map(state.roster.of, members) if peer is not None)
+    return next((peer.hello.releases for peer in seen), None)
 
 
 def why_kept_out(peer: Peer, job_releases: tuple[str, ...] | None) -> str:

@@ -37,7 +37,7 @@ class Peer(msgspec.Struct):
         default_factory=lambda: BoundedSet(LISTS_KNOWN_MAX)
     )
     heartbeat: Heartbeat = Heartbeat()
-    heard_at: float = 0.0
+    last_seen_at: float = 0.0
     has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False

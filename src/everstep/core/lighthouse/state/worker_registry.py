@@ -33,7 +33,7 @@ class WorkerRegistry:
         # The workers of stuck members, each with the time at which it must be killed.
         self._kill_at: dict[str, float] = BoundedDict(KEPT_MAX)
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
-        self.agent_not_heard_from: set[MemberId] = set()
+        self.with_silent_agent: set[MemberId] = set()
         self.late_restarts = LateRestarts()
         # A step has committed in this run, which lasts as long as any agent is connected.
         self.has_run_trained = False
