@@ -21,7 +21,7 @@ Rule = Callable[[Source], Iterator[str]]
 SRC_RULES: list[Rule] = [
     rules.import_direction,
     rules.subpackages_import_what_the_map_allows,
-    rules.the_members_machine_has_one_door,
+    rules.the_members_machine_has_one_entry_point,
     rules.the_session_stays_in_the_engine,
     rules.the_engine_is_seen_through_one_file,
     rules.only_the_loops_machine_changes_its_state,
@@ -119,8 +119,8 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "machine.position.call = 1"),
     (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.catch_up_hooks.mode = mode"),
-    (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
-    (rules.the_members_machine_has_one_door, "train/a.py", "with runtime.changed: pass"),
+    (rules.the_members_machine_has_one_entry_point, "engine/step/voter.py", "runtime.replica.step"),
+    (rules.the_members_machine_has_one_entry_point, "train/a.py", "with runtime.changed: pass"),
     (
         rules.subpackages_import_what_the_map_allows,
         "engine/member/a.py",
@@ -234,8 +234,12 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.declare(trait)"),
     (rules.the_engine_is_seen_through_one_file, "train/a.py", "self._engine.counts"),
     (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "self._machine = machine"),
-    (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
-    (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),
+    (
+        rules.the_members_machine_has_one_entry_point,
+        "engine/step/stepper.py",
+        "runtime.replica.step",
+    ),
+    (rules.the_members_machine_has_one_entry_point, "engine/step/voter.py", "runtime.view().step"),
     (
         rules.subpackages_import_what_the_map_allows,
         "engine/step/a.py",

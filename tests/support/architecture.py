@@ -369,7 +369,7 @@ def subpackages_import_what_the_map_allows(source: Source) -> Iterator[str]:
                 )
 
 
-def the_members_machine_has_one_door(source: Source) -> Iterator[str]:
+def the_members_machine_has_one_entry_point(source: Source) -> Iterator[str]:
     if source.unit not in ABOVE_THE_MACHINE or source.path.startswith(AT_THE_MACHINE):
         return
     for node in source.nodes:

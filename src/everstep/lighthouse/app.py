@@ -160,7 +160,8 @@ class Lighthouse:
         This yields a factory of asyncio protocols. The proxy calls it for each connection that it
         hands to this lighthouse.
 
-        `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
+        `doors` returns the HOST:PORT of each agent's proxy, beginning with the agent that runs this
+        lighthouse.
         """
         self.address = doors()[0]
         # Under failover, each job's state machine is a Successor. That class stops waiting for

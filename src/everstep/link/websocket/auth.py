@@ -67,7 +67,7 @@ class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
     mac: str = ""
     # Under failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the
     # agent in which the lighthouse runs. Without failover this is empty.
-    doors: tuple[str, ...] = ()
+    proxies: tuple[str, ...] = msgspec.field(default=(), name="doors")
     # The lighthouse knows the message ClaimNumber, which release 0.3 lacks.
     numbers_groups: bool = False
 

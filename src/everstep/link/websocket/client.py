@@ -285,7 +285,7 @@ class LinkClient(Generic[MessageT]):
         return with_proxies(self._target, self._proxies)
 
     def _note_accepted(self, accepted: auth.Accepted) -> None:
-        self._proxies = accepted.doors
+        self._proxies = accepted.proxies
         self.numbers_groups = accepted.numbers_groups
 
     async def _connect_once(

@@ -123,9 +123,9 @@ async def dial(
         connected = [task for task in url_of_task if task.done() and task.exception() is None]
         websockets, answers = zip(*(task.result() for task in connected), strict=True)
         # Several answers are fine if they come from one lighthouse, through different proxies.
-        # `doors[0]` is the proxy of the agent that runs the lighthouse, and so identifies it.
+        # `proxies[0]` is the proxy of the agent that runs the lighthouse, and so identifies it.
         is_one_lighthouse = len(connected) == 1 or all(
-            answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
+            answer.proxies and answer.proxies[0] == answers[0].proxies[0] for answer in answers
         )
         # Keep the first connection if all have reached the same lighthouse, and otherwise none.
         unwanted = websockets[1:] if is_one_lighthouse else websockets
