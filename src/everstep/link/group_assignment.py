@@ -46,7 +46,7 @@ class AssignmentClient(NodeClient):
     def assignment(self) -> Seat | None:
         """The assignment that this node was given last, or None if it has not been given one."""
         wish = self._machine.wish
-        return None if wish is None else wish.seat
+        return None if wish is None else wish.assignment
 
     def wait_for_assignment(self) -> Seat:
         """Block until this node has a group assignment. Raises as `next_round` does."""

@@ -57,15 +57,15 @@ class GroupAssignments:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
         if node_id in self._group_of:
             return [self._assign_group(node_id, self._group_of[node_id])]
-        # `wish.seat` is the assignment that the node believes it holds. It also tells a restarted
+        # `wish.assignment` is the one that the node believes it holds. It also tells a restarted
         # lighthouse that the job has begun, and with how many groups.
-        if wish.seat is not None:
-            self._initial_groups = self._initial_groups or wish.seat.groups
-            if self._is_free(wish.seat.number, spec):
+        if wish.assignment is not None:
+            self._initial_groups = self._initial_groups or wish.assignment.groups
+            if self._is_free(wish.assignment.number, spec):
                 self._barrier.remove(node_id)
-                return [self._assign_group(node_id, wish.seat.number)]
+                return [self._assign_group(node_id, wish.assignment.number)]
         self._barrier.arrive(node_id)
-        if wish.seat is None:
+        if wish.assignment is None:
             return []
         # The node's old group is not free. Tell the node, so that it forgets that group. Otherwise
         # it would claim the group again after a restart of the lighthouse.

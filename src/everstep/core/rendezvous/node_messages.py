@@ -168,7 +168,7 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
 class Seat(msgspec.Struct, frozen=True, array_like=True):
     """A group assignment: the number of a node's group, and how many groups the job began with.
 
-    The messages call it a seat, because their names are those of earlier releases.
+    Seat, SeatWish and Seated keep the names that they have in the released protocol.
     """
 
     number: int
@@ -181,7 +181,7 @@ class SeatWish(msgspec.Struct, frozen=True, array_like=True):
     # The node gets this number, such as its --node-rank, unless another node has it.
     preferred: int | None = None
     # The node holds this assignment, as far as it knows.
-    seat: Seat | None = None
+    assignment: Seat | None = msgspec.field(default=None, name="seat")
 
 
 # ---- node to lighthouse
@@ -595,7 +595,7 @@ class Seated(msgspec.Struct, frozen=True, tag="seated"):
     """
 
     # This is None if the group in the wish is taken. The node then waits for a free group.
-    seat: Seat | None
+    assignment: Seat | None = msgspec.field(name="seat")
 
 
 class NodeRefused(msgspec.Struct, frozen=True, tag="node_refused"):

@@ -377,9 +377,9 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # Only a node that wants an assignment sends a `wish`. `wish.seat` is the assignment that it
+        # Only a node that wants an assignment sends a `wish`. `wish.assignment` is the one that it
         # holds already, if any.
-        wants_new_assignment = hello.wish is not None and hello.wish.seat is None
+        wants_new_assignment = hello.wish is not None and hello.wish.assignment is None
         out = self._group_exclusions.on_hello(
             hello, now, is_from_before_restart=self._is_from_before_restart(hello)
         )
@@ -435,7 +435,7 @@ class RendezvousMachine:
         if self._is_from_before_restart(hello):
             self._return_window.note_restart(now)
             # A spare may be needed at once, so that this lighthouse never sees one node too many.
-            has_assignment = hello.wish is not None and hello.wish.seat is not None
+            has_assignment = hello.wish is not None and hello.wish.assignment is not None
             self._has_had_spares |= hello.last is None and not has_assignment
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)

@@ -39,7 +39,7 @@ class Node:
 
     @property
     def assignment(self):
-        return self.machine.wish.seat if self.machine.wish else None
+        return self.machine.wish.assignment if self.machine.wish else None
 
 
 class World:
