@@ -243,8 +243,8 @@ def count_return(setup: Setup, net: nn.Module, adamw: Any) -> dict[str, Any]:
 
 def measure_rank(setup: Setup, number: int) -> dict[str, Any]:
     torch.set_num_threads(1)
-    meeting = f"file://{setup.folder}/meeting"
-    dist.init_process_group("gloo", meeting, rank=number, world_size=GROUPS * setup.ranks)
+    rendezvous = f"file://{setup.folder}/rendezvous"
+    dist.init_process_group("gloo", rendezvous, rank=number, world_size=GROUPS * setup.ranks)
     # What torch allocates once for its kernels does not count.
     Layer(setup)(torch.ones(2, WIDTH)).sum().backward()
     # Counting the memory slows allocations down.

@@ -150,8 +150,8 @@ def restart(command: list[str], example: str | None) -> tuple[float, float]:
 
 def restart_on_spare(command: list[str]) -> tuple[float, float]:
     """Milliseconds from the kill of a node to the restarted script's first line, and to its step."""
-    meeting = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}"]
-    command = [*command[: command.index("--standalone")], "--nnodes", "2", *meeting]
+    rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}"]
+    command = [*command[: command.index("--standalone")], "--nnodes", "2", *rendezvous]
     command += ["--max-restarts", "3", "--local-addr", "127.0.0.1"]
     variables = {"EXAMPLE": str(Path(__file__).resolve().parents[1] / "examples/restart/fsdp.py")}
     if "everstep.cli" not in command:

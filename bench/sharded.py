@@ -82,14 +82,14 @@ def join(lighthouse: str, group: int, rank: int) -> Any:
     return es.Manager(lighthouse=lighthouse, join="run_along", **place)
 
 
-def compare(place: int, meeting: str, lighthouse: str, options: argparse.Namespace) -> None:
+def compare(place: int, rendezvous: str, lighthouse: str, options: argparse.Namespace) -> None:
     """One of the four ranks: blocks of steps in turn."""
     import torch
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
 
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", f"file://{meeting}", rank=place, world_size=GROUPS * RANKS)
+    dist.init_process_group("gloo", f"file://{rendezvous}", rank=place, world_size=GROUPS * RANKS)
     mesh = init_device_mesh("cpu", (GROUPS, RANKS), mesh_dim_names=("groups", "ranks"))
     with join(lighthouse, *divmod(place, RANKS)) as manager:
         net = make_model(mesh)
@@ -108,14 +108,14 @@ def compare(place: int, meeting: str, lighthouse: str, options: argparse.Namespa
     dist.destroy_process_group()
 
 
-def train(group: int, rank: int, meeting: str, lighthouse: str) -> None:
+def train(group: int, rank: int, rendezvous: str, lighthouse: str) -> None:
     """A rank of a group that trains until it is killed; its leader tells when each step ended, and with how many."""
     import torch
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
 
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", f"file://{meeting}", rank=rank, world_size=RANKS)
+    dist.init_process_group("gloo", f"file://{rendezvous}", rank=rank, world_size=RANKS)
     with join(lighthouse, group, rank) as manager:
         step = everstep_loop(manager, init_device_mesh("cpu", (RANKS,)))
         while True:
@@ -124,9 +124,9 @@ def train(group: int, rank: int, meeting: str, lighthouse: str) -> None:
                 report("step", groups=manager.num_participants())
 
 
-def start_group(job: Job, group: int, meeting: Path, lighthouse: str) -> list[Process]:
+def start_group(job: Job, group: int, rendezvous: Path, lighthouse: str) -> list[Process]:
     return [
-        job.call(f"rank {rank} of group {group}", train, group, rank, str(meeting), lighthouse)
+        job.call(f"rank {rank} of group {group}", train, group, rank, str(rendezvous), lighthouse)
         for rank in range(RANKS)
     ]
 

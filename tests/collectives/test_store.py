@@ -214,7 +214,7 @@ def test_a_rank_or_size_that_does_not_fit_is_dropped(
     bad.close()
 
 
-def test_what_is_remembered_of_broken_meetings_is_bounded(hosted: HostedStore) -> None:
+def test_what_is_remembered_of_broken_gatherings_is_bounded(hosted: HostedStore) -> None:
     for n in range(FAILED_GATHERINGS_KEPT + 50):
         client = client_of(hosted)
         with pytest.raises(PeerLost):

@@ -27,8 +27,8 @@ class Agents:
         self.running = {}
 
     def settings(self, options="--replica-groups auto", environ=TOKEN):
-        meeting = f"--rdzv-backend c10d --rdzv-endpoint {self.endpoint} --rdzv-id job"
-        return settings(f"--nnodes 3 {options} {meeting} x.py", environ)
+        rendezvous = f"--rdzv-backend c10d --rdzv-endpoint {self.endpoint} --rdzv-id job"
+        return settings(f"--nnodes 3 {options} {rendezvous} x.py", environ)
 
     def start(self, *arguments):
         stack = contextlib.ExitStack()

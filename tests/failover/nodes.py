@@ -30,7 +30,7 @@ DEADLINE_S = 400.0
 LOOK_S = 0.1
 TOKEN = "the token of this test"
 EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
-MEETING = "--rdzv-backend c10d --rdzv-endpoint node0:29400"
+RENDEZVOUS = "--rdzv-backend c10d --rdzv-endpoint node0:29400"
 
 
 class Commit(NamedTuple):
@@ -53,7 +53,7 @@ class Nodes:
         self._spawn = spawn
         self._folder = folder
         self._environment = environment
-        self.options = options or f"--nnodes {count} --replica-groups auto {MEETING}"
+        self.options = options or f"--nnodes {count} --replica-groups auto {RENDEZVOUS}"
         self.names = [f"node{number}" for number in range(count)]
         self._machines = [f"node{number}" for number in range(count + spare)]
         self.hosts = Hosts(self._machines)

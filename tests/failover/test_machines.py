@@ -13,7 +13,7 @@ import pytest
 
 from everstep.exit_codes import ExitCode
 from tests.failover.moments import MOMENTS, bring_back, lose, others
-from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.failover.nodes import DEADLINE_S, RENDEZVOUS, Nodes
 from tests.support.namespaces import why_not
 from tests.support.waiting import wait_until
 
@@ -39,7 +39,7 @@ def test_each_node_in_turn_loses_power_and_the_others_continue(spawn, tmp_path, 
 
 
 def test_the_limits_of_run_hold_after_a_failover(spawn, tmp_path):
-    options = f"--nnodes 3 --replica-groups auto --stuck-timeout 3 {MEETING}"
+    options = f"--nnodes 3 --replica-groups auto --stuck-timeout 3 {RENDEZVOUS}"
     with Nodes(spawn, tmp_path, 3, options) as nodes:
         nodes.start_all()
         nodes.until_any_may_fail()
@@ -65,7 +65,7 @@ def test_five_nodes_lose_their_leader_for_good_until_two_are_left(spawn, tmp_pat
 
 @pytest.mark.parametrize("groups", ["--replica-groups auto", ""])
 def test_a_first_day_with_torchruns_command(spawn, tmp_path, groups):
-    options = f"--nnodes 3 --nproc-per-node 2 {groups} {MEETING}"
+    options = f"--nnodes 3 --nproc-per-node 2 {groups} {RENDEZVOUS}"
     with Nodes(spawn, tmp_path, 3, options) as nodes:
         nodes.start_all()
         nodes.until_logged("node1", "any node of this job may fail")
@@ -146,7 +146,7 @@ def test_nodes_with_a_notice_release_their_votes_while_their_workers_still_run(s
 def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
     told = tmp_path / "told"
     told.touch()
-    options = f"--nnodes 1:3 --replica-groups auto {MEETING} --rdzv-conf last_call_timeout=1"
+    options = f"--nnodes 1:3 --replica-groups auto {RENDEZVOUS} --rdzv-conf last_call_timeout=1"
     options += f" --notify 'cat >> {told}'"
     with Nodes(spawn, tmp_path, 2, options, CHECKPOINTS="1") as nodes:
         nodes.start_all()
@@ -282,7 +282,7 @@ def test_the_leaders_node_is_drained_and_hands_the_lighthouse_over(spawn, tmp_pa
 def test_without_failover_the_first_node_continues_alone_and_a_line_says_that_it_is_needed(
     spawn, tmp_path
 ):
-    options = f"--replica-groups 1 --num-replica-groups 3 {MEETING}"
+    options = f"--replica-groups 1 --num-replica-groups 3 {RENDEZVOUS}"
     with Nodes(spawn, tmp_path, 3, options) as nodes:
         for rank, name in enumerate(nodes.names):
             nodes.start(name, f"--node-rank {rank}")
@@ -315,12 +315,12 @@ def test_a_night_in_which_the_first_node_dies_and_comes_back(spawn, tmp_path):
     "added",
     [
         "--lighthouse node0:29400,node1:29400 --rdzv-id default --replica-group-id 3",
-        f"--failover {MEETING} --rdzv-id default --replica-group-id 3",
+        f"--failover {RENDEZVOUS} --rdzv-id default --replica-group-id 3",
     ],
     ids=["without a vote", "with failover"],
 )
 def test_a_group_that_is_added_trains_on_when_the_first_node_dies(spawn, tmp_path, added):
-    options = f"--failover --replica-groups 1 --num-replica-groups 3 {MEETING}"
+    options = f"--failover --replica-groups 1 --num-replica-groups 3 {RENDEZVOUS}"
     with Nodes(spawn, tmp_path, 3, options, spare=1) as nodes:
         for rank, name in enumerate(nodes.names):
             nodes.start(name, f"--node-rank {rank}")

@@ -15,8 +15,10 @@ pytestmark = pytest.mark.soak
 def test_the_node_that_came_last_tells_when_all_others_have_died(spawn, tmp_path, nodes):
     path = script(tmp_path, "import signal; print('up'); signal.pause()")
     with reserved_port() as port, webhook() as hook:
-        meeting = f"--failover --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port}"
-        options = f"--nnodes {nodes} {meeting} --no-standby --notify {hook.url} --log-level debug"
+        rendezvous = f"--failover --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port}"
+        options = (
+            f"--nnodes {nodes} {rendezvous} --no-standby --notify {hook.url} --log-level debug"
+        )
         agents = []
         for _ in range(nodes):
             agents.append(start_agent(spawn, tmp_path, *options.split(), path, as_typed=True))

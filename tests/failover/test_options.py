@@ -14,8 +14,8 @@ from everstep.launcher.hosting.cluster_watch import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
 from tests.launcher.config.typed import TOKEN, settings
 
-MEETING = "--rdzv-backend c10d --rdzv-endpoint first:29400"
-AUTO = f"--replica-groups auto {MEETING}"
+RENDEZVOUS = "--rdzv-backend c10d --rdzv-endpoint first:29400"
+AUTO = f"--replica-groups auto {RENDEZVOUS}"
 
 
 @pytest.mark.parametrize(
@@ -30,14 +30,14 @@ AUTO = f"--replica-groups auto {MEETING}"
         (f"--nnodes 3 {AUTO}", "0", Failover.OFF),
         (f"--nnodes 3 {AUTO} --failover", "0", Failover.ON),
         (f"--nnodes 3 {AUTO} --lighthouse other:1", "1", Failover.OFF),
-        (f"--nnodes 3 {MEETING}", "", Failover.WITH_GROUPS),
-        (f"--replica-groups 1 --num-replica-groups 3 {MEETING}", "", Failover.OFF),
-        (f"--replica-groups 1 --nnodes 4 {MEETING} --replica-group-id a", "", Failover.OFF),
-        (f"--replica-groups 1 --num-replica-groups 3 {MEETING}", "1", Failover.ON),
+        (f"--nnodes 3 {RENDEZVOUS}", "", Failover.WITH_GROUPS),
+        (f"--replica-groups 1 --num-replica-groups 3 {RENDEZVOUS}", "", Failover.OFF),
+        (f"--replica-groups 1 --nnodes 4 {RENDEZVOUS} --replica-group-id a", "", Failover.OFF),
+        (f"--replica-groups 1 --num-replica-groups 3 {RENDEZVOUS}", "1", Failover.ON),
         ("--replica-groups auto --nproc-per-node 4", "1", Failover.OFF),
         (f"--nnodes 2 {AUTO} --discovery-dir /shared", "", Failover.ON),
-        (f"--replica-groups 1 {MEETING} --discovery-dir s3://bucket", "", Failover.ON),
-        (f"--nnodes 3 {MEETING} --discovery-dir /shared", "", Failover.WITH_GROUPS),
+        (f"--replica-groups 1 {RENDEZVOUS} --discovery-dir s3://bucket", "", Failover.ON),
+        (f"--nnodes 3 {RENDEZVOUS} --discovery-dir /shared", "", Failover.WITH_GROUPS),
     ],
 )
 def test_failover_is_the_default_only_for_three_automatic_groups(line, variable, failover):
@@ -107,7 +107,7 @@ def test_without_a_token_no_node_listens_beyond_loopback():
     [
         (f"--nnodes 2 {AUTO}", "needs the node first: if it fails"),
         (f"--nnodes 2 {AUTO}", "use three or more nodes"),
-        (f"--replica-groups 1 {MEETING}", "pass --failover on three or more nodes"),
+        (f"--replica-groups 1 {RENDEZVOUS}", "pass --failover on three or more nodes"),
         ("--replica-groups 1 --lighthouse other:1 --failover", "failover is off"),
     ],
 )

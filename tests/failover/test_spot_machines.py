@@ -11,7 +11,7 @@ import time
 import pytest
 
 from tests.failover.moments import bring_back, lose, others
-from tests.failover.nodes import DEADLINE_S, LOOK_S, MEETING, Nodes
+from tests.failover.nodes import DEADLINE_S, LOOK_S, RENDEZVOUS, Nodes
 from tests.support.namespaces import why_not
 from tests.support.waiting import wait_until
 
@@ -114,7 +114,7 @@ def lose_the_majority_and_force_the_lead(cloud):
 
 
 def test_every_node_is_replaced_three_times_over_and_no_step_is_lost(spawn, tmp_path):
-    options = f"--nnodes 5 --replica-groups auto {MEETING} --discovery-dir {tmp_path}/shared"
+    options = f"--nnodes 5 --replica-groups auto {RENDEZVOUS} --discovery-dir {tmp_path}/shared"
     script = {"STEP_S": "0.5", "BALLAST_MB": str(BALLAST_MB)}
     with Nodes(spawn, tmp_path, 5, options, spare=20, **script) as nodes:
         cloud = Cloud(nodes)

@@ -64,7 +64,7 @@ def test_whatever_a_member_says_to_the_store_the_others_meet(
     valid = packed(brings | st.from_type(Request)).map(
         lambda payload: LENGTH.pack(len(payload)) + payload
     )  # type: ignore[arg-type]
-    meetings = iter(range(1 << 62))
+    numbers = iter(range(1 << 62))
 
     @given(st.lists(spoiled(valid, SEEDS), min_size=1, max_size=3), st.booleans())
     def holds(frames: list[bytes], is_framed: bool) -> None:
@@ -79,7 +79,7 @@ def test_whatever_a_member_says_to_the_store_the_others_meet(
             # One that meets itself: the store answers at once, or not at all.
             client = client_of(hosted)
             try:
-                assert client.gather(f"healthy {next(meetings)}", 0, 1, b"here", DEADLINE_S) == [
+                assert client.gather(f"healthy {next(numbers)}", 0, 1, b"here", DEADLINE_S) == [
                     b"here"
                 ]
             finally:

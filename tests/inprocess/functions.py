@@ -258,11 +258,11 @@ def never_end(say: Say) -> str:
         if attempt.rank == 0:
             raise ValueError("bad record")
         # not before it catches all: rank 0 raises as soon as they have met
-        meetings = [_sum_of_ranks]
+        collectives = [_sum_of_ranks]
         while True:
             with contextlib.suppress(BaseException):
-                if meetings:
-                    meetings.pop()()
+                if collectives:
+                    collectives.pop()()
                 _sleep(LONG_S)
 
     return train()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.failover.nodes import MEETING, Nodes
+from tests.failover.nodes import RENDEZVOUS, Nodes
 from tests.kit.agents import stderr_of
 from tests.memory import jobs
 from tests.memory.jobs import DEADLINE_S, STEPS, spans, steps_run
@@ -20,7 +20,7 @@ class Job(Nodes):
     def __init__(self, spawn, folder, machines, options, *arguments):
         super().__init__(spawn, folder, machines, GLOO_SOCKET_IFNAME="eth0")
         script = shlex.join([jobs.SCRIPT, str(folder), *arguments])
-        self._words = f"run --no-standby {MEETING} {options} {script}"
+        self._words = f"run --no-standby {RENDEZVOUS} {options} {script}"
 
     def add(self, *names):
         for name in names:

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.failover.nodes import DEADLINE_S, RENDEZVOUS, Nodes
 from tests.kit.agents import ROOT
 from tests.support.namespaces import why_not
 
@@ -20,7 +20,7 @@ NO_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 @pytest.mark.parametrize("count", [2, pytest.param(3, marks=pytest.mark.soak)])
 def test_commands_find_the_job_on_each_node_and_show_how_long_it_waits(spawn, tmp_path, count):
     (tmp_path / "waits.py").write_text(WAITS)
-    words = f"run --nnodes {count} {MEETING} --rdzv-id night {tmp_path}/waits.py"
+    words = f"run --nnodes {count} {RENDEZVOUS} --rdzv-id night {tmp_path}/waits.py"
     with Nodes(spawn, tmp_path, count, **NO_STORE) as nodes:
         nodes.agents = {name: nodes.everstep(name, words) for name in nodes.names}
         nodes.until_logged("node1", "running")
@@ -55,7 +55,7 @@ def test_replicas_take_the_network_of_the_collectives(spawn, tmp_path):
         subprocess.run(command, check=True)
 
     (tmp_path / "saves.py").write_text(SAVES)
-    words = f"run --no-standby --nnodes 2 --max-restarts 1 {MEETING} {tmp_path}/saves.py"
+    words = f"run --no-standby --nnodes 2 --max-restarts 1 {RENDEZVOUS} {tmp_path}/saves.py"
     with Nodes(spawn, tmp_path, 2, GLOO_SOCKET_IFNAME="ib0") as nodes:
         ip("node0", f"link add ib0 type veth peer name ib0 netns {nodes.hosts.file('node1')}")
         for number, name in enumerate(nodes.names, start=1):
@@ -88,7 +88,7 @@ def test_a_spare_has_imported_what_the_other_nodes_workers_have(spawn, tmp_path)
     (packages / "torch/_dynamo.py").touch()
     (packages / "timm/__init__.py").touch()
     (tmp_path / "imports.py").write_text(IMPORTS)
-    words = f"run --log-level debug --nnodes 2 {MEETING} {tmp_path}/imports.py"
+    words = f"run --log-level debug --nnodes 2 {RENDEZVOUS} {tmp_path}/imports.py"
     with Nodes(spawn, tmp_path, 3, PYTHONPATH=f"{packages}:{ROOT}/src", **NO_STORE) as nodes:
         nodes.agents = {name: nodes.everstep(name, words) for name in ("node0", "node1")}
         nodes.until_logged("node1", "running False large")

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.failover.nodes import DEADLINE_S, RENDEZVOUS, Nodes
 from tests.kit.agents import QUIET, ROOT
 from tests.support.namespaces import why_not
 
 pytestmark = [pytest.mark.extra, pytest.mark.skipif(bool(why_not()), reason=why_not())]
 
-OPTIONS = f"--nnodes 2 --max-restarts 10 --restart-on-hang --failover {MEETING}"
+OPTIONS = f"--nnodes 2 --max-restarts 10 --restart-on-hang --failover {RENDEZVOUS}"
 STEPS = 100
 # Gloo listens at the address of the host's name, which on these nodes is loopback, as on Debian.
 ON_CPUS = {"DS_ACCELERATOR": "cpu"}

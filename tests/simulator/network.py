@@ -17,7 +17,7 @@ from everstep.core.types import MemberId, QuorumId
 
 # Where the members of a quorum meet: its id and its store. Lighthouses that know nothing of each
 # other may issue the same id.
-Meeting = tuple[QuorumId, str]
+QuorumKey = tuple[QuorumId, str]
 
 
 class Clock:
@@ -111,7 +111,7 @@ RUBBISH = ("rubbish", 0)
 class Operation:
     """The n-th collective of a quorum: who put what in, and whom to tell."""
 
-    meeting: Meeting
+    quorum_key: QuorumKey
     position: int
     kind: str
     values: dict[MemberId, object]
@@ -132,9 +132,9 @@ class Collectives:
         self._clock = clock
         self._rng = rng
         self._delays = delays
-        self._operations: dict[Meeting, dict[int, Operation]] = {}
-        self._position: dict[tuple[Meeting, MemberId], int] = {}
-        self._gone: dict[Meeting, dict[MemberId, None]] = {}
+        self._operations: dict[QuorumKey, dict[int, Operation]] = {}
+        self._position: dict[tuple[QuorumKey, MemberId], int] = {}
+        self._gone: dict[QuorumKey, dict[MemberId, None]] = {}
         self.mixed: str | None = None
         # pairs of groups without a path, and until when
         self._broken: dict[tuple[str, str], float] = {}
@@ -152,7 +152,7 @@ class Collectives:
 
     def issue(
         self,
-        quorum: tuple[Meeting, tuple[MemberId, ...]],
+        quorum: tuple[QuorumKey, tuple[MemberId, ...]],
         member: MemberId,
         kind: str,
         value: object,
@@ -161,26 +161,26 @@ class Collectives:
         is_kernel: bool = False,
     ) -> int:
         """Return the operation's position among those of its quorum."""
-        meeting, _ = quorum
-        position = self._position.get((meeting, member), 0) + 1
-        self._position[meeting, member] = position
-        operation = Operation(meeting, position, kind, {}, {}, is_kernel)
+        quorum_key, _ = quorum
+        position = self._position.get((quorum_key, member), 0) + 1
+        self._position[quorum_key, member] = position
+        operation = Operation(quorum_key, position, kind, {}, {}, is_kernel)
         self._take_part(operation, quorum[1], member, value, done)
         return position
 
     def confirm(
         self,
-        quorum: tuple[Meeting, tuple[MemberId, ...]],
+        quorum: tuple[QuorumKey, tuple[MemberId, ...]],
         member: MemberId,
         position: int,
         done: Callable[[Outcome], None],
     ) -> None:
         """Say that a kernel has ended here. This has its own connections, and so no order with the operations."""
-        meeting, members = quorum
-        if member in self._gone.get(meeting, {}):
+        quorum_key, members = quorum
+        if member in self._gone.get(quorum_key, {}):
             done(None)
         else:
-            operation = Operation(meeting, -position, "confirmation", {}, {})
+            operation = Operation(quorum_key, -position, "confirmation", {}, {})
             self._take_part(operation, members, member, None, done)
 
     def _take_part(
@@ -191,16 +191,16 @@ class Collectives:
         value: object,
         done: Callable[[Outcome], None],
     ) -> None:
-        meeting, position, kind = own.meeting, own.position, own.kind
-        operation = self._operations.setdefault(meeting, {}).setdefault(position, own)
+        quorum_key, position, kind = own.quorum_key, own.position, own.kind
+        operation = self._operations.setdefault(quorum_key, {}).setdefault(position, own)
         if operation.kind != kind:
             self.mixed = (
-                f"{member} issues {kind} as operation {position} of {meeting}, "
+                f"{member} issues {kind} as operation {position} of {quorum_key}, "
                 f"others {operation.kind}"
             )
         operation.values[member] = value
         operation.waiting[member] = done
-        gone = self._gone.get(meeting, {})
+        gone = self._gone.get(quorum_key, {})
         if len(operation.values) == len(members):
             if not self._is_cut(operation, members):
                 self._complete(operation, members)
@@ -237,7 +237,7 @@ class Collectives:
         if member not in operation.lost and operation.waiting.pop(member, None) is not None:
             operation.told.pop(member, None)  # the error comes too late
             if not operation.waiting:
-                self._operations.get(operation.meeting, {}).pop(operation.position, None)
+                self._operations.get(operation.quorum_key, {}).pop(operation.position, None)
             done(operation.result)
 
     def _fail(self, operation: Operation, members: Sequence[MemberId]) -> None:
@@ -258,7 +258,7 @@ class Collectives:
 
         As that one leaves, perhaps before it has said a word, the next one is its neighbour.
         """
-        gone = self._gone.get(operation.meeting, {})
+        gone = self._gone.get(operation.quorum_key, {})
         if any(m not in gone for m in operation.told):
             return
         hanging = operation.waiting if operation.result is None else operation.lost
@@ -280,10 +280,10 @@ class Collectives:
                 self._rng.uniform(*self._delays.collective), lambda d=done: d((RUBBISH,))
             )
 
-    def leave(self, meeting: Meeting, member: MemberId) -> None:
+    def leave(self, quorum_key: QuorumKey, member: MemberId) -> None:
         """`member` died, or aborted this quorum: what it has not completed ends; the others may or may not notice."""
-        self._gone.setdefault(meeting, {})[member] = None
-        for operation in list(self._operations.get(meeting, {}).values()):
+        self._gone.setdefault(quorum_key, {})[member] = None
+        for operation in list(self._operations.get(quorum_key, {}).values()):
             # A result that is there already may still reach the thread that waits for it, after the freeze (L7).
             if operation.result is None or self._rng.random() < 0.5:
                 was_under_way = operation.waiting.pop(member, None) is not None

@@ -256,11 +256,11 @@ OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     ),
     "a donor leaves": (3, (_G0_RETURNS, at("Served", "leave", by="g1"))),
     "the joiner is asked to leave": (3, (_G0_RETURNS, _in_the_middle("drain"))),
-    "the meeting fails for a donor": (
+    "the barrier fails for a donor": (
         3,
         (_G0_RETURNS, at("Served", "error", by="g1", after_s=0.1)),
     ),
-    "the meeting fails for the joiner": (3, (_G0_RETURNS, at("Fetched", "error", by="g0"))),
+    "the barrier fails for the joiner": (3, (_G0_RETURNS, at("Fetched", "error", by="g0"))),
     "another one joins": (3, (_G0_RETURNS, _in_the_middle("join"))),
     "two join, and one dies": (
         3,

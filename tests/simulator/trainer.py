@@ -155,7 +155,7 @@ class Trainer(Party):
                 done(None)
 
         if self._world.climate.has_default_limits:
-            # The meeting after a transfer has no timeout.
+            # The barrier after a transfer has no timeout.
             if kind != "meet" or not self.replica.config.proactive_recovery:
                 transfer_s = 2 * self._world.delays.transfer[1] if kind == "meet" else 0.0
                 self._world.after(self.replica.config.collective_timeout_s + transfer_s, time_out)
@@ -201,7 +201,8 @@ class Trainer(Party):
     def _is_let_go(self) -> bool:
         """The others continue without it. They close what it waits in, unless they cannot reach it.
 
-        Most collectives have a deadline of their own for that. A transfer, and the meeting after it, have none.
+        Most collectives have a deadline of their own for that. A transfer, and the barrier after
+        it, have none.
         """
         assert self._busy is not None
         return self.replica.departure.has_left and self._busy[0] not in ("meet", "transfer")
@@ -456,7 +457,7 @@ class Trainer(Party):
         newest = self._fetch = object()
 
         def met() -> None:
-            # Where the end of the meeting raced with a freeze, its thread may be elsewhere by now.
+            # Where the end of the barrier raced with a freeze, its thread may be elsewhere by now.
             if self._busy is None and self._fetch is newest and self.replica.lineage is None:
                 self._take(move.lineage, fetched)
                 self._report(StateRecovered(move.quorum.id))

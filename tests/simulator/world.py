@@ -20,7 +20,7 @@ from tests.simulator.checkers import Checkers, Violation, Weights
 from tests.simulator.faults import Injector
 from tests.simulator.group_ends import FollowerParty, LeaderParty
 from tests.simulator.lighthouse_node import LighthouseNode
-from tests.simulator.network import Channel, Clock, Collectives, Delays, Meeting
+from tests.simulator.network import Channel, Clock, Collectives, Delays, QuorumKey
 from tests.simulator.offers import Transfer
 from tests.simulator.operator import Operator
 from tests.simulator.party import Party
@@ -153,7 +153,7 @@ class World:
         self.trace: Callable[[str], None] | None = None
         self._links = 0
         self._starts = 0
-        self._quorums: dict[str, dict[Meeting, MemberId]] = {}
+        self._quorums: dict[str, dict[QuorumKey, MemberId]] = {}
         self._by_member: dict[tuple[MemberId, int], Trainer] = {}
         self._goal: int | None = None  # to be reached by all, once no fault comes any more
 
@@ -243,8 +243,8 @@ class World:
     def leave_quorums(self, party: Party, up_to: QuorumId | None) -> None:
         """The process aborts its collectives of every quorum up to this one, or died (None)."""
         joined = self._quorums.get(party.name, {})
-        for meeting in [m for m in joined if up_to is None or m[0] <= up_to]:
-            self._collectives[party.rank].leave(meeting, joined.pop(meeting))
+        for quorum_key in [m for m in joined if up_to is None or m[0] <= up_to]:
+            self._collectives[party.rank].leave(quorum_key, joined.pop(quorum_key))
 
     def process_of(self, member: MemberId, rank: int) -> Trainer | None:
         return self._by_member.get((member, rank))

@@ -14,7 +14,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 
 from everstep.core.types import Address
 from everstep.inprocess.connections import STORE_CONNECT_TIMEOUT_S
-from everstep.inprocess.meeting import listen
+from everstep.inprocess.restart_server import listen
 
 
 class CallStore:

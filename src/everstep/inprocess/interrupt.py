@@ -152,9 +152,9 @@ class Interrupter:
     def clear_end_reason(self) -> None:
         """Forget why the last call ended, so that the reason does not end the next one.
 
-        A server tells all ranks when to begin a call and when to end it (meeting.py). Call this
-        when it says to begin, on the thread that receives its messages. An order to end may follow
-        at once, and if the main thread did the clearing, it could erase that new reason.
+        A server tells all ranks when to begin a call and when to end it (restart_server.py). Call
+        this when it says to begin, on the thread that receives its messages. An order to end may
+        follow at once, and if the main thread did the clearing, it could erase that new reason.
         """
         with self._changed:
             self._end_reason = ""

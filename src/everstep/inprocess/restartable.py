@@ -2,9 +2,9 @@
 
 No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
 
-Scripts know a call as an `Attempt`. A small server (meeting.py) makes the ranks begin and end each
-call together, by the rules in core/restarts/calls.py. interrupt.py ends a running function.
-call_store.py has the store from which the function makes its process groups.
+Scripts know a call as an `Attempt`. A small server (restart_server.py) makes the ranks begin and
+end each call together, by the rules in core/restarts/calls.py. interrupt.py ends a running
+function. call_store.py has the store from which the function makes its process groups.
 
 Each rank sends the server `Ready`, and gets `Begin`. Rank 0 then sends the store's address in
 `StoreAt`, which the server passes on. Each rank calls the function, and sends `Finished` or
@@ -50,7 +50,6 @@ from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess import leftovers
 from everstep.inprocess.call_store import CallStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
-from everstep.inprocess.meeting import Meeting, meet
 from everstep.inprocess.progress import DEFAULT_HANG_TIMEOUT_S
 from everstep.inprocess.restart_log import (
     cause_of_restart,
@@ -58,6 +57,7 @@ from everstep.inprocess.restart_log import (
     log_failure,
     log_restart,
 )
+from everstep.inprocess.restart_server import ServerConnection, connect_to_server
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
 from everstep.settings.checks import check_count, check_duration
@@ -208,7 +208,7 @@ class _Run:
         # This describes the latest call. The script's function and its hooks get it.
         self._call = Attempt(first_rank=self._group.rank)
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
-        self._meeting: Meeting | None = None
+        self._connection: ServerConnection | None = None
 
         # This is the TCPStore at MASTER_ADDR and MASTER_PORT, from which the ranks read the
         # server's port. This rank may be the store's host. The reference only keeps the store
@@ -245,8 +245,10 @@ class _Run:
         )
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._interrupter)
-            self._meeting, self._launchers_store = meet(self._group, terms, self._on_message)
-            stack.enter_context(contextlib.closing(self._meeting))
+            self._connection, self._launchers_store = connect_to_server(
+                self._group, terms, self._on_message
+            )
+            stack.enter_context(contextlib.closing(self._connection))
             # Each call sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
             # This makes a plain `init_process_group()` use the call's store.
@@ -348,11 +350,11 @@ class _Run:
     def _find_store(self, rank: int, world_size: int) -> None:
         """Host the store of this call on rank 0, and connect the other ranks to it."""
         if rank == 0:
-            assert self._meeting is not None
+            assert self._connection is not None
             # Let go of the store at MASTER_PORT. It has served to find the server, and every rank
             # of this call has done that.
             self._launchers_store = None
-            self._store.host(self._meeting.host)
+            self._store.host(self._connection.host)
             self._send(StoreAt(joined(self._store.address)))
         # The server passes `StoreAt` on to all ranks, so rank 0 and the spares get it too. They do
         # not use it: rank 0 has the store already, and a spare makes no process group.
@@ -429,8 +431,8 @@ class _Run:
             _log.warning("threads of attempt %d are still running: %s", self._call.number, names)
 
     def _send(self, message: FromRank) -> None:
-        assert self._meeting is not None
-        self._meeting.send(message)
+        assert self._connection is not None
+        self._connection.send(message)
 
     def _on_message(self, message: ToRank) -> None:
         """Take a message from the server. With several ranks, this runs on a background thread."""

@@ -262,7 +262,7 @@ def test_who_has_finished_says_its_last_step_with_its_goodbye() -> None:
 
 @pytest.mark.parametrize("how", ["evicted", "out of time"])
 def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
-    """The meeting of those who serve live state has no deadline, and the others may be out of reach."""
+    """The barrier of those who serve live state has no deadline, and the others may be out of reach."""
     replica = settled()
     replica.tell(AskToLeave(grace_s=5.0))
     if how == "evicted":

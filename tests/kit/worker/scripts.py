@@ -316,9 +316,9 @@ class Worker:
     def _before_forward(self) -> None:
         if self.plan.forward_file:  # as that of FSDP, it needs the other ranks
             if not dist.is_initialized():
-                meeting = f"file://{self.plan.forward_file}"
+                rendezvous = f"file://{self.plan.forward_file}"
                 dist.init_process_group(
-                    "gloo", meeting, rank=self.plan.rank, world_size=self.plan.ranks
+                    "gloo", rendezvous, rank=self.plan.rank, world_size=self.plan.ranks
                 )
             dist.all_reduce(torch.zeros(1))
         if self.plan.holds_first_pass and self.step == self.first_step:

@@ -42,7 +42,7 @@ class RevokesAfterwards(Process):
 
 
 class MeetsWithoutEnd(Process):
-    """The Notice of a failure does not abort the meeting."""
+    """The Notice of a failure does not abort the barrier."""
 
     def _abort_collectives(self, up_to: QuorumId) -> None:
         busy = self._busy
@@ -73,7 +73,7 @@ class RelaysWhatHasNotArrived(Transfer):
 
 
 class RelaysOnlyWhileItFetches(Process):
-    """A relay withdraws its offer before the meeting."""
+    """A relay withdraws its offer before the barrier."""
 
     def _has_fetched(self, quorum: Quorum) -> None:
         self._stop_relaying()

@@ -13,7 +13,7 @@ from tests.simulator.world import World
 
 @pytest.mark.parametrize("name", OFFERS)
 def test_a_fault_while_ranks_serve_live_state_ends_well(name: str) -> None:
-    """Of the leader, or of its first follower, which has a meeting of its own."""
+    """Of the leader, or of its first follower, which has a barrier of its own."""
     groups, triggers = OFFERS[name]
     for struck in (triggers, tuple(of_follower(trigger) for trigger in triggers)):
         conditions = {"faults": Faults(), "triggers": struck, "climate": SLOW_TRANSFERS}

@@ -302,7 +302,7 @@ CASES = {
     "a donor revokes its offer after it continued": Sabotage(
         process=sabotaged_offers.RevokesAfterwards, expect="R2", **_OFFER
     ),
-    "a notice does not end the meeting": Sabotage(
+    "a notice does not end the barrier": Sabotage(
         process=sabotaged_offers.MeetsWithoutEnd, expect="STUCK", **(_OFFER | {"groups": 4})
     ),
     "a joiner believes what it read before the look at the offer": Sabotage(

@@ -11,7 +11,7 @@ get `Over`.
                       ^                     |                      |
                       +-------Ready------- ENDING <---Failed, End---+
 
-Scripts know a call as an `es.Attempt`. inprocess/meeting.py carries the messages.
+Scripts know a call as an `es.Attempt`. inprocess/restart_server.py carries the messages.
 """
 
 import enum

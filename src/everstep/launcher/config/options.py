@@ -219,10 +219,10 @@ def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str
     """
     rank = spelling.unquoted(environ.get("RANK", ""))
     size = spelling.unquoted(environ.get("WORLD_SIZE", "1"))
-    has_meeting_option = any(
+    has_rendezvous_option = any(
         map(options.is_given, ("nnodes", "standalone", "rdzv_endpoint", "lighthouse"))
     )
-    if rank and size != "1" and not has_meeting_option:
+    if rank and size != "1" and not has_rendezvous_option:
         raise ConfigError(
             f"RANK={rank} and WORLD_SIZE={size} are set, but no rendezvous endpoint is specified: "
             "pass --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "

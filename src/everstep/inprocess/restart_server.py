@@ -101,10 +101,12 @@ class Link:
 
 
 # Both classes have `host`, the address at which the other ranks reach this process.
-Meeting = OneRank | Link
+ServerConnection = OneRank | Link
 
 
-def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tuple[Meeting, object]:
+def connect_to_server(
+    group: GroupSettings, terms: Terms, on_message: MessageHandler
+) -> tuple[ServerConnection, object]:
     """Connect this rank to the server, which rank 0 starts.
 
     Rank 0 publishes the server's port in the launcher's store, the TCPStore at MASTER_ADDR and
@@ -162,7 +164,7 @@ def _start_server(address: str, terms: Terms) -> tuple[int, str]:
     nonce = secrets.token_hex(16)
     with listen(address) as listener:
         server = subprocess.Popen(
-            [sys.executable, "-m", "everstep.inprocess.meeting", str(listener.fileno())],
+            [sys.executable, "-m", "everstep.inprocess.restart_server", str(listener.fileno())],
             stdin=subprocess.PIPE,
             # The server must not inherit this rank's output pipes: the agent waits for their EOF.
             stdout=subprocess.DEVNULL,

@@ -7,7 +7,7 @@ from multiprocessing.connection import Connection
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from everstep.core.restarts.calls import Terms
-from everstep.inprocess.meeting import meet
+from everstep.inprocess.restart_server import connect_to_server
 from everstep.settings.config import GroupSettings
 from tests.kit.forks import Forked
 
@@ -21,7 +21,7 @@ def tell_the_host_of_rank_0(address: str, pipe: Connection) -> None:
         "MASTER_PORT": str(store.port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
     }
-    link, _ = meet(GroupSettings(rank=0, size=2), Terms(size=2), lambda _: None)
+    link, _ = connect_to_server(GroupSettings(rank=0, size=2), Terms(size=2), lambda _: None)
     with contextlib.closing(link):
         host = link.host
     pipe.send(host)
