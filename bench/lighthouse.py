@@ -76,7 +76,7 @@ class Member:
         self.name = name
         self.bench = bench
         self.member = MemberId(name, 0)
-        self.lighthouse = ""
+        self.record_id = ""
         self.quorum_id: QuorumId | None = None
         self.lineage: Lineage | None = None
         self.websocket: Any = None
@@ -107,7 +107,7 @@ class Member:
             message = codec.decode_to_member(frame.data)
             match message:
                 case Welcome():
-                    self.member, self.lighthouse = message.member, message.lighthouse
+                    self.member, self.record_id = message.member, message.record_id
                 case Switch():
                     self.quorum_id = message.quorum_id
                     self.lineage = (

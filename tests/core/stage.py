@@ -78,7 +78,7 @@ class Stage:
         self.lighthouse: LighthouseMachine | None = None
         self._config = JobConfig(
             job_id="job",
-            lighthouse="lh",
+            record_id="lh",
             history="h",
             join_timeout_s=5.0,
             stuck_timeout_s=8.0,
@@ -118,7 +118,7 @@ class Stage:
         if what == "start":
             if identity != "lh":
                 self._config, self._disk = (
-                    dataclasses.replace(self._config, lighthouse=identity),
+                    dataclasses.replace(self._config, record_id=identity),
                     None,
                 )
             self.lighthouse = LighthouseMachine(

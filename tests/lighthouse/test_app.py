@@ -53,7 +53,7 @@ def test_two_jobs_with_the_same_replica_ids_do_not_meet() -> None:
             switches = [expect(party, Switch).value for party in (one, two)]
             assert [str(member.replica.member) for member in (one, two)] == ["a#1", "a#1"]
             assert switches[0].first_lineage.history != switches[1].first_lineage.history
-            assert one.replica.lighthouse != two.replica.lighthouse
+            assert one.replica.record_id != two.replica.record_id
             one.client.close(Goodbye("done"))
             status = json.loads(get(running.url + "/api/v1/status")[1])["jobs"]
             assert (status["two"]["links"], status["two"]["round"], status["two"]["failures"]) == (
@@ -78,7 +78,7 @@ def test_a_lighthouse_that_comes_back_on_its_port_and_directory_is_the_same_one(
                 party.events.expect("open")
                 party.client.send(hello("a"))
                 after = expect(party, Welcome).value
-                assert after.lighthouse == before.lighthouse
+                assert after.record_id == before.record_id
                 assert after.member.incarnation > before.member.incarnation
             party.events.expect("close")
             with lighthouse(state_dir=tmp_path, port=port):
@@ -86,7 +86,7 @@ def test_a_lighthouse_that_comes_back_on_its_port_and_directory_is_the_same_one(
         with lighthouse(port=port), Party(url) as other:
             other.events.expect("open")
             other.client.send(hello("a"))
-            assert expect(other, Welcome).value.lighthouse != before.lighthouse
+            assert expect(other, Welcome).value.record_id != before.record_id
 
 
 def test_a_refusal_of_the_machine_arrives_before_the_link_closes() -> None:

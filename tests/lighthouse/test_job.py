@@ -87,7 +87,7 @@ class SlowJournal(Journal):
 
 
 def persist(epoch: int) -> Persist:
-    return Persist(JournalRecord(job_id="job", lighthouse="lh", epoch=epoch, incarnation_limit=0))
+    return Persist(JournalRecord(job_id="job", record_id="lh", epoch=epoch, incarnation_limit=0))
 
 
 def say(text: str) -> Send:

@@ -43,7 +43,7 @@ def record(epoch: int, job_id: str = "job", members: int = 2) -> JournalRecord:
         QuorumId(epoch, 1), tuple(Member(MemberId(str(n), n + 1)) for n in range(members))
     )
     return JournalRecord(
-        job_id=job_id, lighthouse="lh", epoch=epoch, incarnation_limit=1000, current=quorum
+        job_id=job_id, record_id="lh", epoch=epoch, incarnation_limit=1000, current=quorum
     )
 
 

@@ -79,7 +79,7 @@ def test_a_job_starts_again_on_the_journal_of_a_release(name: str, tmp_path: Pat
         parties.Member(lighthouse.url, "1", job_id="default", expected_replicas=2) as second,
     ):
         wait_until(lambda: first.replica.quorum and second.replica.quorum, what="both are let in")
-        assert first.replica.lighthouse == WRITTEN[name].lighthouse
+        assert first.replica.record_id == WRITTEN[name].record_id
         assert first.replica.quorum.id > WRITTEN[name].newest
     assert (tmp_path / FILE).read_bytes().startswith(FORMAT)
     assert not list(tmp_path.glob("*.damaged"))
@@ -139,6 +139,6 @@ def test_what_no_release_wrote_is_set_aside_with_a_line(
         Lighthouse.in_thread(LighthouseSettings(port=0, state_dir=tmp_path)) as lighthouse,
         parties.Member(lighthouse.url, "0", job_id="default") as first,
     ):
-        wait_until(lambda: first.replica.lighthouse, what="it is welcomed")
+        wait_until(lambda: first.replica.record_id, what="it is welcomed")
     assert f"renamed to {tmp_path / FILE}.damaged" in caplog.text
     assert (tmp_path / f"{FILE}.damaged").read_bytes() == content

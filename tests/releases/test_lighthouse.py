@@ -23,7 +23,7 @@ from tests.link.parties import hello
 
 OLD, NEW = "0.3.0", "0.4.0"
 WAITS_S = 60.0
-CONFIG = JobConfig(job_id="job", lighthouse="lh", history="h", heartbeat_timeout_s=1000.0)
+CONFIG = JobConfig(job_id="job", record_id="lh", history="h", heartbeat_timeout_s=1000.0)
 
 
 class Job:

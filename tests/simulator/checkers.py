@@ -135,7 +135,7 @@ class Checkers:
         self._quorum_of[process] = quorum_id
         # A lighthouse without a journal counts from the beginning, under another identity.
         # Followers do not know it.
-        issuer = (replica.lighthouse or replica.quorum.store) if self.may_fork else ""
+        issuer = (replica.record_id or replica.quorum.store) if self.may_fork else ""
         members = self._members_of.setdefault((issuer, quorum_id), replica.quorum.member_ids)
         if members != replica.quorum.member_ids:
             raise Violation(f"I5 quorum {quorum_id} is {members} and {replica.quorum.member_ids}")

@@ -40,7 +40,7 @@ class Life(LighthouseNode):
         cluster = node.cluster
         name = f"{cluster.me.id}/{cluster.raft.term}"
         super().__init__(
-            world, dataclasses.replace(config, lighthouse=f"lh{name}", history=f"h{name}")
+            world, dataclasses.replace(config, record_id=f"lh{name}", history=f"h{name}")
         )
         self.node = node
         self.term = cluster.raft.term

@@ -91,7 +91,7 @@ class LighthouseNode:
         """While it is down: the file is gone, or cannot be read. The next life draws new names."""
         self.disk, self._is_damaged = None, is_damaged
         name = f"{self._world.seed}/{self._lives}"
-        self.config = dataclasses.replace(self.config, lighthouse=f"lh{name}", history=f"h{name}")
+        self.config = dataclasses.replace(self.config, record_id=f"lh{name}", history=f"h{name}")
         self._world.checkers.may_fork = True
 
     def crash(self, *, arrives: bool = False) -> None:

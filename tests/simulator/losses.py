@@ -59,7 +59,7 @@ class LossWatch:
         self._said: dict[Party, Report] = {}
         if record is not None:
             for quorum in filter(None, (record.current, *record.proposals)):
-                self._name(record.lighthouse, quorum.member_ids)
+                self._name(record.record_id, quorum.member_ids)
 
     def record_hello(self, link: int, hello: Hello) -> None:
         sender = self.linked.get(link)
@@ -69,8 +69,8 @@ class LossWatch:
         quorum = sender.replica.quorum
         if quorum is None or quorum.id != hello.report.quorum_id:
             return
-        if not self._has_replaced(hello.lighthouse, quorum.id):
-            self._name(hello.lighthouse, quorum.member_ids)
+        if not self._has_replaced(hello.record_id, quorum.id):
+            self._name(hello.record_id, quorum.member_ids)
 
     def _has_replaced(self, lighthouse: str, quorum_id: QuorumId) -> bool:
         """A late Hello from such a quorum names groups that are evicted, or that are on record."""
@@ -90,7 +90,7 @@ class LossWatch:
                     self._check_record(record)
                     self._record = record
                     if record.current is not None:
-                        self._recorded.add((record.lighthouse, record.current.id))
+                        self._recorded.add((record.record_id, record.current.id))
                 case Send(Switch(quorum_id)):
                     current = self._record.current if self._record is not None else None
                     if current is None or current.id != quorum_id:
@@ -151,7 +151,7 @@ class LossWatch:
     def _check_history_start(self) -> None:
         for process in self._world.living():
             replica = process.replica
-            is_named = (replica.lighthouse, replica.member) in self._named
+            is_named = (replica.record_id, replica.member) in self._named
             if is_named and self._has_something_to_lose(process):
                 raise Violation(f"I9 a history begins while {process.name} holds {replica.lineage}")
 

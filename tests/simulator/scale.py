@@ -104,7 +104,7 @@ class ScaleWorld:
 
     def __init__(self, groups: int) -> None:
         self._config = JobConfig(
-            job_id="scale", lighthouse="lh", history="h", heartbeat_timeout_s=1e6
+            job_id="scale", record_id="lh", history="h", heartbeat_timeout_s=1e6
         )
         self.now = 0.0
         self.messages = self.bytes = 0

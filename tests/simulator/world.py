@@ -172,7 +172,7 @@ class World:
         patience_s = max(1.0, 3 * self.delays.compute[1])
         config = JobConfig(
             job_id="sim",
-            lighthouse=f"lh{self.seed}",
+            record_id=f"lh{self.seed}",
             history=f"h{self.seed}",
             min_replicas=min(self.groups, self.rng.choice((1, 1, 1, 2))),
             join_timeout_s=1.0,

@@ -37,11 +37,11 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
-    # Despite its name, this is the id of the job's record. The id stays the same when the
-    # lighthouse restarts from its journal, even from an old copy. A lighthouse that has lost its
-    # journal begins a record with a new id. A lighthouse that takes over a branch from another
-    # record takes over that record's id too.
-    lighthouse: str
+    # This is the id of the job's record. The id stays the same when the lighthouse restarts from
+    # its journal, even from an old copy. A lighthouse that has lost its journal begins a record
+    # with a new id. A lighthouse that takes over a branch from another record takes over that
+    # record's id too.
+    record_id: str
     # The name of the history within that record.
     history: str
     newest: QuorumId
@@ -55,17 +55,17 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
 
     def continues(self, other: "Branch") -> bool:
         """Return whether this branch is `other`, or descends from it."""
-        is_same_history = (self.lighthouse, self.history) == (other.lighthouse, other.history)
+        is_same_history = (self.record_id, self.history) == (other.record_id, other.history)
         return is_same_history and self.has_passed(other.newest)
 
     def up_to(self, quorum_id: QuorumId) -> "Branch":
         """Return the part of this branch that ends with that quorum."""
         gaps = tuple(gap for gap in self.gaps if gap.epoch <= quorum_id.epoch)
-        return Branch(self.lighthouse, self.history, quorum_id, gaps)
+        return Branch(self.record_id, self.history, quorum_id, gaps)
 
     def whole_history(self) -> "Branch":
         """Return a branch with all possible ids. It `continues` every branch of this history."""
-        return Branch(self.lighthouse, self.history, _ABOVE_ALL_IDS)
+        return Branch(self.record_id, self.history, _ABOVE_ALL_IDS)
 
 
 def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:

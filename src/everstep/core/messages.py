@@ -110,7 +110,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     recovery: str = ""
     # The id of the lighthouse's record of the job (JournalRecord), as the most recent Welcome gave
     # it. It is "" in a fresh process.
-    lighthouse: str = ""
+    record_id: str = msgspec.field(default="", name="lighthouse")
     # The first step waits for this many groups. It is 0 if the number is not known.
     expected_replicas: int = 0
     min_replicas: int = 1
@@ -371,7 +371,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     # The id of the lighthouse's record of the job (JournalRecord). A restarted lighthouse keeps the
     # id unless its journal is lost. Once a member holds state, every later Welcome must bring the
     # same id.
-    lighthouse: str
+    record_id: str = msgspec.field(name="lighthouse")
     heartbeat_interval_s: Interval
     min_replicas: int = 1
     # The ranges of quorum ids that the lighthouse has skipped (core/branches.py).
@@ -602,7 +602,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
 
     job_id: str
     # The id of the job's record. It stays the same when the record is updated.
-    lighthouse: str
+    record_id: str = msgspec.field(name="lighthouse")
     # The first part of every quorum id. It grows with each start of the lighthouse.
     epoch: int
     # No incarnation above this one was ever assigned.

@@ -76,7 +76,7 @@ def make_machine(
         gone_return_timeout_s = GONE_RETURN_WITH_STANDBYS_S
     config = JobConfig(
         job_id=job_id,
-        lighthouse=secrets.token_hex(8),
+        record_id=secrets.token_hex(8),
         history=secrets.token_hex(8),
         address=address,
         token_file=settings.shown_token_file,

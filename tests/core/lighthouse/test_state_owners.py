@@ -26,7 +26,7 @@ NO_CONTAINERS = {"roster"}
 
 @pytest.fixture(scope="module")
 def fields() -> set[str]:
-    state = JobState(JobConfig(job_id="job", lighthouse="record", history="history"), None)
+    state = JobState(JobConfig(job_id="job", record_id="record", history="history"), None)
     state.begin(0.0)
     owners = (state, state.quorums, state.suspicions, state.holders)
     names = {name for owner in owners for name in vars(owner)}

@@ -220,7 +220,7 @@ def test_l6_hello_says_everything_each_time_the_link_comes_up() -> None:
     (hello,) = sent(replica.tell(LinkUp()))
     assert isinstance(hello, Hello)
     assert hello.report == replica.report()
-    assert (hello.lighthouse, hello.nonce) == ("lh", "n")
+    assert (hello.record_id, hello.nonce) == ("lh", "n")
 
 
 def test_l6_one_hello_a_link() -> None:

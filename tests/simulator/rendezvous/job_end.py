@@ -281,7 +281,7 @@ class JobEnd:
         # What was sent on a link with a lower number is lost.
         self.born = next(self.numbers)
         self._lighthouse = self._lighthouse_type(
-            JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h"), self._record
+            JobConfig(job_id="job", record_id=f"life{self.born}", history="h"), self._record
         )
         self._lighthouse.start(self.now)
         # A real one finds the job's history in its journal, and does all this by itself.

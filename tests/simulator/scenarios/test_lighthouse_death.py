@@ -129,7 +129,7 @@ def test_a_lighthouse_that_lost_its_journal_continues_from_the_quorum_of_those_t
         node.crash()
         node.disk, node.config = (
             None,
-            dataclasses.replace(node.config, lighthouse="another", history="another"),
+            dataclasses.replace(node.config, record_id="another", history="another"),
         )
         node.logs.clear()
         node.start()

@@ -241,13 +241,13 @@ class Admission:
         is_new_process = member.incarnation == 0
         # A new process gets an incarnation. So does a process that has one from another lighthouse,
         # because this lighthouse may have given the same number to somebody else.
-        if is_new_process or hello.lighthouse != self._state.quorums.record_id:
+        if is_new_process or hello.record_id != self._state.quorums.record_id:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = self._add_peer(member, link, hello, now)
         self._state.note_back(member)
         welcome = Welcome(
             member=member,
-            lighthouse=self._state.quorums.record_id,
+            record_id=self._state.quorums.record_id,
             heartbeat_interval_s=self._config.heartbeat_interval_s,
             min_replicas=self._config.min_replicas,
             gaps=self._state.quorums.gaps,

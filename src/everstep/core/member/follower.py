@@ -240,7 +240,7 @@ class Follower(ReplicaState):
         self.has_view = True
         self.quorum = self._quorum_of(view)
         self.member = view.member
-        self.lighthouse = view.lighthouse
+        self.record_id = view.record_id
         self.round = view.round
         self.lineage = view.lineage
         self.attempt = view.attempt

@@ -86,7 +86,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     """
 
     member: MemberId
-    lighthouse: str
+    record_id: str
     round: FailureRound
     # The newest quorum whose collectives must be aborted.
     aborted_quorum: QuorumId | None

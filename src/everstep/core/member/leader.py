@@ -450,7 +450,7 @@ class Leader(Replica):
         quorum = None if is_hidden else self.quorum
         return View(
             member=self.member,
-            lighthouse=self.lighthouse,
+            record_id=self.record_id,
             round=self.round,
             aborted_quorum=self._aborted_quorum,
             quorum_id=quorum.id if quorum is not None else None,

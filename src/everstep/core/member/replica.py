@@ -353,20 +353,20 @@ class Replica(ReplicaState):
         raise LocalProtocolError(f"unknown message {message!r}")
 
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
-        if self.lineage is not None and self.lighthouse not in ("", message.lighthouse):
+        if self.lineage is not None and self.record_id not in ("", message.record_id):
             raise LocalProtocolError(
-                f"admitted by lighthouse {message.lighthouse}, "
-                f"but this member holds state from lighthouse {self.lighthouse}"
+                f"admitted by lighthouse {message.record_id}, "
+                f"but this member holds state from lighthouse {self.record_id}"
             )
-        was_welcomed = self.member.incarnation > 0 and message.lighthouse == self.lighthouse
+        was_welcomed = self.member.incarnation > 0 and message.record_id == self.record_id
         if was_welcomed and message.member != self.member:
             # This Welcome is outdated. The member sent a Hello, was evicted, and then sent a second
             # Hello under its new incarnation. The Welcome for the second Hello is still to come.
             return []
-        if message.lighthouse != self.lighthouse:
+        if message.record_id != self.record_id:
             # Drop the cached member lists: the new lighthouse does not know those quorums.
             self._known_quorums.clear()
-        self.lighthouse = message.lighthouse
+        self.record_id = message.record_id
         self.member = message.member
         if self._waiting_for is None:
             self._waiting_for = (

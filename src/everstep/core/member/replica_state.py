@@ -86,8 +86,8 @@ class ReplicaState:
         # -- The link to the lighthouse.
         # The incarnation is 0 until a Welcome assigns one.
         self.member = MemberId(config.replica_id, 0)
-        # The lighthouse's identity, from the most recent Welcome.
-        self.lighthouse = ""
+        # The id of the job's journal record, from the most recent Welcome.
+        self.record_id = ""
         self._link = LinkState()
         # No Hello is sent before the process is ready to join.
         self._is_ready_to_join = False
@@ -442,7 +442,7 @@ class ReplicaState:
             nonce=config.nonce,
             store=config.store,
             recovery=config.recovery,
-            lighthouse=self.lighthouse,
+            record_id=self.record_id,
             expected_replicas=config.expected_replicas,
             min_replicas=config.min_replicas,
             init_sync=config.init_sync,

@@ -79,7 +79,7 @@ def test_a_worker_whose_agent_is_back_on_another_link_outlives_the_end_of_the_fi
     ids=["workers", "name", "name of one that ended"],
 )
 def test_an_agent_beyond_the_bounds_loses_its_link(said: WorkersRunning | WorkerEnded) -> None:
-    machine = LighthouseMachine(JobConfig(job_id="job", lighthouse="lh", history="h"))
+    machine = LighthouseMachine(JobConfig(job_id="job", record_id="lh", history="h"))
     machine.start(0.0)
     effects = machine.receive(LinkMessage(7, said), 0.0)
     assert [effect.link for effect in effects if isinstance(effect, Close)] == [7]

@@ -46,7 +46,7 @@ class Job(Stage):
         self._config = dataclasses.replace(self._config, ids_above=self._clock)
         if journal in (GONE, DAMAGED):
             name = f"another{self._clock}"
-            self._config = dataclasses.replace(self._config, lighthouse=name, history=name)
+            self._config = dataclasses.replace(self._config, record_id=name, history=name)
             self._disk = None
         elif journal != WHOLE:
             self._disk = journal

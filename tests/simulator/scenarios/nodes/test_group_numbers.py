@@ -14,7 +14,7 @@ from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import AskForNumber, LinkDown, LinkUp, ReadyToJoin
 from everstep.core.messages import Close, GroupNumber, LinkClosed, Persist, Send
 
-CONFIG = JobConfig(job_id="sim", lighthouse="lh", history="h")
+CONFIG = JobConfig(job_id="sim", record_id="lh", history="h")
 
 
 class Hosts:

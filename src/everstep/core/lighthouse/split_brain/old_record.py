@@ -4,8 +4,8 @@ When the lighthouse restarts, the record may be an old copy, or lost. A process 
 with a quorum that the record lacks. strangers.py calls these functions for each Hello that it
 checks.
 
-Each record has an id, which messages call `lighthouse`. `state.quorums.record_id` is the id of this
-record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
+Each record has an id. `state.quorums.record_id` is the id of this
+record. `hello.record_id` is the id of the record under which the process was last welcomed. An old
 copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
 A Hello names the newest quorum that its process has heard of (`hello.report.newest`). That quorum
@@ -32,14 +32,14 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     job now has two training states, and the operator chooses between them (conflicting_states.py).
     """
     served = state.quorums.served
-    if served is None or hello.lighthouse != state.quorums.record_id:
+    if served is None or hello.record_id != state.quorums.record_id:
         return False
     # The process's weights descend from the current quorum, and have reached a quorum that is
     # missing from the record. `has_issued` is True for the quorum ids that the record knows.
     has_later_state = (
         branch is not None
         and branch.continues(served)
-        and not state.quorums.has_issued(hello.lighthouse, branch.newest)
+        and not state.quorums.has_issued(hello.record_id, branch.newest)
     )
     # Even a process without weights may have heard of a later quorum.
     return has_later_state or _knows_later_quorum(state, hello, served)
@@ -52,9 +52,7 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
         return False
     # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
     # The name of the history stays empty, since `has_passed` does not need it.
-    reported_branch = Branch(
-        lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps
-    )
+    reported_branch = Branch(record_id=hello.record_id, history="", newest=newest, gaps=hello.gaps)
     # `has_passed` says whether the branch includes a quorum id, here that of the current quorum.
     return reported_branch.has_passed(served.newest)
 
@@ -80,9 +78,9 @@ def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
     record lacks it, and its id is above `state.quorums.highest_id_seen`.
     """
     newest = hello.report.newest
-    if newest is None or state.quorums.has_issued(hello.lighthouse, newest):
+    if newest is None or state.quorums.has_issued(hello.record_id, newest):
         return False
-    is_from_other_record = hello.lighthouse != state.quorums.record_id
+    is_from_other_record = hello.record_id != state.quorums.record_id
     # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
     # journal or in an earlier Hello. The comparison keeps a repeated Hello from counting again.
     return is_from_other_record or newest > state.quorums.highest_id_seen
@@ -116,7 +114,7 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
     This function also keeps `state.quorums.highest_id_seen` up to date.
     """
     newest = hello.report.newest or QuorumId(0, 0)
-    if hello.lighthouse == state.quorums.record_id:
+    if hello.record_id == state.quorums.record_id:
         state.quorums.note_seen(newest)
         # The process's ids come from this record. A new epoch is needed only if they exceed the
         # most recent ids that the lighthouse has issued.

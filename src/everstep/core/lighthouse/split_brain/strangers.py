@@ -162,7 +162,7 @@ class Strangers:
         if any(obsolete.continues(branch) for obsolete in state.holders.obsolete_branches):
             return True
         # The process's quorum is *known* if it was issued under this lighthouse's record.
-        is_quorum_known = state.quorums.has_issued(hello.lighthouse, branch.newest)
+        is_quorum_known = state.quorums.has_issued(hello.record_id, branch.newest)
         if is_quorum_known:
             # `is_state_discarded` is true from the operator's order `everstep new-history` until
             # the new history begins.
@@ -234,7 +234,7 @@ class Strangers:
         out: list[Effect] = []
         if name not in state.holders.strangers:
             fields = {"group": name, "step": report.step, "quorum": str(report.quorum_id)}
-            out.append(Log("stranger refused", {**fields, "its_lighthouse": hello.lighthouse}))
+            out.append(Log("stranger refused", {**fields, "its_lighthouse": hello.record_id}))
         if state.quorums.ended:
             # The record says that the job has ended. The state of that ended run is obsolete, but a
             # stranger's state is not. So the stranger is of a later run than the record. Forget the
@@ -289,4 +289,4 @@ def _branch_of(hello: Hello) -> Branch | None:
     # Two processes may hold the same state, while only one of them has heard of a later restart and
     # its gap. Both must get equal branches, so `up_to` drops the gaps that come after the process's
     # quorum.
-    return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)
+    return Branch(hello.record_id, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)

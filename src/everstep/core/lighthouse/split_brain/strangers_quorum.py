@@ -46,7 +46,7 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
         state.holders.note_missed(absent, now, branch)
         return None, _explain_wait(state, now, members_missing)
     earliest_seen_at = min(stranger.first_seen_at for stranger in strangers)
-    is_in_record = state.quorums.has_issued(branch.lighthouse, branch.newest)
+    is_in_record = state.quorums.has_issued(branch.record_id, branch.newest)
     # Suppose that other groups trained on without the strangers, saved a checkpoint, and died.
     # Those groups restart, connect as joiners, and report the checkpoint. The job should resume
     # from that checkpoint, so wait a while for a first joiner. The wait is of use only if the

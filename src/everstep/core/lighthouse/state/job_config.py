@@ -13,7 +13,7 @@ class JobConfig:
 
     job_id: str
     # A random id for the job's record. It is used only if the journal has no record yet.
-    lighthouse: str
+    record_id: str
     # A random prefix for the names of new histories.
     history: str
     # This lighthouse's address, as it appears in the commands suggested to the operator.

@@ -70,7 +70,7 @@ class JobState:
         # A journal, even a damaged one, shows that a lighthouse has served this job before.
         was_served_before = record is not None or is_journal_damaged
         record = record or JournalRecord(
-            config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
+            config.job_id, config.record_id, epoch=0, incarnation_limit=0
         )
         self._loaded_record = record
         self.quorums = Quorums(record)
@@ -347,7 +347,7 @@ class JobState:
                 named_workers.append((member, workers))
         record = JournalRecord(
             job_id=self.config.job_id,
-            lighthouse=self.quorums.record_id,
+            record_id=self.quorums.record_id,
             epoch=self.quorums.epoch,
             incarnation_limit=self.incarnation_limit,
             history=self.quorums.history,

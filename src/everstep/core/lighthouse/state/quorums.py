@@ -14,7 +14,7 @@ class Quorums:
     def __init__(self, record: JournalRecord) -> None:
         # The id of the record survives a restart of the lighthouse. It changes if the journal is
         # lost, and when `adopt_branch` continues a branch of another record.
-        self.record_id = record.lighthouse
+        self.record_id = record.record_id
         self.epoch = record.epoch + 1
         self.seq = 0
         # An upper bound on the quorum ids issued under this record, usually the most recent one.
@@ -176,7 +176,7 @@ class Quorums:
         self.is_state_discarded = False
         self.start_step = 0
         self.most_groups = 0
-        self.record_id = branch.lighthouse
+        self.record_id = branch.record_id
         self.history = branch.history
         self.current = quorum
         # Take over the branch's ids first, so that `begin_epoch` notes the gap that follows them.
