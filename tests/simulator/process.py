@@ -117,7 +117,7 @@ class Process(Trainer):
         return claim.lineage is not None and self.is_torn
 
     def _new_batch(self, *, is_evicted: bool = False) -> None:
-        self._take_turn(is_evicted=is_evicted)
+        self._advance_optimizer(is_evicted=is_evicted)
         self._batch = (self.name, self._batch[1] + 1)
         self._batch_for, self._computed = None, 0
         self._forget_units()

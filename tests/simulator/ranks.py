@@ -315,5 +315,5 @@ class RankParty(GroupRank):
             self._step_optimizer(lineage, tuple(self._seen))
         elif lineage is not None and self.replica.evictions == self._try.evictions:
             self._world.checkers.aborted(self.name, lineage, self._try.attempt, tuple(self._seen))
-        self._take_turn(is_evicted=outcome.step < 0)
+        self._advance_optimizer(is_evicted=outcome.step < 0)
         self._reset()

@@ -205,7 +205,7 @@ class Script:
         self._rng = random.Random(f"script {seed}")
         # which take turns, a step each: together they are an iteration
         self.optimizers = optimizers
-        # If set, those turns are an epoch's steps, and the last is the empty attempt at a top.
+        # If set, those are an epoch's steps, and the last is the empty attempt at a top.
         self.has_epochs = False
         # If this is set, the boundaries at other steps than its multiples are in mid-epoch.
         self.steps_per_epoch = 0

@@ -72,7 +72,7 @@ class Trainer(Party):
         # The results that have arrived in this member's own buffers, confirmed or not, by unit.
         self._in_buffers: dict[int, Unit] = {}
         self._lost: tuple[NoAnswer | None] | None = None  # how a reduction of that quorum failed
-        self._turn = 0  # the optimizer whose step it makes
+        self._optimizer_index = 0  # the optimizer whose step it makes
         self._round = NO_ROUND  # the last failure, when it built a group last
         self._catch_up: CatchUp | None = None  # from an entry until it is whole, or enters again
         self._is_entry = False  # its newest fetch is that of a learner
@@ -353,12 +353,15 @@ class Trainer(Party):
         self._results, self._seen, self._reducing_in = [], [], None
         self._in_buffers.clear()
 
-    def _take_turn(self, *, is_evicted: bool) -> None:
+    def _advance_optimizer(self, *, is_evicted: bool) -> None:
         """The next step's optimizer. Who was evicted skips what is left of its iteration."""
-        self._turn = 0 if is_evicted else (self._turn + 1) % self._world.script.optimizers
+        self._optimizer_index = (
+            0 if is_evicted else (self._optimizer_index + 1) % self._world.script.optimizers
+        )
         if self._world.script.has_epochs:
-            self._loop.take_turn(
-                self.replica.step, is_boundary=self._turn + 1 == self._world.script.optimizers
+            self._loop.finish_step(
+                self.replica.step,
+                is_boundary=self._optimizer_index + 1 == self._world.script.optimizers,
             )
 
     @functools.cached_property
@@ -373,11 +376,11 @@ class Trainer(Party):
             if self._world.catch_up_fault is CatchUpFault.SCRIPT_OBJECTS:
                 objection = "its own loss"
         script = self._world.script
-        is_last_turn = self._turn + 1 == script.optimizers
-        terms = VoteTerms(ends_iteration=is_last_turn, holds_joiners=False)
+        is_last_optimizer = self._optimizer_index + 1 == script.optimizers
+        terms = VoteTerms(ends_iteration=is_last_optimizer, holds_joiners=False)
         if script.has_epochs:
             terms = self._loop.vote_terms()
-            objection = "the top of an epoch" if is_last_turn else objection
+            objection = "the top of an epoch" if is_last_optimizer else objection
         return Ballot(
             objection=objection,
             reduced_in=first.quorum_id,
@@ -401,7 +404,7 @@ class Trainer(Party):
             cast.is_ok,
             cast.proposal,
             self._differs or asks_to_compare,
-            self._turn,
+            self._optimizer_index,
             cast.stage,
             self._is_catching_up,
         )
@@ -508,7 +511,7 @@ class Trainer(Party):
         if not replica.is_learner:
             if self._computed_for == replica.attempt_id:
                 raise Violation(f"R7 {self.name} serves its state in the middle of a step")
-            if self._world.script.has_epochs and self._turn:
+            if self._world.script.has_epochs and self._optimizer_index:
                 raise Violation(f"T4d {self.name} serves its state in the middle of an epoch")
             has_waited = any(quorum.members[rank].waits_for_epoch for rank in plan.source_of)
             if has_waited and self._loop.is_mid_epoch(replica.step):

@@ -12,7 +12,7 @@ import torch
 
 from everstep.compat.releases import takes_before_step
 from everstep.core.loop.kinds import DRAWS
-from everstep.core.loop.turns import BY_SCRIPT
+from everstep.core.loop.step_kinds import BY_SCRIPT
 from everstep.engine.api import EngineApi, Voice
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.reduction_log import Reduction
@@ -44,6 +44,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     # The decorator also accepts the arguments of release 0.1.0: `(before_step, objection)`.
     @takes_before_step
     def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
+        # `turn` is the step's kind (core/loop/step_kinds.py).
         return self._engine.decide(objection, turn)
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:

@@ -8,7 +8,8 @@ from everstep.engine.engine import Engine
 from everstep.engine.loop.listeners import Listener, Order
 from everstep.engine.script_loop import Call, Line
 
-# The guesses have these keys in the engine's part of the state. A resume uses only the first.
+# The guesses have these keys in the engine's part of the state. A resume uses only "turns", which
+# is the order of the optimizers' steps.
 _KEYS = ("turns", "entrances", "loop_top", "rhythm")
 
 
@@ -45,7 +46,7 @@ class Guesses(Listener):
             self._script_calls = guesser.script_calls
         self._script_calls(call, line)
 
-    def before_vote(self, turn: str) -> None:
+    def before_vote(self, step_kind: str) -> None:
         engine = self._engine
         if self._has_rhythm or len(engine.registry.wrapped_optimizers) < 2:
             return
@@ -57,7 +58,7 @@ class Guesses(Listener):
             rhythm = Rhythm(engine.loop.machine, engine.registry)
             self._add(rhythm)
             engine.listeners.add(rhythm)
-            rhythm.before_vote(turn)
+            rhythm.before_vote(step_kind)
 
     def _add(self, guess: Guess) -> None:
         guess.take_over(self._saved)

@@ -23,7 +23,7 @@ from everstep.collectives.torch_private.loader_errors import is_from_data_loader
 from everstep.core.loop.kinds import NO_LOOP, LoopKind
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.position import Position
-from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ONLY_REDUCTIONS
 from everstep.core.rendezvous.node_messages import StateSource
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.divergence.comparison import Comparison
@@ -182,8 +182,8 @@ class AfterLoop(Listener):
         if self._final_step not in (None, step := self._participant.known_step()):
             raise ConfigError(_STATE_IS_MISSING.format(final=self._final_step, step=step))
 
-    def before_vote(self, turn: str) -> None:
-        if not self._may_step and turn != ONLY_REDUCTIONS and not self._machine.discards_step:
+    def before_vote(self, step_kind: str) -> None:
+        if not self._may_step and step_kind != ONLY_REDUCTIONS and not self._machine.discards_step:
             raise ConfigError(_WOULD_TRAIN)
 
     def step_decided(self, step: DecidedStep) -> None:

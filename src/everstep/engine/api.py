@@ -19,7 +19,7 @@ import torch
 from everstep.collectives.torch_private.group_timeout import default_group_timeout_s
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.batches.evidence import Objection
-from everstep.core.loop.turns import BY_SCRIPT, FIRST_OPTIMIZER
+from everstep.core.loop.step_kinds import BY_SCRIPT, FIRST_OPTIMIZER
 from everstep.engine.advice import Voice as Voice
 from everstep.engine.batch_loop import Reader
 from everstep.engine.engine import Engine
@@ -355,7 +355,7 @@ class EngineApi:
         return self.registry.default_name(name, wrapped, may_replace=self._is_training)
 
     def add_optimizer(self, name: str, optimizer: WrappedOptimizer) -> str:
-        """Note a wrapped optimizer, and return the `turn` that identifies it to `decide`."""
+        """Note a wrapped optimizer, and return the `step_kind` that identifies it to `decide`."""
         optimizers = self.registry.wrapped_optimizers
         optimizers[name] = optimizer
         return chr(ord(FIRST_OPTIMIZER) + list(optimizers).index(name))
@@ -581,10 +581,10 @@ class EngineApi:
         self.step_so_far.report_error(error, objection)
 
     def decide(
-        self, turn: str = BY_SCRIPT, update: Callable[[], object] | None = None
+        self, step_kind: str = BY_SCRIPT, update: Callable[[], object] | None = None
     ) -> StepResult:
         """Vote on the step. If it commits, call `update`, which is an optimizer's own `step`."""
-        result = self._engine.decide(turn=turn)
+        result = self._engine.decide(step_kind=step_kind)
         if result.committed and update is not None:
             self.is_updating = True
             try:

@@ -25,7 +25,7 @@ from everstep.collectives.torch_private.patches import Undo
 from everstep.core.batches.evidence import Objection
 from everstep.core.loop.phases import Phase
 from everstep.core.loop.position import position_in
-from everstep.core.loop.turns import BY_SCRIPT, ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
 from everstep.engine.after_loop import AfterLoop
@@ -504,7 +504,7 @@ class Engine:
     # ---- a step is decided
 
     def decide(
-        self, objection: str = "", turn: str = BY_SCRIPT, *, needs_gradients: bool = True
+        self, objection: str = "", step_kind: str = BY_SCRIPT, *, needs_gradients: bool = True
     ) -> StepResult:
         """End the step: vote, handle any failure, and return the outcome, which all members share.
 
@@ -513,14 +513,14 @@ class Engine:
         toward the next step instead, and are recorded as used if that step commits.
         Exception: if this group is evicted, the step is handled like any other aborted step.
 
-        `turn` says whose step it is (core/loop/turns.py). `needs_gradients` is False where no
-        member can have made a backward pass.
+        `step_kind` says whose step it is (core/loop/step_kinds.py). `needs_gradients` is False
+        where no member can have made a backward pass.
         """
         machine = self._machine
         if objection and machine.since_vote.has_gradients:
             self.modules.restore_nonfinite_buffers()
-        self._prepare_vote(objection, turn, needs_gradients=needs_gradients)
-        is_discarded = turn != ONLY_REDUCTIONS and machine.discards_step
+        self._prepare_vote(objection, step_kind, needs_gradients=needs_gradients)
+        is_discarded = step_kind != ONLY_REDUCTIONS and machine.discards_step
         attempt, complaint = None, NO_COMPLAINT
         if machine.takes_part:
             result, attempt, complaint = self._vote(
@@ -532,19 +532,21 @@ class Engine:
         # back, and the modules keep their finite buffers as if the step had committed.
         is_skipped = bool(objection) and not result.is_left_out and not is_discarded
         has_reduction = machine.since_vote.has_reduction
-        self._end_step(DecidedStep(result, turn, is_skipped, has_reduction, attempt, complaint))
+        self._end_step(
+            DecidedStep(result, step_kind, is_skipped, has_reduction, attempt, complaint)
+        )
         return result
 
-    def _prepare_vote(self, objection: str, turn: str, *, needs_gradients: bool) -> None:
+    def _prepare_vote(self, objection: str, step_kind: str, *, needs_gradients: bool) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         machine = self._machine
-        self.loop.before_vote(turn, may_commit=not objection)
+        self.loop.before_vote(step_kind, may_commit=not objection)
         is_catching_up = self.participant.is_catching_up
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now. It is an error if the script has still not registered all its parts.
         # Exception: a group that is catching up or takes no part may register a part later.
         self.live_state.drop_recovered(may_lack_parts=is_catching_up or not machine.takes_part)
-        self.listeners.tell(Listener.before_vote, turn)
+        self.listeners.tell(Listener.before_vote, step_kind)
         # If other groups make more backward passes in this step, take part in their reductions.
         self.uneven_passes.close(holds_state=not is_catching_up)
         if needs_gradients:
@@ -583,7 +585,7 @@ class Engine:
         result = step.result
         session = self.participant.session
         self.participant.step_decided(result)
-        self.loop.on_step_decided(step.turn, result)
+        self.loop.on_step_decided(step.step_kind, result)
         self.step_so_far.clear()
         self.stale_gradients.step_decided()
         self.listeners.tell(Listener.step_decided, step)

@@ -90,7 +90,7 @@ class RankState(Listener):
     def _names(self) -> list[str]:
         return [name for name, part in self._engine.registry.parts.items() if part.is_scripts]
 
-    def before_vote(self, _turn: str) -> None:
+    def before_vote(self, _step_kind: str) -> None:
         engine = self._engine
         if engine.loop.machine.takes_part:
             epoch = engine.ranges.number if engine.ranges.unit is Unit.EPOCH else 0

@@ -24,7 +24,7 @@ from everstep.core.loop.kinds import (
 )
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import Action, Phase
-from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ANY_OPTIMIZER, ONLY_REDUCTIONS
 from everstep.engine.advice import SkipReason
 from everstep.engine.loop.listeners import Listener, Listeners
 from everstep.engine.loop.object_copies import ObjectCopies
@@ -64,7 +64,7 @@ class Call(enum.Enum):
 class Decide(Protocol):
     """This is `Engine.decide`."""
 
-    def __call__(self, objection: str, turn: str, *, needs_gradients: bool) -> StepResult: ...
+    def __call__(self, objection: str, step_kind: str, *, needs_gradients: bool) -> StepResult: ...
 
 
 class ScriptLoop:
@@ -159,9 +159,9 @@ class ScriptLoop:
         if not self.machine.is_entry_vote_due:
             return False
         has_gradients = self.machine.since_vote.has_gradients
-        turn = ANY_OPTIMIZER if has_gradients else ONLY_REDUCTIONS
+        step_kind = ANY_OPTIMIZER if has_gradients else ONLY_REDUCTIONS
         why = SkipReason.BETWEEN_STEPS.value
-        return self._decide(why, turn, needs_gradients=has_gradients).lets_in
+        return self._decide(why, step_kind, needs_gradients=has_gradients).lets_in
 
     def _admit_to_epoch(self) -> bool:
         """Hold the entry vote before an epoch. Return whether it has let joiners in.
@@ -270,10 +270,10 @@ class ScriptLoop:
         if not self._participant.session.stepper.is_in_step:
             self.begin_step(is_for_reduction=True)
 
-    def before_vote(self, turn: str, *, may_commit: bool) -> None:
+    def before_vote(self, step_kind: str, *, may_commit: bool) -> None:
         machine = self.machine
         self.before_reduction()
-        machine.vote_begins(turn)
+        machine.vote_begins(step_kind)
         self.perform()
         # A checkpoint that is still due has met neither a boundary nor a forward pass. It cannot
         # wait any longer, unless this is only a second optimizer's step on the same gradients.
@@ -281,12 +281,12 @@ class ScriptLoop:
         if may_commit and is_new_step and machine.takes_part:
             self._tell(Listener.may_save)
 
-    def on_step_decided(self, turn: str, result: StepResult) -> None:
+    def on_step_decided(self, step_kind: str, result: StepResult) -> None:
         machine = self.machine
         if result.is_left_out:
             machine.note_evicted()
         machine.on_step_decided(
-            turn, is_committed=result.committed, is_entry_vote_due=result.is_entry_vote_due
+            step_kind, is_committed=result.committed, is_entry_vote_due=result.is_entry_vote_due
         )
         self.perform()
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ONLY_REDUCTIONS
 from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
 from everstep.engine.loop.listeners import DecidedStep, Listener, Order
@@ -41,9 +41,9 @@ class StepWarnings(Listener):
         """Note that a restarted process reads its data from where the job is."""
         self._may_warn_of_position = False
 
-    def before_vote(self, turn: str) -> None:
+    def before_vote(self, step_kind: str) -> None:
         participant = self._participant
-        if self._may_warn_of_position and turn != ONLY_REDUCTIONS:
+        if self._may_warn_of_position and step_kind != ONLY_REDUCTIONS:
             self._may_warn_of_position = False
             self._warn_of_position()
         if not self.own_count.is_done:

@@ -114,7 +114,7 @@ class Saver:
         self.wants_stop = False
         # The background thread sets the remaining fields. In the last save it sends True for each
         # copy that it wants, and False at its end.
-        self._turns: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._copy_requests: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._owes_comparison = choice.checkpoint is not None
         self._shared_discard = CheckpointId()
         self._disconnected_at = math.inf
@@ -157,14 +157,14 @@ class Saver:
         self._last_request = dataclasses.replace(request, state={})
         self._changed.set()
         try:
-            is_wanted = self._turns.get(timeout=LAST_SAVE_TIMEOUT_S)
+            is_wanted = self._copy_requests.get(timeout=LAST_SAVE_TIMEOUT_S)
         except queue.Empty:
             self._agent.warn(f"step {request.step:,} is not saved, since other ranks are not there")
             self.stop()
             return
         while is_wanted:
             self.save(request)
-            is_wanted = self._turns.get()
+            is_wanted = self._copy_requests.get()
 
     def report(self, comparison: StepComparison | None) -> None:
         """Log how the repeated steps have gone, if they were compared, in one line for all ranks."""
@@ -218,7 +218,7 @@ class Saver:
             self._progress.update(can_stop=False)
             self._peers.close()
             self._committer.buffers.close()
-            self._turns.put(False)
+            self._copy_requests.put(False)
 
     def _save_until_last(self) -> None:
         """Make the regular checkpoints, until all ranks wait in `save_last`."""
@@ -314,7 +314,7 @@ class Saver:
         is_done = is_stop and is_at_end
         while not is_done:
             self._committer.prepare(may_wait=False)
-            self._turns.put(True)
+            self._copy_requests.put(True)
             cost = self._committer.complete(self._take_copy(is_last=True), is_written=True)
             is_done = cost is not None
         if is_stop:

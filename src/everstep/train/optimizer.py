@@ -130,8 +130,9 @@ class Optimizer(torch.optim.Optimizer):
                 look_for_more=self._scheduler_states.look,
             )
         )
-        # A script may step several optimizers. The turn tells the engine which one is stepping.
-        self._turn = engine.add_optimizer(name, WrappedOptimizer(optimizer, self._prepare))
+        # A script may step several optimizers. The step kind tells the engine which one is
+        # stepping.
+        self._step_kind = engine.add_optimizer(name, WrappedOptimizer(optimizer, self._prepare))
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
 
@@ -174,7 +175,7 @@ class Optimizer(torch.optim.Optimizer):
         # A script that calls `scheduler.step()` after every step also does so after an aborted one.
         # Undo such a call now, so that the schedule does not run ahead of the job.
         self._script_schedulers.before_step()
-        decision = self._engine.decide(self._turn, self._optimizer.step)
+        decision = self._engine.decide(self._step_kind, self._optimizer.step)
         if decision.committed:
             self._updates += 1
             for scheduler in self._schedulers:

@@ -140,21 +140,21 @@ def test_each_receiver_is_told():
     assert list(map(len, told)) == [1, 1, 0]
 
 
-def test_the_agent_that_would_die_with_the_lighthouse_never_has_the_first_turn_beside_others():
+def test_the_agent_that_would_die_with_the_lighthouse_never_has_the_first_position_beside_others():
     night = Night()
     night.ask(asker="host", is_beside_lighthouse=True)
-    assert [night.ask(asker=name).turn for name in "ab"] == [0, 1]
-    assert night.ask(asker="host", is_beside_lighthouse=True).turn == 2
+    assert [night.ask(asker=name).position for name in "ab"] == [0, 1]
+    assert night.ask(asker="host", is_beside_lighthouse=True).position == 2
     night.at += 60
-    assert night.ask(asker="b").turn == 0
+    assert night.ask(asker="b").position == 0
 
 
-def test_the_first_turn_goes_to_an_agent_that_may_outlive_all_voters():
+def test_the_first_position_goes_to_an_agent_that_may_outlive_all_voters():
     night = Night()
-    assert [night.ask(asker=name, is_voter=True).turn for name in "ab"] == [0, 1]
-    assert [night.ask(asker=name).turn for name in "cd"] == [0, 1]
-    assert night.ask(asker="c", is_voter=True).turn == 3
-    assert night.ask(asker="d").turn == 0
+    assert [night.ask(asker=name, is_voter=True).position for name in "ab"] == [0, 1]
+    assert [night.ask(asker=name).position for name in "cd"] == [0, 1]
+    assert night.ask(asker="c", is_voter=True).position == 3
+    assert night.ask(asker="d").position == 0
 
 
 def test_steps_of_minutes_are_no_low_goodput():

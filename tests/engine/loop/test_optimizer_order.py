@@ -20,13 +20,13 @@ from tests.kit.loop import wrap
 
 def ends(iteration: str, steps: int, skipped: Container[int] = ()) -> list[int]:
     """After which steps; `iteration` has a letter for each step, of its optimizer."""
-    turns = OptimizerOrder()
+    order = OptimizerOrder()
     for name in sorted(set(iteration)):
-        turns.add(name)
+        order.add(name)
     found = []
     for number in range(1, steps + 1):
-        turns.take(ANY_OPTIMIZER if number in skipped else iteration[(number - 1) % len(iteration)])
-        if turns.ends_iteration():
+        order.take(ANY_OPTIMIZER if number in skipped else iteration[(number - 1) % len(iteration)])
+        if order.ends_iteration():
             found.append(number)
     return found
 
@@ -48,38 +48,38 @@ def test_a_step_that_was_skipped_may_stand_in_the_middle_of_an_iteration() -> No
 
 @pytest.mark.parametrize("optimizers", ["", "A", "AB"])
 def test_a_script_that_votes_by_itself_begins_an_iteration_with_each_step(optimizers: str) -> None:
-    turns = OptimizerOrder()
+    order = OptimizerOrder()
     for name in optimizers:
-        turns.add(name)
+        order.add(name)
     found = []
     for _ in range(4):
-        turns.take(BY_SCRIPT)
-        found.append(turns.ends_iteration())
+        order.take(BY_SCRIPT)
+        found.append(order.ends_iteration())
     assert found == [False, True, True, True]
 
 
 def test_nobody_joins_between_the_scripts_own_vote_and_the_step_of_an_optimizer() -> None:
-    turns = OptimizerOrder()
+    order = OptimizerOrder()
     found = []
     for number in range(1, 9):
-        turns.take(turns.add("A") if number % 2 == 0 else BY_SCRIPT)
-        if turns.ends_iteration():
+        order.take(order.add("A") if number % 2 == 0 else BY_SCRIPT)
+        if order.ends_iteration():
             found.append(number)
     assert found == [4, 6, 8]
 
 
 def test_with_reductions_between_some_steps_an_iteration_ends_after_those() -> None:
-    turns = OptimizerOrder()
-    name = turns.add("A")
+    order = OptimizerOrder()
+    name = order.add("A")
     found = []
     for number in range(1, 13):
-        turns.take(name if number % 4 else ONLY_REDUCTIONS)
-        if turns.ends_iteration():
+        order.take(name if number % 4 else ONLY_REDUCTIONS)
+        if order.ends_iteration():
             found.append(number)
     assert found == [2, 3, 8, 12], "before the first nothing tells that they will come"
 
 
-def test_a_step_that_a_scaler_skipped_belongs_to_whose_turn_it_was() -> None:
+def test_a_step_that_a_scaler_skipped_belongs_to_the_optimizer_that_was_due() -> None:
     assert ends("AB", 12, skipped=[7]) == [4, 6, 8, 10, 12]
     assert ends("ABAC", 16, skipped=[12]) == [8, 12, 16]
 
@@ -90,23 +90,23 @@ def test_a_scaler_skips_the_first_steps_of_a_job() -> None:
 
 
 def test_a_script_that_changes_its_order_is_understood_again() -> None:
-    turns = OptimizerOrder()
-    names = [turns.add("A"), turns.add("B")]
+    order = OptimizerOrder()
+    names = [order.add("A"), order.add("B")]
     for number in range(301):
-        turns.take(names[number % 2 if number > 100 else 0])
-    assert not turns.ends_iteration(), "101 steps of the critic alone, and it is its turn again"
-    turns.take(names[1])
-    assert turns.ends_iteration()
+        order.take(names[number % 2 if number > 100 else 0])
+    assert not order.ends_iteration(), "101 steps of the critic alone, and it is its turn again"
+    order.take(names[1])
+    assert order.ends_iteration()
 
 
 def test_an_optimizer_that_never_steps_keeps_nobody_out_for_ever() -> None:
-    turns = OptimizerOrder()
-    names = [turns.add("A"), turns.add("B")]
+    order = OptimizerOrder()
+    names = [order.add("A"), order.add("B")]
     for _ in range(STEPS_KEPT - 1):
-        turns.take(names[0])
-        assert not turns.ends_iteration()
-    turns.take(names[0])
-    assert turns.ends_iteration()
+        order.take(names[0])
+        assert not order.ends_iteration()
+    order.take(names[0])
+    assert order.ends_iteration()
 
 
 def test_a_group_that_is_evicted_within_an_iteration_comes_back_at_the_next() -> None:

@@ -2,7 +2,7 @@
 
 from everstep.core.loop.kinds import RANGE_BATCHES, RANGE_STEPS, Start
 from everstep.core.loop.phases import Phase
-from everstep.core.loop.turns import FIRST_OPTIMIZER, ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import FIRST_OPTIMIZER, ONLY_REDUCTIONS
 
 
 class EpochLoop:
@@ -14,16 +14,16 @@ class EpochLoop:
         self._machine.loop_opens(RANGE_STEPS)
 
     @property
-    def _turn(self):
+    def _step_kind(self):
         return ONLY_REDUCTIONS if self._machine.phase is Phase.AT_BOUNDARY else FIRST_OPTIMIZER
 
     def vote_terms(self):
         self._machine.before_reduction()
-        self._machine.vote_begins(self._turn)
+        self._machine.vote_begins(self._step_kind)
         return self._machine.vote_terms(has_checkpoints=self._script.stops_at_top)
 
-    def take_turn(self, step, *, is_boundary):
-        self._machine.on_step_decided(self._turn, is_committed=True, is_entry_vote_due=False)
+    def finish_step(self, step, *, is_boundary):
+        self._machine.on_step_decided(self._step_kind, is_committed=True, is_entry_vote_due=False)
         if self._machine.phase is Phase.AT_BOUNDARY:
             self._machine.boundary_passed()
         if is_boundary:

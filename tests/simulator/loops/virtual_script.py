@@ -9,7 +9,7 @@ from everstep.core.loop.kinds import Start
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import Action, Phase
 from everstep.core.loop.position import Range, position_in
-from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ONLY_REDUCTIONS
 
 EPOCHS = 3
 BATCHES = 6
@@ -147,16 +147,18 @@ class VirtualScript:
         habits = self._habits
         is_last = (index + 1) % habits.accumulates == 0
         self.effects["batch"] += 1
-        for turn in "AB"[: habits.optimizers if is_last else 1]:
+        for step_kind in "AB"[: habits.optimizers if is_last else 1]:
             self._accumulated += 1
             if habits.is_wrapped:
                 self._begin_step()
                 self._loop.forward_begins()
             if is_last or (habits.is_wrapped and not habits.has_no_sync):
-                self._reduce(("gradients", turn, index, batch), is_of_gradients=habits.is_wrapped)
+                self._reduce(
+                    ("gradients", step_kind, index, batch), is_of_gradients=habits.is_wrapped
+                )
             if is_last:
-                self._vote(turn)
-                self.effects[f"after {turn}"] += 1
+                self._vote(step_kind)
+                self.effects[f"after {step_kind}"] += 1
         if is_last and habits.reduces_loss:
             self._reduce(("loss", batch))
             self.effects["log"] += 1
@@ -231,15 +233,17 @@ class VirtualScript:
         self._loop.reduction_begins(is_of_gradients=is_of_gradients)
         self._loop.reduction_ends()
 
-    def _vote(self, turn, *, is_entry_vote=False):
+    def _vote(self, step_kind, *, is_entry_vote=False):
         loop = self._loop
-        self._before_collective(("vote", turn))
+        self._before_collective(("vote", step_kind))
         if is_entry_vote and loop.position.family != "range":
             # An undisturbed run has no such vote, and nothing depends on it.
             self.collectives.pop()
-        loop.vote_begins(turn)
+        loop.vote_begins(step_kind)
         self._perform()
-        commits = turn != ONLY_REDUCTIONS and not loop.discards_step and loop.phase is Phase.RUNNING
+        commits = (
+            step_kind != ONLY_REDUCTIONS and not loop.discards_step and loop.phase is Phase.RUNNING
+        )
         has_joiner = self._joiner_at is not None and len(self.collectives) > self._joiner_at
         is_waiting = has_joiner and not self._has_let_in
         self._has_let_in |= is_waiting and not loop.vote_terms(has_checkpoints=True).holds_joiners
@@ -247,8 +251,8 @@ class VirtualScript:
             self.steps += 1
             self._cursor += self._drawn
             self.effects["trained on"] += self._accumulated
-        if turn != ONLY_REDUCTIONS:
+        if step_kind != ONLY_REDUCTIONS:
             self._drawn = self._accumulated = 0
         loop.on_step_decided(
-            turn, is_committed=commits, is_entry_vote_due=is_waiting and not self._has_let_in
+            step_kind, is_committed=commits, is_entry_vote_due=is_waiting and not self._has_let_in
         )

@@ -17,7 +17,7 @@ CORE = core.__file__.removesuffix("__init__.py")
 
 
 def work_of(groups: int) -> dict[str, int]:
-    """Lines of the machines' code that ran in each episode; each turn of a loop counts."""
+    """Lines of the machines' code that ran in each episode; each iteration of a loop counts."""
     lines = 0
 
     def count(_: FrameType, what: str, __: Any) -> Any:

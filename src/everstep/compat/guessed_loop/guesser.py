@@ -230,18 +230,18 @@ class Guesser(Listener):
         if self._is_in_charge and self.iteration_starts.declines_entry():
             self._participant.drop_out_if_learner(_LET_IN_MID_ITERATION)
 
-    def before_vote(self, turn: str) -> None:
+    def before_vote(self, step_kind: str) -> None:
         if self._is_in_charge:
             self.iteration_starts.step_made()
             self._has_made_step = True
-            self.optimizer_order.take(turn)
+            self.optimizer_order.take(step_kind)
             self._tell_machine()
 
     def step_decided(self, step: DecidedStep) -> None:
         """Let the group rejoin if the iteration has ended, and note whether a transfer is due."""
         if not self._is_in_charge:
             return
-        self.top.step_decided(step.turn)
+        self.top.step_decided(step.step_kind)
         self._tell_machine()
         if self._misses_one_step or self._may_join_again:
             self._machine.may_rejoin()

@@ -98,10 +98,10 @@ class LoopTop:
     def leave(self) -> None:
         self._place = _Place.AFTER_TOP
 
-    def step_decided(self, turn: str) -> None:
+    def step_decided(self, step_kind: str) -> None:
         self._has_voted = True
-        if turn != ONLY_REDUCTIONS:
-            self.optimizer_order.take(turn)
+        if step_kind != ONLY_REDUCTIONS:
+            self.optimizer_order.take(step_kind)
             self._steps_since_top += 1
             self._place = _Place.BEFORE_TOP
             return

@@ -3,7 +3,7 @@
 A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
 their own scripts are about to begin an iteration too (rule T4b in docs/internals/protocol.md).
 
-Each step is noted as one letter, which says whose turn it is (core/loop/turns.py). An iteration
+Each step is noted as one letter, which is its kind (core/loop/step_kinds.py). An iteration
 is the shortest sequence of letters that repeats:
 
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
@@ -13,10 +13,10 @@ is the shortest sequence of letters that repeats:
 from collections.abc import Iterable
 from typing import Any
 
-from everstep.core.loop.turns import ANY_OPTIMIZER as ANY_OPTIMIZER
-from everstep.core.loop.turns import BY_SCRIPT as BY_SCRIPT
-from everstep.core.loop.turns import FIRST_OPTIMIZER as FIRST_OPTIMIZER
-from everstep.core.loop.turns import ONLY_REDUCTIONS as ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ANY_OPTIMIZER as ANY_OPTIMIZER
+from everstep.core.loop.step_kinds import BY_SCRIPT as BY_SCRIPT
+from everstep.core.loop.step_kinds import FIRST_OPTIMIZER as FIRST_OPTIMIZER
+from everstep.core.loop.step_kinds import ONLY_REDUCTIONS as ONLY_REDUCTIONS
 
 # The letters of this many steps are kept. An iteration can be at most half as long.
 STEPS_KEPT = 512
@@ -26,15 +26,15 @@ STEPS_RECENT = 64
 
 
 class OptimizerOrder:
-    """The order in which the optimizers of one script take their turns."""
+    """The order in which the optimizers of one script step."""
 
     def __init__(self) -> None:
         # Each optimizer's letter, by the optimizer's name.
         self._letter_of: dict[str, str] = {}
         # The letter with which an iteration begins, or ANY_OPTIMIZER while that is not known.
-        self._first_turn = ANY_OPTIMIZER
+        self._first_kind = ANY_OPTIMIZER
         # The letters of the last steps, with the oldest one first.
-        self._recent_turns = ""
+        self._recent_kinds = ""
         # The steps since the beginning of the first iteration. An iteration ends whenever this is a
         # multiple of its length. `take` lowers the count if the script changes its order.
         self._step_count = 0
@@ -51,18 +51,18 @@ class OptimizerOrder:
             self.add(name)
 
     def take(self, letter: str) -> None:
-        """Note whose turn the current step is. The guesser calls this before each vote."""
+        """Note the kind of the current step. The guesser calls this before each vote."""
         if self._step_count == 0:
-            self._first_turn = letter
-        self._recent_turns = (self._recent_turns + letter)[-STEPS_KEPT:]
+            self._first_kind = letter
+        self._recent_kinds = (self._recent_kinds + letter)[-STEPS_KEPT:]
         self._step_count += 1
         self._iteration_length = self._find_length()
         if self._is_at_boundary:
             # Check that the iteration which seems to end here began with the expected letter.
-            begins_with = self._recent_turns[-self._iteration_length]
-            if self._first_turn == ANY_OPTIMIZER:
-                self._first_turn = begins_with
-            elif begins_with not in (self._first_turn, ANY_OPTIMIZER):
+            begins_with = self._recent_kinds[-self._iteration_length]
+            if self._first_kind == ANY_OPTIMIZER:
+                self._first_kind = begins_with
+            elif begins_with not in (self._first_kind, ANY_OPTIMIZER):
                 # The script has changed its order. Suppose that its iteration is "AB", but the
                 # count says that "BA" was a whole iteration. The real end is still to come. So
                 # this step is not counted, and the next step is checked as the end instead.
@@ -70,11 +70,11 @@ class OptimizerOrder:
 
     def ends_iteration(self) -> bool:
         """Return whether the next step begins an iteration, as far as the steps so far tell."""
-        if len(self._recent_turns) == 1:
+        if len(self._recent_kinds) == 1:
             # Many scripts reduce the loss after each step, for their log. After only one step it is
             # not known yet whether this script does.
             return False
-        known_letters = set(self._recent_turns) - {ANY_OPTIMIZER}
+        known_letters = set(self._recent_kinds) - {ANY_OPTIMIZER}
         has_other_steps = bool(known_letters & {BY_SCRIPT, ONLY_REDUCTIONS})
         has_one_optimizer = len(self._letter_of) < 2 and not has_other_steps
         if has_one_optimizer or known_letters == {BY_SCRIPT}:
@@ -82,12 +82,12 @@ class OptimizerOrder:
             # that seems skipped. Sharpness-aware minimisation, for example, calls backward(),
             # changes the weights temporarily, and calls zero_grad() and backward() again. The first
             # pass then looks like a skipped step, but no joiner may copy the weights after it.
-            return not self._recent_turns.endswith(ANY_OPTIMIZER)
+            return not self._recent_kinds.endswith(ANY_OPTIMIZER)
         if len(known_letters) < 2:
             # Only one kind of step has been seen so far, but the script may have a second kind.
             # With two optimizers, for example, "B" may come after "AAAAA". After STEPS_KEPT steps,
             # stop expecting a second kind, so that joiners can get in.
-            return len(self._recent_turns) == STEPS_KEPT
+            return len(self._recent_kinds) == STEPS_KEPT
         return self._is_at_boundary
 
     @property
@@ -99,21 +99,21 @@ class OptimizerOrder:
 
         The sequence has at least two letters, and must have come at least twice: "AABAAB" gives 3.
         """
-        from_first_known = self._recent_turns.lstrip(ANY_OPTIMIZER)
-        for turns in (from_first_known, from_first_known[-STEPS_RECENT:]):
-            for length in range(2, len(turns) // 2 + 1):
+        from_first_known = self._recent_kinds.lstrip(ANY_OPTIMIZER)
+        for letters in (from_first_known, from_first_known[-STEPS_RECENT:]):
+            for length in range(2, len(letters) // 2 + 1):
                 # Letters repeat every `length` steps if a shift by that much changes nothing.
-                if _letters_match(turns[length:], turns[:-length]):
+                if _letters_match(letters[length:], letters[:-length]):
                     return length
         return 0
 
     def state_dict(self) -> dict[str, object]:
-        return {"taken": self._recent_turns, "first": self._first_turn, "since": self._step_count}
+        return {"taken": self._recent_kinds, "first": self._first_kind, "since": self._step_count}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the turns of a group that is between two iterations, as this one is."""
-        self._recent_turns = state["taken"]
-        self._first_turn = state["first"]
+        """Load the recent steps of a group that is between two iterations, as this one is."""
+        self._recent_kinds = state["taken"]
+        self._first_kind = state["first"]
         self._step_count = state["since"]
         self._iteration_length = self._find_length()
 

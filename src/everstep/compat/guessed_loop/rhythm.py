@@ -10,7 +10,7 @@ from typing import Any
 from everstep.compat.guessed_loop.optimizer_order import OptimizerOrder
 from everstep.core.loop.kinds import NO_LOOP, STEPS
 from everstep.core.loop.machine import Belief, LoopMachine
-from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ONLY_REDUCTIONS
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 from everstep.engine.loop.listeners import Listener, Order
 from everstep.engine.state.registry import Registry
@@ -28,11 +28,11 @@ class Rhythm(Listener):
         self._steps_since_boundary = 0
         self._boundaries_refused = 0
 
-    def before_vote(self, turn: str) -> None:
+    def before_vote(self, step_kind: str) -> None:
         kind = self._loop.kind
-        if turn != ONLY_REDUCTIONS and kind is not NO_LOOP and not kind.is_range:
+        if step_kind != ONLY_REDUCTIONS and kind is not NO_LOOP and not kind.is_range:
             self._order.add_all(self._registry.wrapped_optimizers)
-            self._order.take(turn)
+            self._order.take(step_kind)
             self._steps_since_boundary += 1
 
     def at_boundary(self) -> None:
@@ -42,8 +42,10 @@ class Rhythm(Listener):
         if steps:
             is_in_order = not self._order.ends_iteration()
             self._boundaries_refused = self._boundaries_refused + 1 if is_in_order else 0
-            has_all_turns = self._loop.kind is STEPS and steps > 1
-            is_refused = 0 < self._boundaries_refused < JOINER_WAIT_STEPS_MAX and not has_all_turns
+            has_all_step_kinds = self._loop.kind is STEPS and steps > 1
+            is_refused = (
+                0 < self._boundaries_refused < JOINER_WAIT_STEPS_MAX and not has_all_step_kinds
+            )
         self._loop.believe(Belief(ends_iteration=not is_refused))
 
     def state_dict(self) -> dict[str, object]:

@@ -59,7 +59,7 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
     kept: str
     yields: str
     # Only `yields` may write the next decision on this pair: it accepts this one, or reverses it.
-    turn: int = 0
+    reversals: int = msgspec.field(default=0, name="turn")
     # No node acts on the decision before `yields` has accepted it.
     is_accepted: bool = False
 
@@ -69,11 +69,11 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def order(self) -> tuple[int, bool]:
-        return self.turn, self.is_accepted
+        return self.reversals, self.is_accepted
 
     def reverse(self) -> "YieldDecision":
         """Return the decision that replaces this one, and gives the other cluster its turn."""
-        return YieldDecision(kept=self.yields, yields=self.kept, turn=self.turn + 1)
+        return YieldDecision(kept=self.yields, yields=self.kept, reversals=self.reversals + 1)
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):

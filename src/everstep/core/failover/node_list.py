@@ -13,7 +13,7 @@ from everstep.core.failover.messages import NodeList
 RECENTLY_LOST = 16
 # The other lost nodes take turns, so that each is called once in this many rounds. That must take
 # less than the minute for which a starting agent waits to be found.
-ROUNDS_PER_TURN = 20
+ROUNDS_PER_CYCLE = 20
 # An agent renews its copy after this time for each node of the job. So the leader sends about 30
 # copies a second at most, however large the job is.
 RENEW_S_PER_NODE = 0.03
@@ -39,7 +39,7 @@ def revised(
 def invited(lost: tuple[str, ...], round_number: int) -> tuple[str, ...]:
     """Return the lost addresses that the leader calls in this round of invitations."""
     older = lost[:-RECENTLY_LOST]
-    return (*older[round_number % ROUNDS_PER_TURN :: ROUNDS_PER_TURN], *lost[-RECENTLY_LOST:])
+    return (*older[round_number % ROUNDS_PER_CYCLE :: ROUNDS_PER_CYCLE], *lost[-RECENTLY_LOST:])
 
 
 def sample(addresses: tuple[str, ...], count: int) -> tuple[str, ...]:

@@ -31,7 +31,7 @@ from everstep.core.loop.phases import (
     Phase,
 )
 from everstep.core.loop.position import LoaderState, Offset, Position, Range
-from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
+from everstep.core.loop.step_kinds import ANY_OPTIMIZER, ONLY_REDUCTIONS
 
 # A group that is evicted rejoins after this many steps at the latest. Its script may repeat a step
 # until that commits, and would never reach a boundary.
@@ -408,16 +408,18 @@ class LoopMachine:
 
     # ---- a vote
 
-    def vote_begins(self, turn: str) -> None:
-        """Note that a step is about to be decided. `turn` says whose it is (turns.py)."""
-        self._is_step_at_vote = turn != ONLY_REDUCTIONS
+    def vote_begins(self, step_kind: str) -> None:
+        """Note that a step is about to be decided. step_kinds.py lists the kinds."""
+        self._is_step_at_vote = step_kind != ONLY_REDUCTIONS
         if not self._is_step_at_vote or self.discards_step:
             return
         self._leave_replay()
         if self.phase is Phase.LOADED:
             self._fire(Event.OFF_COURSE)
 
-    def on_step_decided(self, turn: str, *, is_committed: bool, is_entry_vote_due: bool) -> None:
+    def on_step_decided(
+        self, step_kind: str, *, is_committed: bool, is_entry_vote_due: bool
+    ) -> None:
         had_forward = self.since_vote.has_forward
         self.since_vote = SinceVote()
         self.is_entry_vote_due = is_entry_vote_due
@@ -431,10 +433,10 @@ class LoopMachine:
             self.position.family = NO_LOOP.family
         if is_own_position:
             self.position.is_amid_step &= had_forward
-        if turn == ONLY_REDUCTIONS or self.phase is Phase.AT_BOUNDARY:
+        if step_kind == ONLY_REDUCTIONS or self.phase is Phase.AT_BOUNDARY:
             return
         # The vote on a step that the script has skipped may come in the middle of the next one.
-        self._has_stepped = turn != ANY_OPTIMIZER
+        self._has_stepped = step_kind != ANY_OPTIMIZER
         if not self.offset.steps:
             self._accumulates = self.offset.batches > 0
         self.offset.steps += 1

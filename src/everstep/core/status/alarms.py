@@ -90,7 +90,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
     # The asker is one of the agents that elect the lighthouse under failover. If the lighthouse
-    # dies, such a voter sends LIGHTHOUSE_GONE without waiting for its turn (see `Answer.turn`).
+    # dies, such a voter sends LIGHTHOUSE_GONE regardless of its position (see `Answer.position`).
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
@@ -111,8 +111,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     again_s: float = ASK_S
     # The asker's *position*: if the lighthouse dies, the asker waits this many hours before it
     # sends LIGHTHOUSE_GONE. The askers get the positions 0, 1, 2 and so on, so the receiver gets
-    # one alarm an hour, not all at once. The field's name is fixed, since it is sent on the wire.
-    turn: int = 0
+    # one alarm an hour, not all at once.
+    position: int = msgspec.field(default=0, name="turn")
 
 
 class _Sample(NamedTuple):
@@ -188,7 +188,9 @@ class Alarms:
             alarms.append(alarm)
         again_s = max(ASK_S, len(receiver.askers) / ASKS_PER_S)
         position = _position(receiver, ask, at, again_s)
-        return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=position)
+        return Answer(
+            alarms=tuple(alarms), summary=dict(summary), again_s=again_s, position=position
+        )
 
     def _observe(self, summary: Summary, at: float) -> None:
         """Note from the summary whether the job is stalled, and sample its goodput and speed."""

@@ -111,6 +111,7 @@ def _default_row(
         "cannot_rejoin": member is not None and bool(member.get("cannot_rejoin")),
         "why": _why(record, job),
         **as_entries(next_advice),
+        # The group's timeline: when it entered each state.
         "turns": [
             [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
         ],

@@ -30,8 +30,8 @@ class DecidedStep(NamedTuple):
     """A step that is decided. The samplers and the modules have yet to move on."""
 
     result: StepResult
-    # This says whose step it was (core/loop/turns.py).
-    turn: str
+    # This says whose step it was (core/loop/step_kinds.py).
+    step_kind: str
     # The script itself has skipped the update, as a GradScaler does.
     is_skipped: bool
     has_script_reduction: bool
@@ -69,7 +69,7 @@ class Listener:
     def gradients_are_reduced(self) -> None:
         """A backward pass has added a bucket of gradients to the step."""
 
-    def before_vote(self, turn: str) -> None: ...
+    def before_vote(self, step_kind: str) -> None: ...
 
     def step_decided(self, step: DecidedStep) -> None: ...
 

@@ -3,8 +3,9 @@
 The lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
 
 The lighthouse cannot report its own outage, and the agents must not all report it at once. So the
-lighthouse gives each agent a position in advance (`Answer.turn`). The agent at position 0 sends the
-first notification of an outage, the agent at position 1 sends a reminder an hour later, and so on.
+lighthouse gives each agent a position in advance (`Answer.position`). The agent at position 0 sends
+the first notification of an outage, the agent at position 1 sends a reminder an hour later, and so
+on.
 """
 
 import contextlib
@@ -126,17 +127,17 @@ class Notifier:
             is_voter=self._is_voter(),
             is_last=is_last,
         )
-        position_before = self._last_answer.turn if self._last_answer is not None else None
+        position_before = self._last_answer.position if self._last_answer is not None else None
         try:
             self._last_answer = due_alarms(self._target, ask)
         except EverstepError as error:
             self._note_failed_poll(error)
             return False
         self._outage_since = None
-        if position_before != self._last_answer.turn:
+        if position_before != self._last_answer.position:
             log.debug(
                 "if the lighthouse is lost, this agent's position in the notification order is %d",
-                self._last_answer.turn,
+                self._last_answer.position,
             )
         for alarm in self._last_answer.alarms:
             self._send(alarm, explained(self._last_answer.summary, self._target))
@@ -174,7 +175,7 @@ class Notifier:
 
     @property
     def _position(self) -> int:
-        return self._last_answer.turn if self._last_answer is not None else 0
+        return self._last_answer.position if self._last_answer is not None else 0
 
     def _report_outage_if_due(self) -> None:
         now = time.monotonic()

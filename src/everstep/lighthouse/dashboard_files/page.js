@@ -237,8 +237,8 @@ function lane(group, from, now) {
 
 // The timeline and the curves share one time axis. Return how many seconds it reaches back.
 function shownSeconds({ at, groups, history }) {
-  const turns = groups.filter((group) => group.turns.length).map((group) => at - group.turns[0][0]);
-  return Math.max(1, history[0]?.[0] ?? 0, ...turns);
+  const spans = groups.filter((group) => group.turns.length).map((group) => at - group.turns[0][0]);
+  return Math.max(1, history[0]?.[0] ?? 0, ...spans);
 }
 
 const axisTimes = (seconds) => [seconds, seconds / 2, 0];

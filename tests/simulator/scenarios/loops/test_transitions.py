@@ -6,7 +6,7 @@ from everstep.core.loop.kinds import RANGE_EPOCHS, Start
 from everstep.core.loop.machine import EVICTED_STEPS_MAX, LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Phase
 from everstep.core.loop.position import Offset, Position, Range
-from everstep.core.loop.turns import FIRST_OPTIMIZER
+from everstep.core.loop.step_kinds import FIRST_OPTIMIZER
 
 LOOP = Range("epochs", stop=9)
 # A loaded state is always from this epoch of the script's second loop.

@@ -116,10 +116,10 @@ def replace_hosts(seed, numbers_type=GroupNumbers):
     hosts = started(names, numbers_type=numbers_type)
     for name in names:
         hosts.feed(name, ReadyToJoin())
-    for turn in range(6):
+    for repetition in range(6):
         expected = hosts.numbers
         victim = rng.choice(list(expected))
-        successor = rng.choice((victim, f"new{turn}"))
+        successor = rng.choice((victim, f"new{repetition}"))
         expected[successor] = expected.pop(victim)
         hosts.kill(victim, is_noticed=rng.random() < 0.5)
         returning = []

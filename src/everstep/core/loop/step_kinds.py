@@ -1,4 +1,4 @@
-"""Says whose *turn* a step is, by one letter.
+"""The kinds of step. A kind is one letter, which says which optimizer steps, if any.
 
 The letters are sent to joiners and stored in checkpoints, so do not change which letter means what.
 """
@@ -11,5 +11,5 @@ ONLY_REDUCTIONS = "-"
 # The script has asked for the vote directly, as with `Manager.should_commit`. It steps an optimizer
 # that the Manager does not know.
 BY_SCRIPT = "!"
-# A GradScaler has skipped the step, so nobody knows whose turn it was. This matches any letter.
+# A GradScaler has skipped the step, so its optimizer is unknown. This matches any letter.
 ANY_OPTIMIZER = "?"
