@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from everstep.collectives.sockets import (
     OpenSocket,
     find_without_duplicates,
-    has_peer_gone,
+    has_peer_disconnected,
     is_open,
     open_sockets,
 )
@@ -29,9 +29,9 @@ def connection() -> Iterator[tuple[socket.socket, socket.socket, OpenSocket]]:
 def test_a_peer_that_has_closed_is_seen_although_nobody_has_read_what_it_sent() -> None:
     with connection() as (_, there, known):
         there.sendall(b"x" * 1000)
-        assert not has_peer_gone(known)
+        assert not has_peer_disconnected(known)
         there.close()
-        wait_until(lambda: has_peer_gone(known), what="the end is known")
+        wait_until(lambda: has_peer_disconnected(known), what="the end is known")
         assert is_open(known)
 
 
@@ -39,8 +39,8 @@ def test_a_reset_is_seen() -> None:
     with connection() as (here, there, known):
         here.sendall(b"unread")
         there.close()
-        wait_until(lambda: has_peer_gone(known), what="the reset is known")
-    assert has_peer_gone(known)
+        wait_until(lambda: has_peer_disconnected(known), what="the reset is known")
+    assert has_peer_disconnected(known)
 
 
 def test_a_duplicate_through_which_somebody_looks_is_not_taken_for_a_connection() -> None:

@@ -48,8 +48,12 @@ def described(message: ToLighthouse | ToMember) -> str:
     kind = type(message).__name__
     match message:
         case Hello(report):
-            gone = f" ({' '.join(map(str, message.gone))} gone, it seems)" if message.gone else ""
-            return f"{kind} {reported(report)}{gone}"
+            suspected_dead = (
+                f" ({' '.join(map(str, message.suspected_dead))} gone, it seems)"
+                if message.suspected_dead
+                else ""
+            )
+            return f"{kind} {reported(report)}{suspected_dead}"
         case Ready(round_, report):
             return f"{kind} {round_}: {reported(report)}"
         case Adopted(quorum_id):

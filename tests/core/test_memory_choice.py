@@ -65,7 +65,7 @@ class Cluster:
 
     def choose(self, stored=None, *, is_new_attempt=True):
         for agent in self.agents if is_new_attempt else ():
-            agent.note_workers_gone()
+            agent.note_workers_exited()
         situation = Situation(world_size=self.world_size, **self.situation)
         return choose(self.holdings(), situation, stored or Stored())
 

@@ -60,7 +60,7 @@ class Nodes:
         self.agents = {}
         self.lost_power_at = 0.0
         self._logs = {}
-        self._names_gone = set()
+        self._names_lost = set()
 
     def __enter__(self):
         self.hosts.__enter__()
@@ -98,7 +98,7 @@ class Nodes:
         lines = [
             f"{'127.0.1.1' if other == name else self.hosts.address(other)} {other}\n"
             for other in self._machines
-            if other not in self._names_gone
+            if other not in self._names_lost
         ]
         hosts = self._folder / f"hosts-{name}"
         hosts.write_text("127.0.0.1 localhost\n" + "".join(lines))
@@ -107,7 +107,7 @@ class Nodes:
     def remove(self, *names):
         """These machines lose power for good, and their names go with them, as in a cloud."""
         self.lose_power(*names)
-        self._names_gone.update(names)
+        self._names_lost.update(names)
         for other in self.agents:
             self._write_hosts(other)
 

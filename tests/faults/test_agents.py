@@ -103,7 +103,7 @@ def test_a_stopped_process_is_evicted_in_time_and_ended_by_its_agent() -> None:
         job.until(lambda: all(notices(m) for m in survivors), "the others are told", 10)
         took_s = max(notices(m)[0] for m in survivors) - stopped_at
         assert took_s < SOON_S, took_s
-        job.until_gone(victim)
+        job.until_exited(victim)
         victim.process.join(10)
         assert victim.process.exitcode == -signal.SIGKILL
         assert agent.wait_fenced(10)
@@ -129,7 +129,7 @@ def test_a_process_that_was_evicted_while_its_agent_was_away_is_ended_when_the_a
         with StandInAgent(job.address) as agent:
             agent.watch(victim)
             assert agent.wait_fenced(10)
-        job.until_gone(victim)
+        job.until_exited(victim)
         job.stop([survivor])
 
 
@@ -186,7 +186,7 @@ def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(
         job.until(lambda: agent.client.is_open, "so did their agent")
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
-        job.until_gone(victim)
+        job.until_exited(victim)
         assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
@@ -210,7 +210,7 @@ def test_a_process_that_stopped_while_there_was_no_lighthouse_is_ended_by_its_ag
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.start_lighthouse()
-        job.until_gone(victim)
+        job.until_exited(victim)
         assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(

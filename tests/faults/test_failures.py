@@ -131,7 +131,7 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
             10,
         )
         took_s = time.monotonic() - stepped_at
-        job.until_gone(victim)
+        job.until_exited(victim)
         victim.process.join(10)
         assert victim.process.exitcode == ExitCode.STUCK
         assert 1.0 <= took_s < SOON_S, took_s
@@ -163,7 +163,7 @@ def test_the_others_continue_while_a_group_that_returns_compiles_its_first_forwa
         survivor = job.running[0]
         job.until_steps([survivor], 20)
         job.running[1].process.kill()
-        job.until_gone(job.running[1])
+        job.until_exited(job.running[1])
         returned = job.start(1, holds_first_pass=True)
         job.until(lambda: returned.is_holding, "it has joined, and compiles")
         job.until_steps([survivor], survivor.step + 50)
@@ -183,7 +183,7 @@ def test_sigterm_lets_a_group_leave_at_a_step_boundary_and_no_step_fails() -> No
         leaver, others = job.running[1], [job.running[0], job.running[2]]
         job.until_steps(everyone, 8)
         leaver.process.terminate()
-        job.until_gone(leaver)
+        job.until_exited(leaver)
         leaver.process.join(10)
         assert leaver.process.exitcode == 0
         job.until(lambda: all(m.participants == 2 for m in others), "the others continue")
@@ -204,7 +204,7 @@ def test_sigterm_to_all_ends_the_job_at_once() -> None:
         for member in everyone:
             member.process.terminate()
         for member in everyone:
-            job.until_gone(member)
+            job.until_exited(member)
             member.process.join(10)
             assert member.process.exitcode == 0
         assert_same_bits(everyone)

@@ -32,7 +32,7 @@ def test_two_groups_killed_a_millisecond_apart(apart_s: float) -> None:
             pass
         victims[1].process.kill()
         for victim in victims:
-            job.until_gone(victim)
+            job.until_exited(victim)
         survivors = survivors_of(job, 1, 3)
         job.until_steps(survivors, max(m.step for m in survivors) + 10)
         job.stop(survivors)
@@ -48,7 +48,7 @@ def test_a_second_death_while_the_first_is_resolved(second: str) -> None:
             {1: {"die_in": "backward", "at_step": 6}, 2: {"die_in": second, "at_configure": 2}}
         )
         for group in (1, 2):
-            job.until_gone(job.running[group])
+            job.until_exited(job.running[group])
         survivors = survivors_of(job, 1, 2)
         job.until_steps(survivors, 15)
         job.stop(survivors)
@@ -63,7 +63,7 @@ def test_a_joiner_killed_before_it_has_the_state() -> None:
         everyone = list(job.running.values())
         job.until_steps(everyone, 6)
         joiner = job.start(2, die_in="rebuilt", at_configure=1)
-        job.until_gone(joiner)
+        job.until_exited(joiner)
         job.until(
             lambda: all(m.participants == 2 and m.step > 10 for m in everyone),
             "the others continue",
@@ -82,7 +82,7 @@ def test_a_source_killed_while_the_joiner_waits_for_the_state() -> None:
         job.start_all({0: {"die_in": "offer", "at_configure": 2}})
         job.until_steps(list(job.running.values()), 6)
         joiner = job.start(3)
-        job.until_gone(job.running[0])
+        job.until_exited(job.running[0])
         survivors = [job.running[1], job.running[2]]
         job.until(lambda: joiner.step > 0 and joiner.participants == 3, "it gets in")
         job.stop([*survivors, joiner])

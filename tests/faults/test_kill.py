@@ -39,7 +39,7 @@ def lose_one(groups: int, point: str, **plan: object) -> None:
         job.start_all(dict.fromkeys(range(groups), plan) | {1: victims_plan})
         victim = job.running.pop(1)
         survivors = list(job.running.values())
-        job.until_gone(victim)
+        job.until_exited(victim)
         job.until_steps(survivors, 15)
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -61,7 +61,7 @@ def test_two_of_five_killed_together_cost_no_computed_step() -> None:
         victims = [job.running.pop(1), job.running.pop(3)]
         survivors = list(job.running.values())
         for victim in victims:
-            job.until_gone(victim)
+            job.until_exited(victim)
         job.until_steps(survivors, 15)
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -77,7 +77,7 @@ def test_a_second_death_while_the_first_is_handled_costs_no_computed_step() -> N
         victims = [job.running.pop(1), job.running.pop(2)]
         survivors = list(job.running.values())
         for victim in victims:
-            job.until_gone(victim)
+            job.until_exited(victim)
         job.until_steps(survivors, 15)
         job.stop(survivors)
         assert_nothing_lost(survivors)
@@ -106,7 +106,7 @@ def test_a_killed_group_comes_back_twice_with_its_peers_state() -> None:
         job.start_all({1: {"die_in": "reduction", "at_step": 6}})
         survivors = [job.running[0], job.running[2]]
         everyone = [*survivors]
-        job.until_gone(job.running[1])
+        job.until_exited(job.running[1])
         for seed in (98, 99):
             returned = job.start(1, seed=seed)
             everyone.append(returned)
@@ -117,7 +117,7 @@ def test_a_killed_group_comes_back_twice_with_its_peers_state() -> None:
             assert any(line.startswith("recovered") for line in returned.logs)
             if seed == 98:
                 returned.process.kill()
-                job.until_gone(returned)
+                job.until_exited(returned)
         job.stop()
         assert_nothing_lost(survivors)
         assert_same_bits(everyone)

@@ -160,7 +160,7 @@ class Job:
 
     def kill_group(self, group: int) -> None:
         self.kill(self.running[group])
-        self.until_gone(self.running[group])
+        self.until_exited(self.running[group])
 
     def until(
         self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S
@@ -204,7 +204,7 @@ class Job:
             lambda: all(m.step >= step for m in members), f"all of {len(members)} reach step {step}"
         )
 
-    def until_gone(self, running: Running) -> None:
+    def until_exited(self, running: Running) -> None:
         self.until(lambda: running.has_ended, f"group {running.plan.group} dies")
 
     def stop(self, members: list[Running] | None = None) -> None:

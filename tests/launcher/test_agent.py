@@ -38,7 +38,7 @@ from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
 PLAIN = ("--standalone", "--no-standby")
-GONE_S = 5.0  # milliseconds on an idle machine
+EXIT_S = 5.0  # milliseconds on an idle machine
 TORCH_S = 60.0  # to import it, on a machine that does other things, too
 
 ENDS_IN_EVERY_WAY = """
@@ -165,7 +165,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def wait_gone(pidfds: list[int], within_s: float) -> None:
+def wait_for_exits(pidfds: list[int], within_s: float) -> None:
     for pidfd in pidfds:
         assert select.select([pidfd], [], [], within_s)[0], "a process is still there"
         os.close(pidfd)
@@ -178,7 +178,7 @@ def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Pat
     )
     child = int(agent.expect_line("runs 0").split()[3])
     agent.expect_line("runs 1")
-    wait_until(lambda: not proc.is_alive(child), GONE_S, what="the killed child has ended")
+    wait_until(lambda: not proc.is_alive(child), EXIT_S, what="the killed child has ended")
     agent.expect_line("end")
     agent.kill(signal.SIGTERM)
     assert agent.wait() == 92
@@ -194,7 +194,7 @@ def test_an_agent_that_is_killed_takes_its_workers_and_their_children_with_it(
     lines = [agent.expect_line("runs 0") for _ in range(2)]
     pidfds = [os.pidfd_open(int(pid)) for line in lines for pid in line.split()[2:]]
     agent.kill(signal.SIGKILL)
-    wait_gone(pidfds, GONE_S)
+    wait_for_exits(pidfds, EXIT_S)
     agent.wait()
 
 
@@ -668,6 +668,6 @@ def test_when_all_workers_fail_at_once_or_a_node_comes_one_new_round_is_formed(
         (tmp_path / "go1").touch()
         assert [agent.wait() for agent in agents] == [0, 0, 0]
         rounds = 0
-        while (event := events.next(GONE_S * 10)).kind is not EventKind.RENDEZVOUS_CLOSED:
+        while (event := events.next(EXIT_S * 10)).kind is not EventKind.RENDEZVOUS_CLOSED:
             rounds += event.kind is EventKind.RENDEZVOUS_COMPLETED
         assert rounds == 3

@@ -86,9 +86,9 @@ def test_the_job_ends_with_a_checkpoint_of_its_last_step(hung_in, lighthouse, ho
 def test_a_drain_of_the_hung_group_ends_it_and_the_other_trains_on(hung_in, lighthouse, passes):
     agent = hung_in(passes)
     ask(lighthouse, "drain", group="1")
-    gone = summary_when(lighthouse, lambda summary: not summary["groups"][1]["has_agent"])
-    summary_when(lighthouse, lambda summary: summary["step"] > gone["step"] + 20)
-    assert gone["groups"][1]["state"] == "left"
+    without_agent = summary_when(lighthouse, lambda summary: not summary["groups"][1]["has_agent"])
+    summary_when(lighthouse, lambda summary: summary["step"] > without_agent["step"] + 20)
+    assert without_agent["groups"][1]["state"] == "left"
     ask(lighthouse, "stop")
     assert agent.wait(PATIENCE_S) == 0
     assert agent.stdout_path.read_text().count("hangs") == 1

@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.lighthouse import GONE_KEPT_S
+from everstep.core.lighthouse.lighthouse import DISCONNECTED_KEPT_S
 from everstep.core.lighthouse.state.ending import REPLACED_KEPT_MIN
 from everstep.core.messages import Adopted, Drain
 from everstep.core.node_reports import Launched
@@ -36,7 +36,7 @@ def stage():
 
 def test_the_dead_processes_of_a_group_that_keeps_its_name_leave_the_status(stage):
     for _ in range(5):
-        kill_and_replace(stage, "b", "b", GONE_KEPT_S + 1)
+        kill_and_replace(stage, "b", "b", DISCONNECTED_KEPT_S + 1)
     rows = stage.lighthouse.status(stage.now)["members"]
     assert [(row["replica_id"], row["state"]) for row in rows] == [("a", "member"), ("b", "member")]
 

@@ -67,7 +67,7 @@ class Terminal:
     def kill(self) -> None:
         """Kill all that the command has started, also processes in sessions of their own."""
 
-        def are_gone() -> bool:
+        def have_exited() -> bool:
             left = proc.with_environment(f"GUIDE_TERMINAL={self.log}")
             left += proc.of_session(self.process.pid)
             left += [child for stat in left for child in proc.descendants(stat.pid)]
@@ -76,7 +76,7 @@ class Terminal:
                     os.kill(stat.pid, signal.SIGKILL)
             return not left
 
-        wait_until(are_gone, DEADLINE_S, every_s=LOOK_S)
+        wait_until(have_exited, DEADLINE_S, every_s=LOOK_S)
         self.process.wait()
 
 

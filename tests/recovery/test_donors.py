@@ -125,17 +125,17 @@ def test_a_donor_that_is_lost_in_the_middle_is_replaced_by_the_others() -> None:
 def test_the_last_donor_that_is_left_sends_the_rest() -> None:
     state = state_of(MIB)
     with donors(state, state, state) as offered:
-        gone: list[int] = []
+        departed: list[int] = []
 
         def kill(done: int, total: int) -> None:
             for number, share in enumerate((0.2, 0.5)):
-                if done >= total * share and number not in gone:
-                    gone.append(number)
+                if done >= total * share and number not in departed:
+                    departed.append(number)
                     offered[number][0].withdraw(KEY)
 
         fetch = fetch_from([url for _, url in offered], on_progress=kill)
         assert_same(fetch.run(), state)
-    assert gone == [0, 1]
+    assert departed == [0, 1]
 
 
 def test_when_all_donors_are_lost_it_fails() -> None:

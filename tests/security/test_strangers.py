@@ -36,7 +36,7 @@ def besiege(token_file: Path, *, idle_max: int, rounds: int) -> None:
                 assert victim.process.pid is not None
                 victim.process.kill()
                 killed_at = time.monotonic()
-                job.until_gone(victim)
+                job.until_exited(victim)
                 job.until(
                     lambda: all(m.participants == 2 for m in survivors), "they continue without it"
                 )

@@ -134,7 +134,7 @@ class Collectives:
         self._delays = delays
         self._operations: dict[QuorumKey, dict[int, Operation]] = {}
         self._position: dict[tuple[QuorumKey, MemberId], int] = {}
-        self._gone: dict[QuorumKey, dict[MemberId, None]] = {}
+        self._departed: dict[QuorumKey, dict[MemberId, None]] = {}
         self.mixed: str | None = None
         # pairs of groups without a path, and until when
         self._broken: dict[tuple[str, str], float] = {}
@@ -177,7 +177,7 @@ class Collectives:
     ) -> None:
         """Say that a kernel has ended here. This has its own connections, and so no order with the operations."""
         quorum_key, members = quorum
-        if member in self._gone.get(quorum_key, {}):
+        if member in self._departed.get(quorum_key, {}):
             done(None)
         else:
             operation = Operation(quorum_key, -position, "confirmation", {}, {})
@@ -200,11 +200,11 @@ class Collectives:
             )
         operation.values[member] = value
         operation.waiting[member] = done
-        gone = self._gone.get(quorum_key, {})
+        departed = self._departed.get(quorum_key, {})
         if len(operation.values) == len(members):
             if not self._is_cut(operation, members):
                 self._complete(operation, members)
-        elif any(m in gone and m not in operation.values for m in members):
+        elif any(m in departed and m not in operation.values for m in members):
             self._fail(operation, [member])
             self._tell_a_neighbour(operation)
 
@@ -258,12 +258,12 @@ class Collectives:
 
         As that one leaves, perhaps before it has said a word, the next one is its neighbour.
         """
-        gone = self._gone.get(operation.quorum_key, {})
-        if any(m not in gone for m in operation.told):
+        departed = self._departed.get(operation.quorum_key, {})
+        if any(m not in departed for m in operation.told):
             return
         hanging = operation.waiting if operation.result is None else operation.lost
         for member in hanging:
-            if member in operation.waiting and member not in gone:
+            if member in operation.waiting and member not in departed:
                 self._tell(operation, member)
                 return
 
@@ -282,7 +282,7 @@ class Collectives:
 
     def leave(self, quorum_key: QuorumKey, member: MemberId) -> None:
         """`member` died, or aborted this quorum: what it has not completed ends; the others may or may not notice."""
-        self._gone.setdefault(quorum_key, {})[member] = None
+        self._departed.setdefault(quorum_key, {})[member] = None
         for operation in list(self._operations.get(quorum_key, {}).values()):
             # A result that is there already may still reach the thread that waits for it, after the freeze (L7).
             if operation.result is None or self._rng.random() < 0.5:

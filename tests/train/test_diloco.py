@@ -58,7 +58,7 @@ def test_groups_learn_what_one_process_computes_and_one_that_returns_agrees_agai
         assert max(found) < APART_MAX, found
         survivor, victim = first
         victim.process.kill()
-        job.until_gone(victim)
+        job.until_exited(victim)
         returned = job.start(1, loop=kind)
         job.until(lambda: returned.participants == 2, "they average together again")
         job.stop([survivor, returned])

@@ -19,7 +19,7 @@ from everstep.collectives.sockets import (
     ends_of,
     find_sockets,
     find_without_duplicates,
-    has_peer_gone,
+    has_peer_disconnected,
     is_open,
     knock,
     open_and_identify,
@@ -133,7 +133,7 @@ class GlooSockets:
         """
         if has_lost_wire or not all(map(is_open, self._connections)):
             grace_s = OWN_END_CLOSED_GRACE_S
-        elif any(map(has_peer_gone, self._connections)):
+        elif any(map(has_peer_disconnected, self._connections)):
             grace_s = PEER_END_CLOSED_GRACE_S
         else:
             self._first_seen_closed_at = None

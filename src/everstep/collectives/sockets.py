@@ -151,7 +151,7 @@ def knock(listener: Address, ranks: Iterable[int]) -> None:
                 fake_peer.sendall(struct.pack("=q", rank))
 
 
-def has_peer_gone(opened: OpenSocket) -> bool:
+def has_peer_disconnected(opened: OpenSocket) -> bool:
     """Return whether the far end has closed or reset the connection.
 
     This asks the kernel, since the socket's reader in this process may not have seen the EOF yet.

@@ -14,5 +14,5 @@ are in docs/internals/architecture.md.
 - A *branch* is the sequence of quorums that led to a training state. The ids that were skipped on
   the way to a new epoch are a *gap* in it (branches.py).
 - A group is *missed* if the job waits for it, because it may hold training state that the quorum
-  lacks. It is *gone* if it is known to hold none.
+  lacks. It is *stateless* if it is known to hold none.
 """

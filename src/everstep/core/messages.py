@@ -125,7 +125,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     quorum: Quorum | None = None
     # Members of its quorum that seem dead, because a failed collective or a Notice has named them.
     # A lighthouse that has restarted waits only briefly for them to connect.
-    gone: tuple[MemberId, ...] = ()
+    suspected_dead: tuple[MemberId, ...] = msgspec.field(default=(), name="gone")
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
     # The ranges of quorum ids that the lighthouse has skipped (core/branches.py), as the most

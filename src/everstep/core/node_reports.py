@@ -98,9 +98,9 @@ class AttemptReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     step: int = 0
     first_step_s: Seconds = 0.0
     last_step_s: Seconds = 0.0
-    # When the agent began to stop them, and when the last one was gone.
+    # When the agent began to stop them, and when the last one had exited.
     ended_s: Seconds | None = None
-    gone_s: Seconds | None = None
+    exited_s: Seconds | None = msgspec.field(default=None, name="gone_s")
     # The remaining fields are about in-memory checkpoints. `restore_s` is a duration.
     has_checkpointer: bool = False
     is_restoring: bool = False

@@ -37,7 +37,7 @@ class Absence:
             # When the job is stopped, one group may leave a step before the others.
             if session.runtime.view().is_departing:
                 return
-            self._note_gone(sorted(self._present - present), len(present))
+            self._report_lost(sorted(self._present - present), len(present))
             self._present = present
         is_unsaved = (
             0 not in present
@@ -49,12 +49,12 @@ class Absence:
             self._warn(_UNSAVED)
         status.why_nobody_saves = _UNSAVED if is_unsaved else ""
 
-    def _note_gone(self, gone: list[int], groups_left: int) -> None:
-        if not gone:
+    def _report_lost(self, lost: list[int], groups_left: int) -> None:
+        if not lost:
             return
         share = f"{100 * (1 - groups_left / self._ranks.num_groups):.3g} %"
-        self._warn(_SHARE_IS_SKIPPED, self._name(gone), share)
-        if gone[0] == 0:
+        self._warn(_SHARE_IS_SKIPPED, self._name(lost), share)
+        if lost[0] == 0:
             self._rank_zero_left_at = time.monotonic()
             self._warn(_NO_RANK_ZERO)
 

@@ -64,7 +64,7 @@ from everstep.core.restarts.restart_events import (
     StillSaving,
     Stop,
     StopWorkers,
-    WorkerGone,
+    WorkerExited,
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import RestartMachine
@@ -143,7 +143,7 @@ class Agent:
     """Runs the groups of this node until all of them have ended.
 
     The fields belong to the loop's thread. Other threads put events into the queue, and may call
-    `_on_gone` and `_on_request`.
+    `_on_worker_exited` and `_on_request`.
     """
 
     def __init__(
@@ -182,7 +182,7 @@ class Agent:
             final_states=FinalStates(settings),
             memory=MemoryServer(settings, self._on_stopped),
             cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
-            on_gone=self._on_gone,
+            on_worker_exited=self._on_worker_exited,
             on_request=self._on_request,
         )
         self._memory_stop = MemoryStop(self._node.memory)
@@ -254,7 +254,7 @@ class Agent:
                     # them run on after a Closed without an exit code, so give the event a code.
                     self._is_restarting_as_groups = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
-                if isinstance(event, RoundOver | WorkerGone):
+                if isinstance(event, RoundOver | WorkerExited):
                     # Without all ranks, the workers cannot reach a step boundary.
                     self._memory_stop.signal_now()
                 if isinstance(event, Failure):
@@ -534,13 +534,13 @@ class Agent:
         self._on_drain()
         self._queue.put(request)
 
-    def _on_gone(self, gone: WorkerGone, failure: Failure | None) -> None:
+    def _on_worker_exited(self, exited: WorkerExited, failure: Failure | None) -> None:
         """Take note that a worker has ended. The threads that watch workers call this."""
         if failure is not None:
             self._queue.put(failure)
-        if gone.is_clean and gone.is_done:
-            self._final_report.note_closed_manager(gone.group)
-        self._queue.put(gone)
+        if exited.is_clean and exited.is_done:
+            self._final_report.note_closed_manager(exited.group)
+        self._queue.put(exited)
 
     def _on_request(self, action: WorkloadAction, why: str) -> None:
         """Carry out what a worker's script asks for. The monitor's thread calls this."""

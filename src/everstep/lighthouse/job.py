@@ -28,11 +28,11 @@ from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# A newly started lighthouse waits `JobConfig.gone_return_timeout_s` for a member that the others
-# report as gone. This shorter time applies if there are *standbys*: lighthouses that are ready to
-# take over. It suffices because members then try to reconnect more often
+# A newly started lighthouse waits `JobConfig.suspect_reconnect_timeout_s` for a member that the
+# others report as gone. This shorter time applies if there are *standbys*: lighthouses that are
+# ready to take over. It suffices because members then try to reconnect more often
 # (link/websocket/retries.py).
-GONE_RETURN_WITH_STANDBYS_S = 0.5
+SUSPECT_RECONNECT_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free up disk space")
 # A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So
 # the id begins with an epoch that grows with the clock. A restarted lighthouse counts the seconds
@@ -69,11 +69,11 @@ def make_machine(
     kind: type[LighthouseMachine] = LighthouseMachine,
 ) -> LighthouseMachine:
     """Return a job's state machine, with new random ids and the journal's last record."""
-    gone_return_timeout_s = JobConfig.gone_return_timeout_s
+    suspect_reconnect_timeout_s = JobConfig.suspect_reconnect_timeout_s
     # `settings.state` is the URL of an etcd, in which several lighthouses share their journals.
     has_standbys = bool(settings.state)
     if has_standbys:
-        gone_return_timeout_s = GONE_RETURN_WITH_STANDBYS_S
+        suspect_reconnect_timeout_s = SUSPECT_RECONNECT_WITH_STANDBYS_S
     config = JobConfig(
         job_id=job_id,
         record_id=secrets.token_hex(8),
@@ -90,7 +90,7 @@ def make_machine(
         stuck_floor_s=settings.stuck_floor_s,
         stuck_initial_s=settings.stuck_initial_s,
         stuck_kill_timeout_s=settings.stuck_kill_timeout_s,
-        gone_return_timeout_s=gone_return_timeout_s,
+        suspect_reconnect_timeout_s=suspect_reconnect_timeout_s,
         ids_above=min(max(0, int(time.time() - START_OF_2026)), CLOCK_EPOCH_MAX),
     )
     return kind(config, record, is_journal_damaged=is_journal_damaged)

@@ -319,7 +319,7 @@ class RendezvousServer:
         was_registered = self._worker_reports.pop(link, None) is not None
         if was_registered and job_id is not None:
             self._jobs.on_agent_event(job_id, LinkClosed(link))
-            self._jobs.orders(job_id).registry.gone(link, time.monotonic())
+            self._jobs.orders(job_id).registry.remove_node(link, time.monotonic())
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
             rendezvous.open_links.discard(link)

@@ -90,7 +90,7 @@ class ActivityMeter:
 
 def _with_descendants(pids: set[int]) -> list[Process]:
     """Return these processes, the members of their process groups, and all their descendants."""
-    living = [it for it in processes.all_processes() if it.state not in processes.GONE]
+    living = [it for it in processes.all_processes() if it.state not in processes.EXITED_STATES]
     family = []
     children = collections.defaultdict(list)
     for process in living:

@@ -25,7 +25,7 @@ TEXT_BYTES_MAX = 1 << 20
 _RUNNABLE = "R"
 _STOPPED = "T"
 # A process is gone if it has no entry in /proc (""), is a zombie ("Z"), or is dead ("X").
-GONE = ("", "Z", "X")
+EXITED_STATES = ("", "Z", "X")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 # These are positions in what `stat` returns.
@@ -231,7 +231,7 @@ def _is_unfinished(request: _DumpRequest) -> bool:
         return True
     # The kernel removes a signal from the pending mask just before the thread blocks it. In that
     # moment neither mask shows the signal, so a dump without any bytes counts as unfinished too.
-    return not _bytes_written(request) and process(request.pid).state not in GONE
+    return not _bytes_written(request) and process(request.pid).state not in EXITED_STATES
 
 
 def _bytes_written(request: _DumpRequest) -> int:

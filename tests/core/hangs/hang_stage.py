@@ -96,7 +96,7 @@ class HangStage:
             self._pages[rank] = Page()
             self.detector.watch(rank, self.now, self.now)
 
-    def _gone(self, *ranks: str) -> None:
+    def _exited(self, *ranks: str) -> None:
         for rank in map(int, ranks):
             del self._pages[rank]
             self.detector.forget(rank)

@@ -29,7 +29,7 @@ from everstep.core.restarts.restart_events import (
     StartWorkers,
     StillSaving,
     StopWorkers,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
@@ -82,7 +82,7 @@ class RestartStage:
             signal = int(how[3:]) if how.startswith("sig") else None
             code = None if signal is not None else int(how)
             self._tell(
-                WorkerGone(
+                WorkerExited(
                     group=name,
                     start_number=self._attempt[name],
                     local_rank=local_rank,

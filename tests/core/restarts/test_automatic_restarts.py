@@ -16,7 +16,7 @@ from everstep.core.restarts.restart_events import (
     JoinNext,
     ReportFailure,
     ScriptError,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.core.restarts.script_note import ScriptNote
@@ -33,8 +33,8 @@ def running(budget=AUTOMATIC):
     return machine
 
 
-def gone(attempt=1, **how):
-    return WorkerGone(group="0", start_number=attempt, local_rank=0, **how)
+def exited(attempt=1, **how):
+    return WorkerExited(group="0", start_number=attempt, local_rank=0, **how)
 
 
 class Starts:
@@ -108,25 +108,25 @@ def test_starts_that_end_now_a_little_sooner_and_now_later_are_no_longer_restart
 
 @pytest.mark.parametrize("code", [90, 93])
 def test_a_worker_that_asks_not_to_be_started_again_is_not(code):
-    assert running().receive(gone(code=code, steps=50, reached=50), 1.0)[-1] == Exit(code)
+    assert running().receive(exited(code=code, steps=50, reached=50), 1.0)[-1] == Exit(code)
 
 
 def test_a_drained_group_is_not_started_again():
     machine = running()
     machine.receive(DrainRequested("SIGTERM"), 1.0)
-    assert machine.receive(gone(signal=15, steps=50, reached=50), 2.0)[-1] == Exit(92)
+    assert machine.receive(exited(signal=15, steps=50, reached=50), 2.0)[-1] == Exit(92)
 
 
 def test_a_pause_ends_with_the_training():
     machine = running()
-    assert isinstance(machine.receive(gone(signal=9, steps=0), 1.0)[-1], JoinNext)
+    assert isinstance(machine.receive(exited(signal=9, steps=0), 1.0)[-1], JoinNext)
     machine.receive(Joined("0", restarts=1), 1.0)
-    assert machine.receive(gone(attempt=2, signal=9, steps=0), 2.0)[-1].then == "restart 2 in 1 s"
+    assert machine.receive(exited(attempt=2, signal=9, steps=0), 2.0)[-1].then == "restart 2 in 1 s"
     assert machine.receive(EndDecided("0", EndOrder(EndDecision.COMPLETE)), 2.1)[-1] == Exit(0)
 
 
 def test_without_restarts_the_line_about_a_death_names_the_option():
-    told = running(BudgetPolicy()).receive(gone(signal=9, steps=50), 1.0)[0]
+    told = running(BudgetPolicy()).receive(exited(signal=9, steps=50), 1.0)[0]
     assert isinstance(told, ReportFailure)
     assert "--max-restarts auto" in told.then
 
@@ -138,7 +138,7 @@ WITH_BATCH = ScriptNote(has_joined=True, raised_in_step=50, had_batch=True)
 
 def told_of(kind, steps, note, budget=AUTOMATIC):
     error = ScriptError(kind=kind, type_and_line="Error, train.py:9", note=note)
-    failed = gone(code=1, steps=steps, reached=50, error=error, note=note)
+    failed = exited(code=1, steps=steps, reached=50, error=error, note=note)
     return running(budget).receive(failed, 1.0)[0].attempt
 
 
@@ -194,7 +194,7 @@ def plain_script(budget):
 
 def plain_failure(kind):
     error = ScriptError(kind=kind, type_and_line="Error, train.py:9")
-    return WorkerGone(group="", start_number=1, local_rank=0, code=1, error=error)
+    return WorkerExited(group="", start_number=1, local_rank=0, code=1, error=error)
 
 
 def test_a_plain_script_with_a_number_of_restarts_gets_them_all_as_under_torchrun():
@@ -220,8 +220,8 @@ def test_a_plain_scripts_count_is_compared_at_the_first_failure_of_each_attempt(
         machine.tick(now)
         machine.receive(Joined(""), now)
         how = {"group": "", "start_number": number, "code": 1}
-        told = machine.receive(WorkerGone(local_rank=1, counted_steps=steps, **how), now)[0]
-        machine.receive(WorkerGone(local_rank=0, counted_steps=steps + 1, **how), now)
+        told = machine.receive(WorkerExited(local_rank=1, counted_steps=steps, **how), now)[0]
+        machine.receive(WorkerExited(local_rank=0, counted_steps=steps + 1, **how), now)
         found.append((told.attempt.is_progress, told.attempt.has_passed_error))
     assert found == [(True, True), (False, False), (True, False), (True, True)]
 

@@ -4,7 +4,7 @@ import pytest
 
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
-from everstep.core.restarts.restart_events import CloseGroup, Exit, Joined, WorkerGone
+from everstep.core.restarts.restart_events import CloseGroup, Exit, Joined, WorkerExited
 from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.monitor.steps_file import Progress, StepsFile, read_progress
 from tests.core.group_stage import GroupStage
@@ -52,7 +52,9 @@ def test_the_only_node_of_a_group_closes_its_rendezvous_unless_it_was_drained(ha
     machine = RestartMachine(config)
     machine.start(0.0)
     machine.receive(Joined("1"), 0.0)
-    gone = WorkerGone(group="1", start_number=1, local_rank=0, code=0, has_departed=has_departed)
-    actions = machine.receive(gone, 1.0)
+    exited = WorkerExited(
+        group="1", start_number=1, local_rank=0, code=0, has_departed=has_departed
+    )
+    actions = machine.receive(exited, 1.0)
     assert any(isinstance(action, CloseGroup) for action in actions) is not has_departed
     assert actions[-1] == Exit(0)

@@ -12,7 +12,7 @@ from everstep.core.restarts.restart_events import (
     ReviveGroup,
     Stop,
     StopWorkers,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
@@ -33,8 +33,8 @@ def running(max_restarts=1):
 
 
 def ends(machine, start_number, code=1):
-    gone = WorkerGone(group="1", start_number=start_number, local_rank=0, code=code)
-    return machine.receive(gone, 100.0)
+    exited = WorkerExited(group="1", start_number=start_number, local_rank=0, code=code)
+    return machine.receive(exited, 100.0)
 
 
 def test_a_group_that_was_no_longer_restarted_starts_again_with_its_restarts():

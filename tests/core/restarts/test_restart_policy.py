@@ -28,7 +28,7 @@ from everstep.core.restarts.restart_events import (
     StartWorkers,
     Stop,
     StopWorkers,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
@@ -80,7 +80,7 @@ class World:
                     assert attempt == self.attempts[group]
                     if how is Stop.KILL:
                         for rank in list(self.alive[group]):
-                            self.gone(group, rank, signal=9)
+                            self.exit_worker(group, rank, signal=9)
                     else:
                         self.alive[group] = dict.fromkeys(self.alive[group], True)
                 case GroupEnded(group, code, _):
@@ -97,7 +97,7 @@ class World:
     def tell(self, event: RestartEvent) -> None:
         self.perform(self.machine.receive(event, self.now))
 
-    def gone(
+    def exit_worker(
         self, group: str, rank: int, code: int | None = None, signal: int | None = None
     ) -> None:
         del self.alive[group][rank]
@@ -105,7 +105,9 @@ class World:
             self.never.add(group)
         attempt = self.attempts[group]
         self.tell(
-            WorkerGone(group=group, start_number=attempt, local_rank=rank, code=code, signal=signal)
+            WorkerExited(
+                group=group, start_number=attempt, local_rank=rank, code=code, signal=signal
+            )
         )
 
     def advance(self, seconds: float) -> None:
@@ -154,9 +156,9 @@ class World:
             rank = rng.choice(list(self.alive[group]))
             kind = rng.random()
             if kind < 0.4 or self.alive[group][rank]:
-                self.gone(group, rank, signal=rng.choice([9, 11, 15]))
+                self.exit_worker(group, rank, signal=rng.choice([9, 11, 15]))
             else:
-                self.gone(
+                self.exit_worker(
                     group,
                     rank,
                     code=0 if kind < 0.7 else 1 if kind < 0.97 else rng.choice(NO_RESTART_CODES),
@@ -179,7 +181,7 @@ def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: 
                     world.tell(Joined(group, world.asked.pop(group), 1))
                 for rank in list(world.alive[group]):
                     if rank in world.alive[group]:
-                        world.gone(group, rank, code=1)
+                        world.exit_worker(group, rank, code=1)
                 if group not in world.ended and not world.alive[group] and group not in world.asked:
                     world.tell(RoundOver(group, "too few are healthy"))
             world.advance(70.0)
@@ -232,11 +234,11 @@ def test_a_plain_script_that_cannot_start_ends_the_job_unless_an_earlier_attempt
     )
     machine.start(0.0)
     machine.receive(Joined(group), 0.0)
-    killed = WorkerGone(group=group, start_number=1, local_rank=0, signal=9)
+    killed = WorkerExited(group=group, start_number=1, local_rank=0, signal=9)
     assert JoinNext(group, 1) in machine.receive(killed, ran_s)
     machine.receive(Joined(group, 1), ran_s)
     error = ScriptError(kind=ErrorKind.CANNOT_START, type_and_line="ImportError, train.py:1")
-    mistake = WorkerGone(group=group, start_number=2, local_rank=0, code=1, error=error)
+    mistake = WorkerExited(group=group, start_number=2, local_rank=0, code=1, error=error)
     assert (Exit(93) in machine.receive(mistake, ran_s + 2.0)) == is_the_end
 
 
@@ -249,14 +251,14 @@ def _node_with_one_of_two_workers_failed(policy: RestartPolicyName) -> RestartMa
     machine = RestartMachine(RestartConfig(groups=("",), workers=2, policy=policy, budget=budget))
     machine.start(0.0)
     machine.receive(Joined("", 0, 3), 0.0)
-    machine.receive(WorkerGone(group="", start_number=1, local_rank=0, code=1), 1.0)
+    machine.receive(WorkerExited(group="", start_number=1, local_rank=0, code=1), 1.0)
     return machine
 
 
 def test_a_node_with_a_tolerated_failure_exits_if_its_last_worker_outlasts_the_rendezvous() -> None:
     machine = _node_with_one_of_two_workers_failed(RestartPolicyName.MIN_HEALTHY)
     assert machine.receive(Closed("", "every node has finished"), 2.0) == []
-    last = WorkerGone(group="", start_number=1, local_rank=1, code=0)
+    last = WorkerExited(group="", start_number=1, local_rank=1, code=0)
     assert Exit(0) in machine.receive(last, 3.0)
 
 
@@ -267,5 +269,5 @@ def test_a_drain_during_a_restart_is_the_reason_why_the_group_ends(
     machine = _node_with_one_of_two_workers_failed(policy)
     machine.receive(RoundOver("", "too few are healthy"), 2.0)
     machine.receive(DrainRequested("SIGTERM"), 3.0)
-    last = WorkerGone(group="", start_number=1, local_rank=1, signal=15)
+    last = WorkerExited(group="", start_number=1, local_rank=1, signal=15)
     assert GroupEnded("", 92, "SIGTERM") in machine.receive(last, 4.0)

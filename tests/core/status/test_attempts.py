@@ -14,7 +14,7 @@ def attempt(name, start_s, steps, **more):
 
 
 # The first attempt makes 100 steps, hangs for ten minutes, and takes 30 s to stop.
-HUNG = attempt("a", 600, 100, ended_s=7200, gone_s=7230)
+HUNG = attempt("a", 600, 100, ended_s=7200, exited_s=7230)
 
 
 def figures(launches, now, *, is_down=False, attempts=None):
@@ -49,8 +49,8 @@ def test_time_is_lost_while_the_job_waits_or_sets_up():
 def test_steps_are_lost_once_however_many_attempts_a_resume_goes_back():
     launches = {
         0: HUNG,
-        8000: attempt("b", 0, 0, repeated=4, ended_s=100, gone_s=100),
-        9000: attempt("c", 600, 10, repeated=4, ended_s=1200, gone_s=1200),
+        8000: attempt("b", 0, 0, repeated=4, ended_s=100, exited_s=100),
+        9000: attempt("c", 600, 10, repeated=4, ended_s=1200, exited_s=1200),
         11_000: attempt("d", 600, 5, repeated=36),
     }
     found = figures(launches, 11_900)

@@ -146,7 +146,7 @@ def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_
     def ending(code):
         registry = registry_of("")
         if code is None:
-            registry.gone(0, 0.0)
+            registry.remove_node(0, 0.0)
         else:
             registry.record_report(0, NodeNews(exit_code=code, why="the reason"), 0.0)
         return seen(job(agents=registry.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
@@ -217,8 +217,8 @@ def test_a_stop_keeps_the_line_at_which_a_member_hung():
         orders.close()
 
     asyncio.run(stop())
-    orders.registry.gone(0, 0.0)
-    orders.registry.gone(1, 0.0)
+    orders.registry.remove_node(0, 0.0)
+    orders.registry.remove_node(1, 0.0)
     why = seen(job(agents=orders.registry.status(0.0)))["ending"]["why"]
     assert why.endswith("no step for 40 s: the others wait for group 1 at train.py:23")
 
@@ -235,10 +235,10 @@ def test_no_error_text_passes_for_a_line_of_ours():
 def test_the_next_run_under_the_same_name_is_not_stopped_though_the_last_agent_was_lost():
     registry = registry_of("0")
     registry.is_stopped = True
-    registry.gone(0, 0.0)
+    registry.remove_node(0, 0.0)
     registry.add_node(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
     assert registry.is_stopped
-    registry.gone(1, 0.0)
+    registry.remove_node(1, 0.0)
     later = Launched(script="other.py", command=("everstep run other.py",), started_at=90.0)
     registry.add_node(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
     assert (registry.is_stopped, registry.status(0.0)["script"]) == (False, "other.py")
@@ -286,7 +286,7 @@ def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
         orders.close()
 
     asyncio.run(stop())
-    orders.registry.gone(0, 0.0)
+    orders.registry.remove_node(0, 0.0)
     asyncio.run(stop())
     assert orders.registry.is_stopped
 

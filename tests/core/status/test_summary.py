@@ -51,12 +51,12 @@ def test_the_goodput_falls_while_nobody_trains_and_no_more_once_the_job_has_ende
 
 
 def test_commands_can_be_pasted_whatever_the_jobs_name() -> None:
-    gone = JobEvent(
+    departed = JobEvent(
         kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action="no restarts (--max-restarts)"
     )
     tracker = GroupTracker()
     tracker.record_event(died("1"))
-    tracker.record_event(gone)
+    tracker.record_event(departed)
     row: Any = summary("night run", job(member("0")), tracker, 100.0)["groups"]
     assert "--rdzv-id 'night run' --replica-group-id 1" in row[1]["next"]
 

@@ -285,13 +285,13 @@ def test_half_of_a_state_is_never_the_beginning_of_a_history(network: Network) -
     with Job(2, network=network) as job:
         first, donor = donors(job)
         first.process.kill()
-        job.until_gone(first)
+        job.until_exited(first)
         job.until(lambda: donor.participants == 1, "the other continues alone")
         torn = start_slow(job, network, 0)
         donor.process.kill()
-        job.until_gone(donor)
+        job.until_exited(donor)
         again = job.start(1, **STATE)
-        job.until_gone(torn)  # it comes first in the quorum: its weights were to be the job's
+        job.until_exited(torn)  # it comes first in the quorum: its weights were to be the job's
         assert torn.error.startswith("RecoveryFailed: the job was about to restart")
         returned = job.start(0, **STATE)
         until_joined(job, [again, returned])

@@ -81,7 +81,7 @@ def test_a_donor_that_dies_costs_the_joiner_a_new_try_and_nobody_else_anything()
         initial_donor, dying = job.running.values()
         job.until_steps([initial_donor, dying], 3)
         joiners = [job.start(group, seed=group, **_over("process_group")) for group in (2, 3)]
-        job.until_gone(dying)
+        job.until_exited(dying)
         survivors = [initial_donor, *joiners]
         _until_joined(job, survivors, 3)
         job.stop(survivors)
@@ -108,7 +108,7 @@ def test_a_joiner_that_dies_in_the_middle_of_the_state_costs_nobody_a_step_and_c
         job.start_all({0: _over("process_group")})
         (donor,) = job.running.values()
         job.until_steps([donor], 3)
-        job.until_gone(job.start(1, seed=1, **_over(JoinerThatDies())))
+        job.until_exited(job.start(1, seed=1, **_over(JoinerThatDies())))
         returned = job.start(1, seed=2, **_over("process_group"))
         _until_joined(job, [donor, returned], 2)
         job.stop([donor, returned])
@@ -123,7 +123,7 @@ def test_a_member_with_another_transport_is_told_so_and_the_others_continue() ->
         first_members = list(job.running.values())
         job.until_steps(first_members, 3)
         stranger = job.start(2, seed=2, options={"recovery_transport": "process_group"})
-        job.until_gone(stranger)
+        job.until_exited(stranger)
         assert "ConfigError" in stranger.error
         assert "'process_group', the others by 'http'" in stranger.error
         job.stop(first_members)

@@ -17,7 +17,7 @@ def sweep(loop: str, moments_s: list[float]) -> None:
         survivors = [job.running[0], job.running[1]]
         victims: list[Running] = [job.running[2]]
         for moment_s in [*moments_s[1:], 0.0]:
-            job.until_gone(victims[-1])
+            job.until_exited(victims[-1])
             victims.append(job.start(2, **victim(loop, moment_s)))
         job.until(
             lambda: all(m.participants == 3 for m in [*survivors, victims[-1]]),

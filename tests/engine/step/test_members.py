@@ -13,7 +13,7 @@ SAMPLES = 512
 def test_each_sample_counts_once_an_epoch_while_a_group_comes_and_another_dies() -> None:
     with Job(3) as job:
         job.start_all({1: {"die_in": "backward", "at_step": 9}})
-        job.until_gone(job.running[1])
+        job.until_exited(job.running[1])
         returned = job.start(1, seed=5)
         job.until(lambda: returned.step > 0 and returned.participants == 3, "it is back")
         members = [job.running[0], job.running[2], returned]
@@ -60,7 +60,7 @@ def test_a_death_within_an_inquiry_leaves_the_others_agreed_on_the_samples(victi
         job.start_all(plans)
         everyone = list(job.running.values())
         survivors = [each for group, each in enumerate(everyone) if group != victim]
-        job.until_gone(everyone[victim])
+        job.until_exited(everyone[victim])
         job.until_steps(survivors, 10)
         job.stop()
         early = [
@@ -113,7 +113,7 @@ def test_a_quorum_below_min_replicas_waits_and_says_so_until_another_group_joins
         options = {"options": {"min_replicas": 2}}
         job.start_all({0: options, 1: {**options, "die_in": "forward", "at_step": 5}})
         survivor = job.running[0]
-        job.until_gone(job.running[1])
+        job.until_exited(job.running[1])
         job.until(
             lambda: any("fewer than min_replicas=2" in line for line in survivor.logs),
             "it says that it waits",
@@ -130,7 +130,7 @@ def test_a_quorum_below_min_replicas_waits_and_says_so_until_another_group_joins
 def test_min_replicas_above_the_number_of_groups_is_refused_before_anything_starts() -> None:
     with Job(2) as job:
         worker = job.start(0, options={"min_replicas": 3})
-        job.until_gone(worker)
+        job.until_exited(worker)
         assert worker.error.startswith(
             "ConfigError: min_replicas=3 is above the number of replica groups, 2"
         )
@@ -143,7 +143,7 @@ def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_conti
         members = list(job.running.values())
         job.until_steps(members, 3)
         second = job.start(7, name="0")
-        job.until_gone(second)
+        job.until_exited(second)
         assert "replica_id 0 is in use by another live process" in second.error
         at = max(member.step for member in members)
         job.until_steps(members, at + 3)
@@ -155,9 +155,9 @@ def test_a_joiner_with_other_tensor_shapes_is_told_which_and_the_others_continue
     with Job(2) as job:
         job.start_all({1: {"die_in": "forward", "at_step": 4}})
         survivor = job.running[0]
-        job.until_gone(job.running[1])
+        job.until_exited(job.running[1])
         misfit = job.start(1, width=17)
-        job.until_gone(misfit)
+        job.until_exited(misfit)
         assert misfit.error.startswith("StateMismatch"), misfit.error
         assert "weight" in misfit.error
         at = survivor.step
@@ -190,5 +190,5 @@ def test_with_init_sync_off_every_member_keeps_its_own_initial_weights() -> None
 def test_nccl_where_there_is_no_gpu_is_a_config_error_that_says_what_to_do() -> None:
     with Job(1) as job:
         worker = job.start(0, options={"backend": "nccl"})
-        job.until_gone(worker)
+        job.until_exited(worker)
         assert worker.error.startswith("ConfigError: nccl was requested"), worker.error

@@ -18,7 +18,7 @@ from tests.launcher.workers.workers import DEADLINE_S, Scripts, Worker, nothing_
 from tests.support import proc
 from tests.support.waiting import quickest, wait_until
 
-GONE_S = 5.0  # milliseconds on an idle machine
+EXIT_S = 5.0  # milliseconds on an idle machine
 TOLD_S = 0.04  # less than it takes to free a gigabyte
 HOLDS_MEMORY = """
 import signal, sys
@@ -135,7 +135,7 @@ worker = WatchedProcess(child.pid, 0.0)
 worker.watch(told.put, told.put)
 was_dying = is_dying(child.pid)
 worker.signal(9)
-_, status = (told.get(timeout={GONE_S}) for _ in range(2))
+_, status = (told.get(timeout={EXIT_S}) for _ in range(2))
 print(was_dying, status.signal)
 """
     with Worker(starter, scripts.script(text)) as agent:
@@ -160,7 +160,7 @@ def _check_death_with_memory(starter: Starter, scripts: Scripts, size: int) -> N
             assert worker.read_line() == "up"
             killed_at = time.monotonic()
             os.kill(worker.pid, signal.SIGKILL)
-            told_at = worker.deaths.get(timeout=GONE_S)
+            told_at = worker.deaths.get(timeout=EXIT_S)
             assert worker.wait().signal == signal.SIGKILL
             assert worker.deaths.empty()
             return told_at - killed_at
@@ -174,7 +174,7 @@ def test_what_a_worker_started_ends_with_it(starter: Starter, scripts: Scripts) 
             children = [int(worker.read_line()) for _ in range(4)]
             assert all(proc.is_alive(pid) for pid in children)
             os.kill(worker.pid, signal.SIGKILL)
-            wait_until(lambda: not any(map(proc.is_alive, children)), GONE_S)
+            wait_until(lambda: not any(map(proc.is_alive, children)), EXIT_S)
             worker.wait()
         wait_until(
             lambda: not any(proc.stat_of(pid) for pid in children), what="zombies are reaped"
@@ -252,7 +252,7 @@ def test_every_end_is_told_once_and_then_with_its_status(
 ) -> None:
     with monitored(starter, scripts, end) as worker:
         assert worker.wait() == status
-        worker.deaths.get(timeout=GONE_S)
+        worker.deaths.get(timeout=EXIT_S)
         assert worker.deaths.empty()
         assert worker.exits.empty()
 

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cold
 
-AGENT_GONE_S = 5.0  # milliseconds on an idle machine
+AGENT_EXIT_S = 5.0  # milliseconds on an idle machine
 UP = "import signal\nprint('up')\nsignal.pause()"
 LOADER = """
 import os, signal, threading, multiprocessing
@@ -231,7 +231,7 @@ def test_the_agents_death_ends_its_workers_their_forked_children_and_standbys(
         numbers += [int(word) for word in agent.read_line().split() if word.isdigit()]
     os.kill(agent.pid, signal.SIGKILL)
     killed_at = time.monotonic()
-    wait_until(lambda: not any(map(proc.is_alive, numbers)), AGENT_GONE_S)
+    wait_until(lambda: not any(map(proc.is_alive, numbers)), AGENT_EXIT_S)
     agent.wait()
     print(f"all {len(numbers)} gone {time.monotonic() - killed_at:.3f} s after the agent's death")
 

@@ -141,24 +141,24 @@ class _Node(Agent):
         if not is_early or (kind := self._world.raised_by(self._name, None, 0)) is None:
             self._world.start_process(self._name)
         else:
-            self._report_gone(kind, step=0, steps=0)
+            self._report_exit(kind, step=0, steps=0)
 
     def _stop(self):
         process = self._world.processes.get(self._name)
         if process is not None and process.is_alive:
             process.kill()
         else:
-            self._report_gone(None, step=0, steps=0)
+            self._report_exit(None, step=0, steps=0)
 
     def ended(self, party, is_clean):
         super().ended(party, is_clean)
         how = (party.error, max(0, party.replica.step), party.steps)
-        self._world.after(self._rng.uniform(0.03, 0.1), lambda: self._report_gone(*how))
+        self._world.after(self._rng.uniform(0.03, 0.1), lambda: self._report_exit(*how))
 
     def _end(self, party):
         party.kill()
 
-    def _report_gone(self, kind, step, steps):
+    def _report_exit(self, kind, step, steps):
         if not self._is_running:
             return
         self._is_running = False
@@ -169,7 +169,7 @@ class _Node(Agent):
             error = events.ScriptError(kind=kind, type_and_line=kind.name, note=note)
             how = {"code": 1, "has_raised": True, "error": error}
         place = {"group": self._name, "start_number": self._start_number, "local_rank": 0}
-        self._tell(events.WorkerGone(**place, steps=steps, reached=step, note=note, **how))
+        self._tell(events.WorkerExited(**place, steps=steps, reached=step, note=note, **how))
 
     def _arrived(self, link, message):
         super()._arrived(link, message)

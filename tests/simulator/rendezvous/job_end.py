@@ -225,7 +225,7 @@ class Node:
         if "error" in how:
             error = events.ScriptError(kind=how["error"], type_and_line=ending, note=note)
             how = how | {"error": error}
-        gone = events.WorkerGone(
+        exited = events.WorkerExited(
             group=self.group,
             start_number=start,
             local_rank=rank,
@@ -235,7 +235,7 @@ class Node:
             note=note,
             **how,
         )
-        self.tell(gone)
+        self.tell(exited)
 
 
 class JobEnd:

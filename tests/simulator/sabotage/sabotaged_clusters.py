@@ -88,7 +88,7 @@ class NeverStandsIn(RaftCluster):
 
 class ListsNoNodes(RaftCluster):
     def _revise_nodes(self, now):
-        self._attendance.remove_gone(now)
+        self._attendance.remove_lost(now)
         return []
 
 

@@ -229,7 +229,7 @@ def test_a_silent_group_that_the_operator_declared_dead_does_not_wait_without_en
 
 class _ForgetsTheStrangerWithTheMember(FailureRounds):
     def _note_death(self, member):
-        self._state.holders.note_gone(member.replica_id)
+        self._state.holders.mark_stateless(member.replica_id)
 
 
 class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):

@@ -18,8 +18,8 @@ from everstep.core.types import OrderedSet
 
 # An agent that was heard within this time counts as answering. Agents poll twice a second.
 ANSWERING_S = 1.2
-# A silent agent counts as gone after this time. Until then a silent voter normally stays a voter.
-GONE_S = 5.0
+# A silent agent counts as lost after this time. Until then a silent voter normally stays a voter.
+LOST_AFTER_S = 5.0
 # A check begins this long after a voter's notice, so that it sees what has come with that notice.
 # If the whole job is being stopped, the lighthouse thus stays where it is.
 CHECK_AFTER_S = 0.2
@@ -104,14 +104,16 @@ class Attendance:
     def forget(self, peer_id: str) -> None:
         self._contacts = {peer: last for peer, last in self._contacts.items() if peer.id != peer_id}
 
-    def remove_gone(self, now: float) -> None:
+    def remove_lost(self, now: float) -> None:
         """Forget the agents that have been silent for too long."""
-        self._contacts = {p: last for p, last in self._contacts.items() if now < last.at + GONE_S}
-        if now >= self._began_at + GONE_S:
+        self._contacts = {
+            p: last for p, last in self._contacts.items() if now < last.at + LOST_AFTER_S
+        }
+        if now >= self._began_at + LOST_AFTER_S:
             self.never_seen.clear()
 
     def addresses(self) -> list[str]:
-        """Return the addresses of the agents that do not count as gone."""
+        """Return the addresses of the agents that do not count as lost."""
         return [*self.never_seen, *(peer.address for peer in self._contacts)]
 
     def answering(self, now: float) -> set[Peer]:
@@ -129,8 +131,8 @@ class Attendance:
     def volunteers(self, voters: Iterable[Peer], now: float, *, drop_silent: bool) -> list[Peer]:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
-        A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
-        With `drop_silent` it is excluded at once.
+        A voter that does not answer normally stays in the result until it counts as lost
+        (LOST_AFTER_S). With `drop_silent` it is excluded at once.
 
         A silent voter is also excluded at once while another voter wants to leave. Otherwise it
         would still be a voter when the leaver exits. The voters that answer might then be too few

@@ -565,7 +565,7 @@ class RaftCluster:
 
     def _revise_nodes(self, now: float) -> list[Post]:
         """Record in Raft which nodes have come and gone, so that later leaders know them too."""
-        self._attendance.remove_gone(now)
+        self._attendance.remove_lost(now)
         present = [self.me.address, *self._attendance.addresses()]
         nodes = node_list.revised(self.nodes, present, self._endpoints.is_stable)
         return self._posts(self.raft.write_nodes(nodes, now)) if nodes != self.nodes else []

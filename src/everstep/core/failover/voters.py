@@ -41,7 +41,7 @@ def next_voters(
     unwanted = [voter for voter in voters if voter not in wanted]
     # Voters that do not answer sort first, so they are removed first.
     unwanted.sort(key=lambda voter: voter in answering)
-    removals = [tuple(voter for voter in voters if voter != gone) for gone in unwanted]
+    removals = [tuple(voter for voter in voters if voter != lost) for lost in unwanted]
     additions = [(*voters, peer) for peer in wanted if peer not in voters]
     if len(voters) >= VOTERS_MAX:
         additions = []

@@ -253,7 +253,7 @@ class Admission:
             gaps=self._state.quorums.gaps,
         )
         out.append(Send(welcome, (link,)))
-        self._shorten_wait_for(hello.gone, now)
+        self._shorten_wait_for(hello.suspected_dead, now)
         quorum_id = hello.report.quorum_id
         if hello.report.has_state and quorum_id is not None:
             current = self._state.quorums.current
@@ -298,15 +298,15 @@ class Admission:
         warnings = releases.warn_kept_out(self._state, joiners)
         return warnings + backends.refuse_joiners(self._state, joiners)
 
-    def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
+    def _shorten_wait_for(self, suspected_dead: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for the members that a Hello reports as failed.
 
         A lighthouse that has just started waits `return_timeout_s` for each member in its journal.
         But a member that the others saw fail before that start is unlikely to reconnect.
         """
         waited_for = self._state.return_deadlines
-        until = now + self._config.gone_return_timeout_s
-        for member in gone:
+        until = now + self._config.suspect_reconnect_timeout_s
+        for member in suspected_dead:
             if waited_for.get(member, 0.0) > until:
                 self._state.expect_back(member, until)
 
@@ -401,7 +401,7 @@ class Admission:
         state.begin_joining(member)
         # The lighthouse may be waiting for this group, in case it holds state. That wait ends,
         # since the group's present process has none.
-        state.holders.note_gone(member.replica_id)
+        state.holders.mark_stateless(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
         if state.suspicions.round is not None and state.suspicions.round.why_undecided:
             out += self._roster.send(Waiting(state.suspicions.round.why_undecided), [member])

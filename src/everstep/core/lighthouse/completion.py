@@ -271,7 +271,7 @@ class Completion:
         # A member may be silent, as after a loss of power. If another group has finished its
         # script, the silent one has no step left to make either.
         endings = (report.ending for report in self._after_training.values())
-        return Ending.FINISHED in endings or self._history_start.is_state_gone
+        return Ending.FINISHED in endings or self._history_start.is_state_lost
 
     def _decide_code_after_loop(self, now: float) -> list[Effect]:
         # A node that has stopped restarting or was drained has left, and its last report still

@@ -64,7 +64,7 @@ class Drains:
         state = self._state
         if not state.quorums.known_as(group):
             # The group is in no quorum or proposal. It is enough to note that it holds no state.
-            state.holders.note_gone(group)
+            state.holders.mark_stateless(group)
             return [state.persist(), Log("group declared dead", {"group": group})]
         # The group is in the quorum or in a proposal. Act as if its process had exited.
         out: list[Effect] = []

@@ -90,7 +90,7 @@ from everstep.core.types import Cause, MemberId, QuorumId
 
 # A process that is gone stays in the roster for at least this long after its last message, since
 # its agent's report of the death may still come. The time does not depend on the job.
-GONE_KEPT_S = 60.0
+DISCONNECTED_KEPT_S = 60.0
 
 
 class LinkMessage(msgspec.Struct, frozen=True):
@@ -191,7 +191,7 @@ class LighthouseMachine:
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
-        # The quorum in which `_forget_the_gone` has last looked through the roster.
+        # The quorum in which `_forget_disconnected` has last looked through the roster.
         self._tidied_in: QuorumId | None = None
 
     def start(self, now: float) -> list[Effect]:
@@ -283,10 +283,10 @@ class LighthouseMachine:
         out += self._incidents.announce_failures(self._stats, now)
         out += self._completion.tick(now)
         out += self._numbers.tick(now)
-        self._forget_the_gone(now)
+        self._forget_disconnected(now)
         return out
 
-    def _forget_the_gone(self, now: float) -> None:
+    def _forget_disconnected(self, now: float) -> None:
         """Once in each quorum, forget the processes that the job has long continued without."""
         current = self._state.quorums.current
         if current is None or current.id == self._tidied_in:
@@ -295,11 +295,11 @@ class LighthouseMachine:
         self._blamed_in = {m: at for m, at in self._blamed_in.items() if at == current.id}
         # Until a living member has made a step, only the dead show that the job has ever trained.
         if any(map(has_stepped, self._state.connected_holders())):
-            self._forget_if_gone(
-                p for p in self._roster.peers() if now > p.last_seen_at + GONE_KEPT_S
+            self._forget_if_disconnected(
+                p for p in self._roster.peers() if now > p.last_seen_at + DISCONNECTED_KEPT_S
             )
 
-    def _forget_if_gone(self, peers: Iterable[Peer]) -> None:
+    def _forget_if_disconnected(self, peers: Iterable[Peer]) -> None:
         for peer in list(peers):
             member = peer.member
             has_place = member in self._state.quorums.known_members or member in self._joiners
@@ -630,7 +630,7 @@ class LighthouseMachine:
         if is_last_agent:
             self._no_progress.begin_anew()
         # The link may have been an agent's. For any other link, these three calls do nothing.
-        self._workers.agent_gone(link)
+        self._workers.on_agent_disconnected(link)
         self._incidents.link_closed(link)
         self._completion.link_closed(link, now)
         self._setup_hosts.link_closed(link)
@@ -652,7 +652,7 @@ class LighthouseMachine:
             self._detector.forget(member)
             self._roster.forget(member)
         self._state.stop_joining(member)
-        out = self._recoveries.gone(member, "its connection to the lighthouse closed")
+        out = self._recoveries.mark_interrupted(member, "its connection to the lighthouse closed")
         if is_known:
             return out
         # The process may have been a joiner, so the next quorum may change. For example, members
@@ -705,7 +705,9 @@ class LighthouseMachine:
 
     def forget_groups(self, groups: Collection[str]) -> None:
         """Drop what the status shows of groups that others have replaced. They may still return."""
-        self._forget_if_gone(p for p in self._roster.peers() if p.member.replica_id in groups)
+        self._forget_if_disconnected(
+            p for p in self._roster.peers() if p.member.replica_id in groups
+        )
         for group in groups:
             self._ledgers.forget(group)
             self._admission.forget_group(group)

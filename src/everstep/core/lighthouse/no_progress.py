@@ -278,7 +278,7 @@ class NoProgressCheck:
         if self._state.has_holder() and (culprit := self._culprit_among(stranded)):
             return _ends_for(culprit, _CANNOT_REJOIN, CODE_FAILED)
         certain = {group: it for group, it in failures.items() if it.is_certain}
-        if certain and not self._groups_besides(certain) and self._history_start.is_state_gone:
+        if certain and not self._groups_besides(certain) and self._history_start.is_state_lost:
             return _ends_for(_latest_of(certain.values()), _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
         # An attempt that is under way when the time is up may yet succeed, so it is awaited.
         overdue = {
@@ -332,7 +332,7 @@ class NoProgressCheck:
         """Return those of the absent groups without which no new history would begin."""
         needed = self._history_start.groups_needed(absent)
         # In a converted script's setup, all wait for rank 0.
-        is_in_setup = self._setup_hosts.is_job_starting and self._history_start.is_state_gone
+        is_in_setup = self._setup_hosts.is_job_starting and self._history_start.is_state_lost
         if is_in_setup and GROUP_ZERO in absent:
             needed.append(GROUP_ZERO)
         return needed

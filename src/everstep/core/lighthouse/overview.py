@@ -47,7 +47,7 @@ class RecoveryTracker:
         While steps go well, `report` is None. That makes no event, unless a recovery was under way.
         """
         if report is None:
-            return self.gone(member, "the member no longer reports this recovery")
+            return self.mark_interrupted(member, "the member no longer reports this recovery")
         out: list[Effect] = []
         before = self._reports.get(member)
         if before is None and report.outcome is RecoveryOutcome.DONE and not is_in_quorum:
@@ -55,7 +55,7 @@ class RecoveryTracker:
             return []
         # A report's `quorum_id` tells which of the member's recoveries it is about.
         if before is None or report.quorum_id > before.quorum_id:
-            out += self.gone(member, "the member began another recovery")
+            out += self.mark_interrupted(member, "the member began another recovery")
             out.append(_recovery_event(EventKind.RECOVERY_STARTED, member, report))
             # This is a new recovery, so its counters are compared with zero.
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)
@@ -72,7 +72,7 @@ class RecoveryTracker:
             out.append(_recovery_event(EventKind.RECOVERY_ENDED, member, report))
         return out
 
-    def gone(self, member: MemberId, why: str) -> list[Effect]:
+    def mark_interrupted(self, member: MemberId, why: str) -> list[Effect]:
         """Mark the member's recovery as cut short if it is under way, since no report will follow.
 
         The lighthouse also calls this when the member's link closes. Reconnecting does not continue

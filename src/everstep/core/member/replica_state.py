@@ -452,7 +452,7 @@ class ReplicaState:
             # Usually the quorum's id, in `report`, is enough. The member list is added only after
             # the lighthouse has refused this member as a stranger.
             quorum=self.quorum if self._link.stranger_because else None,
-            gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
+            suspected_dead=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
             command=config.command,
             releases=config.releases,

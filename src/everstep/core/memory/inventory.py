@@ -182,7 +182,7 @@ class Inventory:
 
     # ---- failures
 
-    def note_workers_gone(self) -> None:
+    def note_workers_exited(self) -> None:
         self._first_choice = None
         self._has_counted_kill = False
         self._has_just_disabled = False

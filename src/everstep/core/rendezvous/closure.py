@@ -19,13 +19,13 @@ class Closure:
         # A closed rendezvous whose nodes have all gone opens again at this instant.
         self.reopen_at: float | None = None
         # The ids of the nodes that have left, or were lost, since the rendezvous closed.
-        self._gone_after_close: set[str] = set()
+        self._disconnected_after_close: set[str] = set()
 
-    def note_gone(self, node_id: str, now: float) -> None:
+    def record_disconnect(self, node_id: str, now: float) -> None:
         """Note that a node was just removed from the roster. An open rendezvous ignores that."""
         if self.message is None:
             return
-        self._gone_after_close.add(node_id)
+        self._disconnected_after_close.add(node_id)
         if not self._roster.nodes and self.reopen_at is None:
             self.reopen_at = now + self._closed_kept_s
 
@@ -40,10 +40,10 @@ class Closure:
         is_newly_started = not has_been_in_a_round and not knows_it_is_closed
         # A newly started node may send its hello before it asks to join, with `is_joining` False.
         is_about_to_join = hello.is_joining or is_newly_started
-        saw_the_close = hello.node.node_id in self._gone_after_close
+        saw_the_close = hello.node.node_id in self._disconnected_after_close
         return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
 
     def reopen(self) -> None:
         self.message = None
         self.reopen_at = None
-        self._gone_after_close.clear()
+        self._disconnected_after_close.clear()

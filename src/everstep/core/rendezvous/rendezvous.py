@@ -559,7 +559,7 @@ class RendezvousMachine:
                 # The last node is gone. Undo the switch to groups, since the next job with this id
                 # may want to run as a world.
                 self._reopen()
-        self._closure.note_gone(node_id, now)
+        self._closure.record_disconnect(node_id, now)
         return out
 
     def _redirect_waiting_node(self, now: float) -> list[Effect]:

@@ -16,12 +16,12 @@ from everstep.core.rendezvous.node_messages import (
     EndReport,
     StateSource,
 )
-from everstep.core.restarts.restart_events import ScriptsRun, WorkerGone
+from everstep.core.restarts.restart_events import ScriptsRun, WorkerExited
 from everstep.core.restarts.script_note import Rerun, ScriptNote
 
 
-def is_after_training(gone: WorkerGone) -> bool:
-    return gone.note.ended_at is not None and gone.note.ended_at >= gone.reached
+def is_after_training(exited: WorkerExited) -> bool:
+    return exited.note.ended_at is not None and exited.note.ended_at >= exited.reached
 
 
 @dataclasses.dataclass
@@ -45,10 +45,10 @@ class AfterLoopState:
     # The number of reruns so far.
     reruns: int = 0
 
-    def is_after_loop(self, gone: WorkerGone) -> bool:
+    def is_after_loop(self, exited: WorkerExited) -> bool:
         """Return whether this worker has ended after its loop, or on its way there in a rerun."""
-        is_in_rerun = self.rerun is not Rerun.NO and gone.note.has_joined and not gone.steps
-        return is_after_training(gone) or is_in_rerun
+        is_in_rerun = self.rerun is not Rerun.NO and exited.note.has_joined and not exited.steps
+        return is_after_training(exited) or is_in_rerun
 
     def note_start(self) -> None:
         self.is_held = False
@@ -64,25 +64,25 @@ class AfterLoopState:
         if has_joined:
             self._change(**_place_of(scripts.notes))
 
-    def note_worker_gone(self, gone: WorkerGone) -> None:
+    def note_worker_exited(self, exited: WorkerExited) -> None:
         """Note the end of a worker that was not told to stop."""
-        has_finished = gone.is_clean and self.is_after_loop(gone) and not gone.has_departed
-        if has_finished and gone.note.is_main and not gone.note.is_too_late:
-            self._change(has_main_finished=True, **_place_of([gone.note]))
-        is_final = gone.is_deliberate and is_after_training(gone) and not gone.has_departed
+        has_finished = exited.is_clean and self.is_after_loop(exited) and not exited.has_departed
+        if has_finished and exited.note.is_main and not exited.note.is_too_late:
+            self._change(has_main_finished=True, **_place_of([exited.note]))
+        is_final = exited.is_deliberate and is_after_training(exited) and not exited.has_departed
         if is_final and not self.report.deliberate_exit:
-            self._change(deliberate_exit=gone.cause)
-        if (has_finished or is_final) and gone.note.is_rank_zero_by_itself:
+            self._change(deliberate_exit=exited.cause)
+        if (has_finished or is_final) and exited.note.is_rank_zero_by_itself:
             self._change(has_rank_zero_quit=True)
 
-    def note_start_ended(self, workers: Sequence[WorkerGone], *, was_stopped: bool) -> None:
+    def note_start_ended(self, workers: Sequence[WorkerExited], *, was_stopped: bool) -> None:
         """Note how the latest start has ended, now that all its workers on this node are gone."""
-        notes = [gone.note for gone in workers]
-        is_clean = not was_stopped and all(gone.is_clean for gone in workers)
+        notes = [exited.note for exited in workers]
+        is_clean = not was_stopped and all(exited.is_clean for exited in workers)
         if not any(note.has_joined for note in notes):
             self._note_never_joined(workers, is_clean=is_clean)
             return
-        if any(gone.steps for gone in workers):
+        if any(exited.steps for exited in workers):
             # The job has trained, so what was kept is of an earlier end.
             self.rerun = Rerun.NO
             self.proven_end = (0, 0)
@@ -91,13 +91,13 @@ class AfterLoopState:
         ending = Ending.NONE
         if any(note.is_too_late for note in notes):
             ending = Ending.TOO_LATE
-        elif is_clean and is_after and not any(gone.has_departed for gone in workers):
+        elif is_clean and is_after and not any(exited.has_departed for exited in workers):
             ending = Ending.FINISHED
-        elif any(gone.has_raised for gone in workers):
+        elif any(exited.has_raised for exited in workers):
             ending = Ending.RAISED
         sources = {note.final_state if is_after else StateSource.NONE for note in notes}
         source = sources.pop() if len(sources) == 1 else StateSource.NONE
-        steps = [max(gone.reached, gone.note.ended_at or 0) for gone in workers]
+        steps = [max(exited.reached, exited.note.ended_at or 0) for exited in workers]
         is_rerun = self.rerun is not Rerun.NO
         self.report = EndReport(
             ending=ending,
@@ -113,13 +113,13 @@ class AfterLoopState:
         )
         self._change(**_place_of(notes))
 
-    def _note_never_joined(self, workers: Sequence[WorkerGone], *, is_clean: bool) -> None:
+    def _note_never_joined(self, workers: Sequence[WorkerExited], *, is_clean: bool) -> None:
         """Such a start says nothing against what an earlier one has found at the job's end."""
         if self.report.is_after_training or self.is_training_over or not is_clean:
             return
-        if any(gone.note.is_too_late for gone in workers):
+        if any(exited.note.is_too_late for exited in workers):
             self._change(ending=Ending.TOO_LATE)
-        elif not any(gone.has_departed for gone in workers):
+        elif not any(exited.has_departed for exited in workers):
             self._change(ending=Ending.NEVER_JOINED)
 
     @property

@@ -7,74 +7,74 @@ from everstep.core.rendezvous.node_messages import FailedAttempt
 from everstep.core.restarts.budget import BudgetPolicy, FailedStart
 from everstep.core.restarts.frontier import NOWHERE
 from everstep.core.restarts.group_state import GroupState
-from everstep.core.restarts.restart_events import CODE_FAILED, WorkerGone
+from everstep.core.restarts.restart_events import CODE_FAILED, WorkerExited
 
 
-def counts_steps(group: GroupState, gone: WorkerGone) -> bool:
+def counts_steps(group: GroupState, exited: WorkerExited) -> bool:
     """Return whether the worker's script counts steps, as a script with an es.Manager does.
 
     The script of a replica group is taken to do so, even if it failed before it made its Manager.
     """
     # A job without replica groups runs as one group, whose name is "".
     is_replica_group = group.name != ""
-    return is_replica_group or gone.steps is not None
+    return is_replica_group or exited.steps is not None
 
 
-def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedStart:
-    """Describe the group's latest start, in which `gone` was the first worker to fail."""
+def describe_start(group: GroupState, exited: WorkerExited, now: float) -> FailedStart:
+    """Describe the group's latest start, in which `exited` was the first worker to fail."""
     return FailedStart(
         ran_s=now - group.started_at,
-        steps=group.steps if counts_steps(group, gone) else None,
+        steps=group.steps if counts_steps(group, exited) else None,
         # The step alone would not do: a converted script that resumes forgets its earlier steps.
-        position=(*gone.note.place, group.reached) if group.steps else NOWHERE,
-        has_own_error=gone.error is not None and gone.error.kind is not ErrorKind.MAY_PASS,
-        has_new_count=gone.counted_steps not in (0, *group.earlier_counts),
-        has_highest_count=gone.counted_steps > max(group.earlier_counts, default=0),
+        position=(*exited.note.place, group.reached) if group.steps else NOWHERE,
+        has_own_error=exited.error is not None and exited.error.kind is not ErrorKind.MAY_PASS,
+        has_new_count=exited.counted_steps not in (0, *group.earlier_counts),
+        has_highest_count=exited.counted_steps > max(group.earlier_counts, default=0),
     )
 
 
 def attempt_to_report(
-    start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
+    start: FailedStart, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt | None:
     """Return the report for the no-progress check, or None if the user's options replace it."""
-    cannot_rejoin = any(note.cannot_rejoin for note in gone.notes)
+    cannot_rejoin = any(note.cannot_rejoin for note in exited.notes)
     is_as_under_torchrun = start.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:
         return FailedAttempt(cannot_rejoin=True) if cannot_rejoin else None
-    error = gone.error
+    error = exited.error
     attempt = FailedAttempt(
         position=start.position,
-        has_job_stepped=gone.counted_steps > 0,
+        has_job_stepped=exited.counted_steps > 0,
         error=error.type_and_line if error is not None and start.has_own_error else "",
         no_progress_s=policy.no_progress_s,
         has_own_budget=not policy.is_automatic,
     )
     if start.steps is None:
-        return _without_manager(attempt, start, gone, policy)
+        return _without_manager(attempt, start, exited, policy)
     is_out_of_memory = error is not None and error.kind is ErrorKind.OUT_OF_GPU_MEMORY
     return msgspec.structs.replace(
         attempt,
         step=error.note.raised_in_step if error is not None else 0,
-        is_certain=gone.has_programming_error or is_out_of_memory,
-        is_of_main=_is_of_main(gone),
-        is_mistake=gone.has_mistake,
+        is_certain=exited.has_programming_error or is_out_of_memory,
+        is_of_main=_is_of_main(exited),
+        is_mistake=exited.has_mistake,
         has_passed_error=error is not None and error.note.has_passed_save_point,
         cannot_rejoin=cannot_rejoin,
     )
 
 
-def _is_of_main(gone: WorkerGone) -> bool:
-    note = gone.note if gone.error is None else gone.error.note
+def _is_of_main(exited: WorkerExited) -> bool:
+    note = exited.note if exited.error is None else exited.error.note
     # In the native loop, group 0 takes itself for the main group until it has made a step.
-    has_role = note.needs_group_zero or bool(gone.steps) or note.ended_at is not None
+    has_role = note.needs_group_zero or bool(exited.steps) or note.ended_at is not None
     return note.is_main and has_role
 
 
 def _without_manager(
-    attempt: FailedAttempt, start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
+    attempt: FailedAttempt, start: FailedStart, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt:
     """Add what holds for a script whose loop is unknown. Each of its ranks stops the whole job."""
-    kind = gone.error.kind if gone.error is not None else None
+    kind = exited.error.kind if exited.error is not None else None
     if kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY):
         # Such a script may have made steps that nobody has counted.
         attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
@@ -84,5 +84,5 @@ def _without_manager(
         # A bug that strikes at a random step must still end the job.
         has_passed_error=start.has_highest_count,
         is_of_main=True,
-        is_mistake=gone.has_programming_error,
+        is_mistake=exited.has_programming_error,
     )

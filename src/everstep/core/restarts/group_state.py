@@ -34,7 +34,7 @@ from everstep.core.restarts.restart_events import (
     ScriptError,
     Stop,
     StopWorkers,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.script_note import Rerun
 
@@ -79,7 +79,7 @@ class GroupState(msgspec.Struct):
 
     name: str
     stage: GroupStage = GroupStage.JOINING
-    # Once this is set, the group ends as soon as its workers are gone.
+    # Once this is set, the group ends as soon as its workers have exited.
     outcome: Outcome | None = None
 
     # These describe the latest start of the workers.
@@ -89,7 +89,7 @@ class GroupState(msgspec.Struct):
     # The local ranks of the workers that still run.
     alive: set[int] = set()
     # The workers that have ended.
-    gone: list[WorkerGone] = []
+    exits: list[WorkerExited] = []
     # This many workers have failed before they were told to end.
     failures: int = 0
     # `steps` counts the steps that this start has committed, and `reached` is the job's step number
@@ -144,7 +144,7 @@ class GroupState(msgspec.Struct):
     @property
     def first_error(self) -> ScriptError | None:
         """The exception for which the latest start has failed, if there was one."""
-        return next((gone.error for gone in self.gone if not gone.is_clean), None)
+        return next((exited.error for exited in self.exits if not exited.is_clean), None)
 
     @property
     def code(self) -> int | None:
@@ -163,9 +163,11 @@ class GroupState(msgspec.Struct):
         self.failures = 0
         self.tolerated_failure = ""
         # The first failure has the count that is compared. Other ranks may make one more step.
-        counted_steps = next((gone.counted_steps for gone in self.gone if not gone.is_clean), 0)
+        counted_steps = next(
+            (exited.counted_steps for exited in self.exits if not exited.is_clean), 0
+        )
         self.earlier_counts = (*self.earlier_counts, counted_steps)[-COUNTS_KEPT:]
-        self.gone = []
+        self.exits = []
         self.after_loop.note_start()
         self.steps = 0
         self.reached = 0
@@ -176,22 +178,22 @@ class GroupState(msgspec.Struct):
         self.abandon_at = None
         self.has_put_off_kill = False
 
-    def note_progress(self, gone: WorkerGone, config: RestartConfig, now: float) -> None:
+    def note_progress(self, exited: WorkerExited, config: RestartConfig, now: float) -> None:
         """Take note of how far a worker that has ended had trained."""
-        self.gone.append(gone)
+        self.exits.append(exited)
         # Workers that are stopped for a drain of their node may still finish their script.
         was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
         if not was_stopped:
-            self.after_loop.note_worker_gone(gone)
+            self.after_loop.note_worker_exited(exited)
         if not self.alive:
-            self.after_loop.note_start_ended(self.gone, was_stopped=was_stopped)
-        self.steps = max(self.steps, gone.steps or 0)
-        self.reached = max(self.reached, gone.reached)
-        self.has_departed |= gone.has_departed
+            self.after_loop.note_start_ended(self.exits, was_stopped=was_stopped)
+        self.steps = max(self.steps, exited.steps or 0)
+        self.reached = max(self.reached, exited.reached)
+        self.has_departed |= exited.has_departed
         has_run_long = now - self.started_at >= config.budget.quick_s
         # A script without an es.Manager counts no steps.
-        self.has_trained |= has_run_long if gone.steps is None else gone.steps > 0
-        self.has_trained |= gone.counted_steps > 0
+        self.has_trained |= has_run_long if exited.steps is None else exited.steps > 0
+        self.has_trained |= exited.counted_steps > 0
 
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
         """Return what the lighthouse should know of the end of the group's script."""
@@ -227,7 +229,7 @@ class GroupState(msgspec.Struct):
     def stop_for_good(
         self, outcome: Outcome, config: RestartConfig, now: float
     ) -> list[RestartAction]:
-        """End the group with this outcome, as soon as its workers are gone."""
+        """End the group with this outcome, as soon as its workers have exited."""
         self.outcome = outcome
         if self.has_workers_to_stop:
             return self.ask_to_stop(config, now)
@@ -306,7 +308,7 @@ class GroupState(msgspec.Struct):
         return self.lighthouse_deadline(config)
 
     def lighthouse_deadline(self, config: RestartConfig) -> float | None:
-        """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
+        """Return the deadline for an unreachable lighthouse, if the group's workers have exited.
 
         Such a group waits to hear about its other nodes, which only the lighthouse can report on.
         """

@@ -52,7 +52,7 @@ class ScriptError(msgspec.Struct, frozen=True, kw_only=True):
     note: ScriptNote = ScriptNote()
 
 
-class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
+class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
     """A worker has ended, with all processes that it started. Or it could not be started."""
 
     group: str
@@ -252,7 +252,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
 
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
 _Order = RestartRequested | EndRequested | EndDecided
-GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving | ScriptsRun
+GroupEvent = _RendezvousEvent | _Order | WorkerExited | StillSaving | ScriptsRun
 RestartEvent = GroupEvent | DrainRequested | IncidentAnnounced
 
 
@@ -282,7 +282,7 @@ class ReviveGroup(msgspec.Struct, frozen=True):
 
 
 class StartWorkers(msgspec.Struct, frozen=True):
-    """Start all workers of the group on this node. One WorkerGone must follow for each."""
+    """Start all workers of the group on this node. One WorkerExited must follow for each."""
 
     group: str
     start_number: int

@@ -82,7 +82,7 @@ from everstep.core.restarts.restart_events import (
     StartWorkers,
     StillSaving,
     Tally,
-    WorkerGone,
+    WorkerExited,
     closing_reason,
 )
 from everstep.core.restarts.script_note import Rerun
@@ -203,8 +203,8 @@ class RestartMachine:
         match event:
             case Joined():
                 return self._on_joined(group, event, now)
-            case WorkerGone():
-                return self._on_worker_gone(group, event, now)
+            case WorkerExited():
+                return self._on_worker_exited(group, event, now)
             case RoundOver():
                 return self._on_round_over(group, event, now)
             case ContactLost(_, node_id, excuses_for_s):
@@ -273,7 +273,7 @@ class RestartMachine:
         if group.stage is GroupStage.RUNNING and group.failures:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
             # off until the round ends, so it is charged to the budget now.
-            failed = next(gone for gone in group.gone if not gone.is_clean)
+            failed = next(exited for exited in group.exits if not exited.is_clean)
             return self._ask_budget(group, group.tolerated_failure or over.why, failed, now)
         if group.stage is GroupStage.WAITING:
             # The decision says whether this group needs another round.
@@ -285,30 +285,30 @@ class RestartMachine:
         # The group has ended, or is on its way to its end or to the next rendezvous round.
         return []
 
-    def _on_worker_gone(
-        self, group: GroupState, gone: WorkerGone, now: float
+    def _on_worker_exited(
+        self, group: GroupState, exited: WorkerExited, now: float
     ) -> list[RestartAction]:
-        if gone.start_number != group.start_number or gone.local_rank not in group.alive:
+        if exited.start_number != group.start_number or exited.local_rank not in group.alive:
             return []
-        group.alive.remove(gone.local_rank)
-        group.note_progress(gone, self._config, now)
+        group.alive.remove(exited.local_rank)
+        group.note_progress(exited, self._config, now)
         match group.stage:
             case GroupStage.STOPPING:
                 # The group may be stopping for a restart (`group.code` is None) or for a drain. A
                 # worker that asks not to be started again overrides both with its own exit code.
-                is_decisive = gone.code in NO_RESTART_CODES and group.after_loop.rerun is Rerun.NO
+                is_decisive = exited.code in NO_RESTART_CODES and group.after_loop.rerun is Rerun.NO
                 if is_decisive and group.code in (None, CODE_DRAINED):
-                    assert gone.code is not None
-                    group.outcome = Outcome(gone.code, gone.cause)
+                    assert exited.code is not None
+                    group.outcome = Outcome(exited.code, exited.cause)
                 if not group.alive:
-                    return self._on_all_workers_gone(group, now)
+                    return self._on_all_workers_exited(group, now)
             case GroupStage.RUNNING if group.after_loop.is_held:
-                group.failures += not gone.is_clean
-                return [] if group.alive else self._on_all_workers_gone(group, now)
-            case GroupStage.RUNNING if gone.is_clean:
+                group.failures += not exited.is_clean
+                return [] if group.alive else self._on_all_workers_exited(group, now)
+            case GroupStage.RUNNING if exited.is_clean:
                 return self._on_clean_exit(group, now)
             case GroupStage.RUNNING:
-                return self._on_failure(group, gone, now)
+                return self._on_failure(group, exited, now)
         return []
 
     def _on_clean_exit(self, group: GroupState, now: float) -> list[RestartAction]:
@@ -317,7 +317,7 @@ class RestartMachine:
             return []
         if group.failures or group.is_closed or group.is_job_stopped:
             return self._finish(group)
-        if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.gone):
+        if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.exits):
             # Whoever wants a node to leave signals its agent, too.
             return self._restart_for_free(group, "a worker exited after a signal", now)
         if group.after_loop.rerun is not Rerun.NO and group.after_loop.has_never_joined:
@@ -355,30 +355,34 @@ class RestartMachine:
         close = CloseGroup(group.name, "its only node has finished")
         return [close, *group.end(success)]
 
-    def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
+    def _on_failure(
+        self, group: GroupState, exited: WorkerExited, now: float
+    ) -> list[RestartAction]:
         group.failures += 1
-        why = gone.cause
+        why = exited.cause
         after_loop = group.after_loop
-        is_after_loop = after_loop.lighthouse_decides and after_loop.is_after_loop(gone)
+        is_after_loop = after_loop.lighthouse_decides and after_loop.is_after_loop(exited)
         # The lighthouse considers a rerun's failure together with the first one.
-        is_decisive = after_loop.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
-        if gone.note.is_refused_at_start and is_decisive:
+        is_decisive = after_loop.rerun is Rerun.NO and (exited.note.is_main or not is_after_loop)
+        if exited.note.is_refused_at_start and is_decisive:
             attempt = FailedAttempt(is_refused_at_start=True)
             return self._stop_restarting(
                 group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt
             )
-        if gone.code in NO_RESTART_CODES and is_decisive:
-            assert gone.code is not None
-            return self._stop_restarting(group, gone.code, why, "it asked not to be restarted", now)
+        if exited.code in NO_RESTART_CODES and is_decisive:
+            assert exited.code is not None
+            return self._stop_restarting(
+                group, exited.code, why, "it asked not to be restarted", now
+            )
         if is_after_loop:
             after_loop.is_held = True
-            return self._ask_budget(group, why, gone, now)
-        if gone.may_be_bad_resume and not group.is_closed and not group.is_job_stopped:
+            return self._ask_budget(group, why, exited, now)
+        if exited.may_be_bad_resume and not group.is_closed and not group.is_job_stopped:
             failure = ReportFailure(
-                group.name, why, _BAD_RESUME_TEXT, is_restarted=True, error=gone.error
+                group.name, why, _BAD_RESUME_TEXT, is_restarted=True, error=exited.error
             )
             return [failure, *self._restart(group, now)]
-        if gone.cannot_start and not counts_steps(group, gone) and not group.has_trained:
+        if exited.cannot_start and not counts_steps(group, exited) and not group.has_trained:
             # Without restarts the exit code is torchrun's, which lets a scheduler try again.
             allows_restarts = self._config.budget.allows_restarts
             then = "no restart: it would fail again" if allows_restarts else "no restart"
@@ -391,15 +395,15 @@ class RestartMachine:
                 return []
             then = "no restart while enough nodes are healthy"
             return [
-                ReportFailure(group.name, why, then, error=gone.error),
+                ReportFailure(group.name, why, then, error=exited.error),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        if is_after_training(gone) and group.name and not after_loop.lighthouse_decides:
+        if is_after_training(exited) and group.name and not after_loop.lighthouse_decides:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
             return self._stop_restarting(
                 group, CODE_FAILED, why, "no restart: the training is over", now
             )
-        return self._ask_budget(group, why, gone, now)
+        return self._ask_budget(group, why, exited, now)
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
@@ -454,7 +458,7 @@ class RestartMachine:
     ) -> list[RestartAction]:
         after_loop = group.after_loop
         is_waiting = group.stage is GroupStage.WAITING
-        has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
+        has_exited_cleanly = bool(group.exits) and all(it.is_clean for it in group.exits)
         match decided.order.decision:
             case EndDecision.TRAINING_IS_OVER:
                 after_loop.is_training_over = True
@@ -488,8 +492,8 @@ class RestartMachine:
         actions: list[RestartAction] = []
         if report.has_main_finished and after_loop.reruns:
             actions.append(Report(_RERUN_DONE_TEXT, is_warning=True))
-        failed = next((gone for gone in group.gone if not gone.is_clean), None)
-        if group.stage is GroupStage.WAITING and group.gone and failed is None:
+        failed = next((exited for exited in group.exits if not exited.is_clean), None)
+        if group.stage is GroupStage.WAITING and group.exits and failed is None:
             return actions + self._finish(group, JOB_COMPLETE)
         outcome = JOB_COMPLETE
         if failed is not None and after_loop.is_after_loop(failed):
@@ -499,7 +503,7 @@ class RestartMachine:
         return actions + group.stop_for_good(outcome, self._config, now)
 
     def _on_never_joined(self, group: GroupState, now: float) -> list[RestartAction]:
-        return self._ask_budget(group, _NEVER_JOINED_TEXT, group.gone[0], now)
+        return self._ask_budget(group, _NEVER_JOINED_TEXT, group.exits[0], now)
 
     def _rerun(self, group: GroupState, order: EndOrder, now: float) -> list[RestartAction]:
         """Start the workers again, only to run the code after the loop."""
@@ -559,7 +563,7 @@ class RestartMachine:
     # ---- starting again, or ending the group
 
     def _ask_budget(
-        self, group: GroupState, why: str, gone: WorkerGone, now: float
+        self, group: GroupState, why: str, exited: WorkerExited, now: float
     ) -> list[RestartAction]:
         """Restart the workers after a failure if the budget allows it, or end the group."""
         if group.is_closed:
@@ -568,10 +572,10 @@ class RestartMachine:
             return self._stop_restarting(
                 group, CODE_FAILED, why, "no restart: the job is stopped", now
             )
-        if now < group.excused_until or any(note.waits_for_epoch for note in gone.notes):
+        if now < group.excused_until or any(note.waits_for_epoch for note in exited.notes):
             return self._restart_for_free(group, why, now)
-        start = describe_start(group, gone, now)
-        attempt = attempt_to_report(start, gone, self._config.budget)
+        start = describe_start(group, exited, now)
+        attempt = attempt_to_report(start, exited, self._config.budget)
         answer = self._budget.ask(group.name, start)
         if isinstance(answer, Exhausted):
             return self._stop_restarting(group, answer.code, why, answer.why, now, attempt)
@@ -597,7 +601,7 @@ class RestartMachine:
         actions: list[RestartAction] = [failure]
         if is_held:
             group.pause_until = now + pause_s
-            return actions if group.alive else actions + self._on_all_workers_gone(group, now)
+            return actions if group.alive else actions + self._on_all_workers_exited(group, now)
         for affected in self._affected_by(group):
             if affected is group or affected.is_in_round:
                 affected.pause_until = now + pause_s
@@ -614,12 +618,12 @@ class RestartMachine:
         return [report, *self._restart(group, now)]
 
     def _restart(self, group: GroupState, now: float) -> list[RestartAction]:
-        """Stop the workers. Once they are gone, a group without an `outcome` starts again."""
+        """Stop the workers. Once they have exited, a group without an `outcome` starts again."""
         if group.has_workers_to_stop:
             return group.ask_to_stop(self._config, now)
-        return self._on_all_workers_gone(group, now)
+        return self._on_all_workers_exited(group, now)
 
-    def _on_all_workers_gone(self, group: GroupState, now: float) -> list[RestartAction]:
+    def _on_all_workers_exited(self, group: GroupState, now: float) -> list[RestartAction]:
         """End the group, pause, or ask for the next rendezvous round, now that no worker runs."""
         group.kill_at = None
         group.abandon_at = None
@@ -689,7 +693,7 @@ class RestartMachine:
             outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
             return [Report(text, group.name, is_warning=True), *group.end(outcome)]
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
-            return self._on_all_workers_gone(group, now)
+            return self._on_all_workers_exited(group, now)
         lighthouse_deadline = group.lighthouse_deadline(self._config)
         if lighthouse_deadline is not None and now >= lighthouse_deadline:
             return group.end(self._outcome_without_lighthouse(group))
@@ -699,7 +703,7 @@ class RestartMachine:
         """Return how a group ends whose workers are gone, if it cannot learn of the other nodes."""
         if group.stage is GroupStage.FINISHED:
             return SUCCESS
-        if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.gone):
+        if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.exits):
             return Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT)
         if any(each.after_loop.report.has_main_finished for each in self._groups.values()):
             return JOB_COMPLETE

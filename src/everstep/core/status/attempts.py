@@ -62,7 +62,7 @@ class _Attempt:
         self.last_step_at = self.launched_at
         self.step_s = 0.0
         self.ended_at: float | None = None
-        self.gone_at: float | None = None
+        self.exited_at: float | None = None
         self._points: collections.deque[_Point] = collections.deque(maxlen=POINTS_MAX)
 
     def note(self, report: AttemptReport, now: float) -> None:
@@ -70,11 +70,11 @@ class _Attempt:
         if report.ended_s is None and report.steps > self.report.steps:
             # The workers have outlived a broken connection, or a node that they do not need.
             self.ended_at = None
-            self.gone_at = None
+            self.exited_at = None
         if report.ended_s is not None:
             self.ended_at = max(self.ended_at or launched_at, launched_at + report.ended_s)
-        if report.gone_s is not None:
-            self.gone_at = max(self.gone_at or launched_at, launched_at + report.gone_s)
+        if report.exited_s is not None:
+            self.exited_at = max(self.exited_at or launched_at, launched_at + report.exited_s)
         if (report.has_checkpointer, report.steps) < (
             self.report.has_checkpointer,
             self.report.steps,
@@ -121,14 +121,14 @@ class _Attempt:
     def cost_of_end(self, until: float) -> Cost:
         """Return the time from the last step to `until`, when the next attempt is launched."""
         noticed_at = self.noticed_at(until)
-        gone_at = max(noticed_at, until if self.gone_at is None else min(self.gone_at, until))
+        exited_at = max(noticed_at, until if self.exited_at is None else min(self.exited_at, until))
         silence_s = noticed_at - self.last_step_at if self.report.steps else 0.0
         # The failure has interrupted a step.
         unfinished_s = min(silence_s, self.step_s)
         return Cost(
             detection=silence_s - unfinished_s,
-            shutdown=gone_at - noticed_at,
-            waiting=max(0.0, until - gone_at),
+            shutdown=exited_at - noticed_at,
+            waiting=max(0.0, until - exited_at),
             repeated=unfinished_s,
         )
 
@@ -153,11 +153,11 @@ class Attempts:
     def latest(self) -> AttemptReport | None:
         return None if self._latest is None else self._latest.report
 
-    def note_all_gone(self, now: float) -> None:
+    def note_all_exited(self, now: float) -> None:
         """Note that no node of the latest attempt is connected, so none can report its end."""
-        if self._latest is not None and self._latest.gone_at is None:
+        if self._latest is not None and self._latest.exited_at is None:
             self._latest.ended_at = self._latest.ended_at or now
-            self._latest.gone_at = now
+            self._latest.exited_at = now
 
     def status(self, now: float, until: float) -> dict[str, object] | None:
         """Return plain JSON values, or None before the first step. Time is lost up to `until`."""

@@ -222,8 +222,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     if not report:
         # Only an agent's report tells the command that starts the group.
         return None
-    gone = "no `everstep run` manages it: if nothing else restarts it, run this"
-    return advice(gone, " on its node or on another: `", report["command"], "`")
+    unmanaged = "no `everstep run` manages it: if nothing else restarts it, run this"
+    return advice(unmanaged, " on its node or on another: `", report["command"], "`")
 
 
 def _how_to_restart_manually(record: GroupRecord, job_id: str, report: Row) -> Advice:

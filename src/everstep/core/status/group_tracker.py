@@ -66,7 +66,7 @@ _STATE_AFTER = {
     EventKind.MEMBER_LEFT: GroupState.LEFT,
 }
 # A group in one of these states has dropped out of the training.
-_GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
+_DOWN_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
 # No other group takes the place of a group in one of these states.
 _SETTLED_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED)
 # A group that is first seen in one of these states is new to the job.
@@ -250,7 +250,7 @@ class GroupTracker:
                 for record in self.groups.values():
                     # The groups that were still there have finished. So has a group that left
                     # earlier without an error, since it had reached the end of its script.
-                    if record.state not in _GONE_STATES or record.why == LEFT_WITHOUT_ERROR:
+                    if record.state not in _DOWN_STATES or record.why == LEFT_WITHOUT_ERROR:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
                 self._record_of(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
@@ -292,18 +292,18 @@ class GroupTracker:
             if surplus <= 0:
                 break
             earlier = [r for r in idle if r.since <= arrived_at and r.name in self.groups]
-            gone = [record for record in earlier if record.name not in needed]
+            down = [record for record in earlier if record.name not in needed]
             if any(r.state is GroupState.FAILED and r.name in needed for r in earlier):
-                gone = [record for record in gone if record.state is not GroupState.LEFT]
+                down = [record for record in down if record.state is not GroupState.LEFT]
             # Those that have never trained were earlier tries to fill the same place.
-            tries = [record for record in gone if record.is_newcomer]
-            holder = [record for record in gone if not record.is_newcomer][:1]
+            tries = [record for record in down if record.is_newcomer]
+            holder = [record for record in down if not record.is_newcomer][:1]
             for record in (*holder, *tries)[:surplus]:
                 del self.groups[record.name]
                 self._open_incidents.pop(record.name, None)
                 self._replaced.append(record.name)
                 surplus -= 1
-            if not holder and len(gone) < len(earlier):
+            if not holder and len(down) < len(earlier):
                 # The connections of a dead node stay open for some seconds, so look again later.
                 self._arrivals.append(arrived_at)
 

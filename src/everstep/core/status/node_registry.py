@@ -92,7 +92,7 @@ class NodeRegistry:
         self._attempts = Attempts()
         # These links have reported attempts.
         self._attempt_links: set[int] = set()
-        self._last_gone_at = 0.0
+        self._last_removed_at = 0.0
 
     def take_differing_limits(self, spec: NodeSpec) -> list[str]:
         """Return the options in which this node's limits differ from the first node's, once."""
@@ -170,8 +170,8 @@ class NodeRegistry:
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=report.exit_code, why=report.why[:TEXT_CHARS_MAX])
         group.ended_on.add(node.spec.node_id)
-        # `gone` clears `_ended_last`, so it must be called first.
-        self.gone(link, now)
+        # `remove_node` clears `_ended_last`, so it must be called first.
+        self.remove_node(link, now)
         self._ended_last = node.group
 
     def record_ranks(
@@ -232,15 +232,15 @@ class NodeRegistry:
         # made up.
         self._stats.record_heartbeat(Heartbeat(step=self._earlier_steps + self._steps), now)
 
-    def gone(self, link: int, now: float) -> None:
+    def remove_node(self, link: int, now: float) -> None:
         node = self._nodes.pop(link, None)
         if node is None:
             return
         self._ended_last = None
-        self._last_gone_at = now
+        self._last_removed_at = now
         self._attempt_links.discard(link)
         if not self._attempt_links:
-            self._attempts.note_all_gone(now)
+            self._attempts.note_all_exited(now)
         if node.group in self._groups:
             self._groups[node.group].links.discard(link)
 
@@ -314,7 +314,7 @@ class NodeRegistry:
             # TrainingStats has the sum over all rounds, because it ignores a count that falls. The
             # step that is shown counts from this round's start, as in the groups' rows.
             stats = self._stats.status(now) | {"step": self._shown_step(self._round, self._steps)}
-        attempts = self._attempts.status(now, until=now if self._nodes else self._last_gone_at)
+        attempts = self._attempts.status(now, until=now if self._nodes else self._last_removed_at)
         if stats is not None and attempts is not None:
             stats |= {"step": attempts["step"], "step_s_ago": attempts["step_s_ago"]}
         return {

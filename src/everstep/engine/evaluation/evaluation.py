@@ -190,7 +190,7 @@ class Evaluation:
         peers = self._peers
         if peers.share_count == 1 or peers.is_learner:
             return None
-        if peers.is_gone(peers.own_number):
+        if peers.is_lost(peers.own_number):
             return False
         earlier = range(peers.own_number)
         return all(number in self._missing and not peers.is_alive(number) for number in earlier)

@@ -85,7 +85,7 @@ class EvaluationPeers:
             finish_by_peer: dict[int, Callable[[int, float], list[bytes]]] = {}
             for number in peers:
                 are_both_learners = self.is_learner and not self._has_share(number)
-                if number == self.own_number or are_both_learners or self.is_gone(number):
+                if number == self.own_number or are_both_learners or self.is_lost(number):
                     continue
                 first, second = sorted((number, self.own_number))
                 # The key includes the rank, since each rank of a group has its own exchange.
@@ -153,14 +153,14 @@ class EvaluationPeers:
             raise StepInterrupted("the member is not in the quorum")
         address = host_and_port(self.quorum.members[rank].store)
         return connect_store(
-            address, lambda: self.is_gone(host), token=self._runtime.token, key_prefix=_KEY_PREFIX
+            address, lambda: self.is_lost(host), token=self._runtime.token, key_prefix=_KEY_PREFIX
         )
 
     def _wait_for_value(self, number: int, client: StoreClient, deadline: float) -> bool:
         """Wait for the member's value. Return False if the member is gone or late."""
         while not client.has_reply(POLL_INTERVAL_S):
             self._runtime.check()
-            if self.is_gone(number) or time.monotonic() >= deadline:
+            if self.is_lost(number) or time.monotonic() >= deadline:
                 return False
             self.settle_after_failure()
         return True
@@ -177,7 +177,7 @@ class EvaluationPeers:
             self._settle()
             self._runtime.timekeeper.mark(Activity.WAITING)
 
-    def is_gone(self, number: int) -> bool:
+    def is_lost(self, number: int) -> bool:
         """Return whether that member, or this one, has left the quorum."""
         view = self._runtime.view()
         # If this group has left the job on request, `quorum` is outdated: it still lists the
@@ -192,7 +192,7 @@ class EvaluationPeers:
         A dead member may still be in the quorum: the lighthouse may not have noticed yet, or may
         have died too.
         """
-        if self.is_gone(number):
+        if self.is_lost(number):
             return False
         try:
             self._connect(number).close()

@@ -50,7 +50,7 @@ class MemberLog:
         self._has_agent = has_agent
         self._open_round: _OpenRound | None = None
         # The groups whose failure is logged, but not yet the pause that it has caused.
-        self._gone: list[str] = []
+        self._lost: list[str] = []
 
     def write(self, record: Log, replica: Replica | Follower) -> None:
         """Log the record at debug level. If it matters to the user, also log it as a sentence."""
@@ -112,18 +112,18 @@ class MemberLog:
             return
         self._open_round = None
         before = opening.quorum.member_ids
-        gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
-        if gone:
+        lost = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
+        if lost:
             how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
             others = how_others_continued(pause_s=None)
             is_wanted = opening.notice.cause in (Cause.LEFT, Cause.WARMING_UP)
             level = logging.INFO if is_wanted else logging.WARNING
             why = PLAIN_CAUSES.get(opening.notice.cause, opening.notice.detail)
-            self._log.log(level, "group %s %s (%s); %s", gone, how, why, others)
-            self._gone.append(gone)
+            self._log.log(level, "group %s %s (%s); %s", lost, how, why, others)
+            self._lost.append(lost)
 
     def write_pause(self, pause: Pause) -> None:
         """Log how long the failures that were logged last have held this group up."""
-        if self._gone:
-            self._log.info("%s", afterword(", ".join(self._gone), pause.seconds))
-            self._gone.clear()
+        if self._lost:
+            self._log.info("%s", afterword(", ".join(self._lost), pause.seconds))
+            self._lost.clear()

@@ -44,7 +44,7 @@ class AttemptTimer:
     def note_steps(self, ranks: Sequence[CountedSteps]) -> None:
         counted = max(ranks, default=CountedSteps())
         with self._lock:
-            if self._report.gone_s is not None:
+            if self._report.exited_s is not None:
                 return
             for progress in self._memory.progress()[:1]:
                 self._stages[progress.began_at] = progress
@@ -53,13 +53,13 @@ class AttemptTimer:
             elif counted.steps > self._report.steps:
                 self._note_count(counted, step=counted.steps)
 
-    def note_end(self, *, are_workers_gone: bool) -> None:
+    def note_end(self, *, have_workers_exited: bool) -> None:
         with self._lock:
             now_s = self._since_launch(time.monotonic())
             if self._report.ended_s is None:
                 self._change(ended_s=now_s)
-            if self._report.gone_s is None and are_workers_gone:
-                self._change(gone_s=now_s)
+            if self._report.exited_s is None and have_workers_exited:
+                self._change(exited_s=now_s)
 
     def _note_stages(self, counted: CountedSteps) -> None:
         stages = list(self._stages.values())
@@ -122,6 +122,6 @@ class AttemptLog:
         if not self._timers or time.monotonic() < self._repeat_at:
             return None
         latest = self._timers[-1].report
-        if latest.gone_s is None:
+        if latest.exited_s is None:
             return None
         return NodeNews(round=latest.round, attempts=self.take_reports())

@@ -132,7 +132,7 @@ class MemoryServer:
         """Note that the workers are gone, and that the node waits for the next round."""
         with self._lock:
             self._write_at = time.monotonic() + WRITE_AFTER_S
-            self._inventory.note_workers_gone()
+            self._inventory.note_workers_exited()
 
     def poll(self) -> None:
         with self._lock:

@@ -346,9 +346,9 @@ class StepWatch:
         # A step that NCCL's abort has released must not make the hang count as training.
         if self.collectives.timeout is None:
             self._timer.note_steps([rank.probe.counted() for rank in ranks])
-        are_workers_gone = self._has_started and self._have_all_ended
-        if self._is_stopping or are_workers_gone:
-            self._timer.note_end(are_workers_gone=are_workers_gone)
+        have_workers_exited = self._has_started and self._have_all_ended
+        if self._is_stopping or have_workers_exited:
+            self._timer.note_end(have_workers_exited=have_workers_exited)
         return True
 
     def _log(self, stall: Stall | None) -> None:

@@ -31,7 +31,7 @@ from everstep.core.restarts.restart_events import (
     ScriptsRun,
     StartWorkers,
     Stop,
-    WorkerGone,
+    WorkerExited,
 )
 from everstep.core.restarts.script_note import ScriptNote
 from everstep.core.types import worker_name
@@ -89,7 +89,7 @@ class LocalNode:
     # With `--numa-binding`, this has the CPUs for each GPU's worker.
     cpus_by_gpu: tuple[frozenset[int], ...]
     # Any thread may call these: when a worker has ended, and when its script asks for an action.
-    on_gone: Callable[[WorkerGone, Failure | None], None]
+    on_worker_exited: Callable[[WorkerExited, Failure | None], None]
     on_request: Callable[[WorkloadAction, str], None]
 
     def wants_job_ranks(self) -> bool:
@@ -101,8 +101,8 @@ class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `fence`, `read_process_state` and `output_tails`. The node's `on_gone` is called for every
-    worker, even for one that could not be started, unless `replaced` has ended it.
+    `fence`, `read_process_state` and `output_tails`. The node's `on_worker_exited` is called for
+    every worker, even for one that could not be started, unless `replaced` has ended it.
 
     If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
     to print, flush and clean up, and gets no signal in that time.
@@ -378,7 +378,7 @@ class GroupWorkers:
             failure = Failure(
                 group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
             )
-            self._report_gone(local_rank, failure.status, failure, root_cause=failure)
+            self._report_exit(local_rank, failure.status, failure, root_cause=failure)
             return None
         # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
         stderr = STDERR if files.stderr is None else files.stderr
@@ -465,12 +465,12 @@ class GroupWorkers:
             # The root cause may be another worker, which failed earlier and is still cleaning up.
             failed = [other for other in self._workers.values() if other.has_failed()]
             root_cause = first_failure([other.failure() for other in failed])
-        self._report_gone(
+        self._report_exit(
             worker.local_rank, status, failure, root_cause, **_progress_in(worker.steps_file)
         )
         self._exits.release()
 
-    def _report_gone(
+    def _report_exit(
         self,
         local_rank: int,
         status: ExitStatus,
@@ -493,7 +493,7 @@ class GroupWorkers:
                 root_cause.cause if root_cause.diagnosis else f"{rank}{root_cause.cause}, {host}"
             )
             error = root_cause.as_script_error(self._note_of(root_cause.local_rank))
-        gone = WorkerGone(
+        exited = WorkerExited(
             group=self._start.group,
             start_number=self._start.start_number,
             local_rank=local_rank,
@@ -509,7 +509,7 @@ class GroupWorkers:
             **progress,
         )
         if not self._is_replaced:
-            self._node.on_gone(gone, failure)
+            self._node.on_worker_exited(exited, failure)
 
     def _note_of(self, local_rank: int) -> ScriptNote:
         files = (it.steps_file for it in self._workers.values() if it.local_rank == local_rank)
@@ -523,7 +523,7 @@ def _call_later(after_s: float, call: Callable[..., None], argument: object) -> 
 
 
 def _progress_in(path: Path) -> dict[str, Any]:
-    """Return WorkerGone's progress fields from a steps file, or {} if there was no Manager."""
+    """Return WorkerExited's progress fields from a steps file, or {} if there was no Manager."""
     progress = read_progress(path)
     if progress is None:
         return {}

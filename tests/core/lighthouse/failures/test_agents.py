@@ -65,7 +65,7 @@ def test_a_worker_whose_agent_is_back_on_another_link_outlives_the_end_of_the_fi
     registry = WorkerRegistry()
     registry.runs(1, ("w",))
     registry.runs(2, ("w",))
-    registry.agent_gone(1)
+    registry.on_agent_disconnected(1)
     assert registry.agent_of["w"] == 2
 
 

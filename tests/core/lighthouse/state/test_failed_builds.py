@@ -51,8 +51,8 @@ def test_half_of_the_holders_stay_whatever_fails():
     builds = FailedBuilds(PAUSE_S)
     holders = [A, B, C, D]
     for _ in range(20):
-        gone = evicted(builds, holders[0], holders)
-        holders = [member for member in holders if member not in gone]
+        removed = evicted(builds, holders[0], holders)
+        holders = [member for member in holders if member not in removed]
     assert holders == [C, D]
 
 

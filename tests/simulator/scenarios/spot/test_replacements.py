@@ -31,8 +31,8 @@ def take_away(count, noticed, dead=(), seed=0, **sabotage):
         nodes[place].give_notice(1.0)
     world.run_for(1.01)
     leader = world.fleet.leader()
-    gone = {nodes[place].address for place in noticed}
-    if leader is None or any(voter.address in gone for voter in leader.cluster.voters):
+    departed = {nodes[place].address for place in noticed}
+    if leader is None or any(voter.address in departed for voter in leader.cluster.voters):
         raise Violation(f"a vote is kept a second after its notice: {world.described()}")
     assert all(n.cluster.raft.leader == leader.cluster.me for n in world.fleet.living())
     world.settle()

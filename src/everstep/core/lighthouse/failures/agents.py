@@ -50,7 +50,7 @@ ALIVE_STATES = ("R", "S", "D")
 # T means stopped by a signal. The state t, stopped by a debugger, counts as no answer.
 STOPPED_STATES = ("T",)
 # The process does not exist (""), is a zombie, or is dead.
-GONE_STATES = ("", "Z", "X", "x")
+EXITED_STATES = ("", "Z", "X", "x")
 # A member is taken for frozen if it holds the GIL for this long after a failure. It may have the
 # only state, so this is as long as a collective may take by default.
 FROZEN_AFTER_S = 300.0
@@ -129,7 +129,7 @@ class Agents:
             "member": str(peer.member) if peer is not None else "none",
         }
         out: list[Effect] = [Log("worker ended", fields)]
-        self._note_stranger_gone(report.worker)
+        self._on_stranger_exited(report.worker)
         if peer is None:
             return out + self._on_unconnected_member_exited(report.worker, now)
         if peer.has_said_goodbye:
@@ -153,11 +153,11 @@ class Agents:
         )
         return out
 
-    def _note_stranger_gone(self, ended_worker: str) -> None:
+    def _on_stranger_exited(self, ended_worker: str) -> None:
         """If the worker belonged to a stranger (strangers.py), note that its state is lost."""
         for name, stranger in list(self._state.holders.strangers.items()):
             if ended_worker in stranger.hello.workers:
-                self._state.holders.note_gone(name)
+                self._state.holders.mark_stateless(name)
 
     def _on_unconnected_member_exited(self, worker: str, now: float) -> list[Effect]:
         """Find the ended worker's member by the journal, and suspect that member.
@@ -237,7 +237,7 @@ class Agents:
             self._detector.forget(peer.member)
             why = f"it is unresponsive, and its process is stopped (state {process_state})"
             return self._rounds.suspect(peer.member, Cause.SILENT, why, now)
-        if process_state in GONE_STATES:
+        if process_state in EXITED_STATES:
             return self._on_worker_ended(WorkerEnded(worker, "its process is gone"), now)
         return []
 

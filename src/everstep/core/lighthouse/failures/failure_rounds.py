@@ -98,7 +98,7 @@ class FailureRounds:
         stranger = self._state.holders.strangers.get(member.replica_id)
         has_other_process = stranger is not None and stranger.hello.report.member != member
         if not has_other_process:
-            self._state.holders.note_gone(member.replica_id)
+            self._state.holders.mark_stateless(member.replica_id)
 
     def _evict_proposed_joiner(self, joiner: MemberId, detail: str, now: float) -> list[Effect]:
         """Evict a suspect that is in an outstanding proposal, but not in the current quorum."""

@@ -137,7 +137,7 @@ def _remove_members(
 def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
     state.begin_joining(member)
     # The member lives on. "Gone" means only that its group holds no training state.
-    state.holders.note_gone(member.replica_id)
+    state.holders.mark_stateless(member.replica_id)
 
 
 def _why_evicted(state: JobState, member: MemberId, cause: Cause | None) -> str:

@@ -151,7 +151,7 @@ class HistoryStart:
         return _INITIAL_DONOR_IS_DOWN.format(group=group, step=step)
 
     @property
-    def is_state_gone(self) -> bool:
+    def is_state_lost(self) -> bool:
         """Whether it is certain that no group holds the job's state in memory."""
         if self._state.quorums.current is None:
             return not self._may_anybody_hold_state()
@@ -245,7 +245,7 @@ class HistoryStart:
         # holds state if one of its processes is a stranger.
         for member in state.quorums.known_members:
             if member.replica_id not in state.holders.strangers:
-                state.holders.note_gone(member.replica_id)
+                state.holders.mark_stateless(member.replica_id)
         why = "every member that held the state is dead"
         lost = JobEvent(
             kind=EventKind.HISTORY_LOST, quorum_id=str(state.quorums.current.id), evidence=why

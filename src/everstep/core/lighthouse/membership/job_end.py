@@ -53,7 +53,7 @@ class JobEnd:
 
     def end_if_all_left(self, now: float) -> list[Effect]:
         """End the job when every member has left, or has failed and not come back."""
-        if not self._has_everybody_gone():
+        if not self._is_everybody_absent():
             self._ends_at = None
             return []
         # A member whose link has closed without a Goodbye counts as gone, but may still be alive.
@@ -64,7 +64,7 @@ class JobEnd:
                 return []
         return self.end_job(now)
 
-    def _has_everybody_gone(self) -> bool:
+    def _is_everybody_absent(self) -> bool:
         """Return whether nobody remains to train, and at least one member has left on purpose."""
         state = self._state
         if state.quorums.current is None:
@@ -74,7 +74,7 @@ class JobEnd:
             return True
         # This method runs at every tick. So first try a cheap test, which rules out the end
         # without iterating over the members.
-        if self._gone_at_most() < len(state.quorums.current.members):
+        if self._absent_at_most() < len(state.quorums.current.members):
             return False
         # At least one member must have said Goodbye while it held the weights. If all holders have
         # failed instead, the job has not ended, and history_start.py decides how it continues.
@@ -92,7 +92,7 @@ class JobEnd:
             for m in members
         )
 
-    def _gone_at_most(self) -> int:
+    def _absent_at_most(self) -> int:
         """Return an upper bound on the number of members that are gone.
 
         Every member that is gone is in at least one of the three collections that are counted here.

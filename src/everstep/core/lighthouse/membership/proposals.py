@@ -198,7 +198,7 @@ class Proposer:
                 peer.left_history = state.quorums.history
             state.end_membership(member)
             state.evict(member)
-            state.holders.note_gone(member.replica_id)
+            state.holders.mark_stateless(member.replica_id)
             why = "the others continued without it, as requested"
             refusal = Refused(RefusalCode.DRAINED, why, member, others_stay=bool(new.members))
             announcements += self._roster.send(refusal, [member])

@@ -61,7 +61,7 @@ class SetupHosts:
         stranger = holders.strangers.get(group)
         is_holder_alive = stranger is not None and stranger.is_here(now)
         if group in holders.missed and not is_holder_alive:
-            holders.note_gone(group)
+            holders.mark_stateless(group)
 
     @property
     def is_job_starting(self) -> bool:

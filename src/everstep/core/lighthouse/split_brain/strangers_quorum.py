@@ -124,7 +124,7 @@ def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | No
     for member in quorum.member_ids:
         stranger = state.holders.strangers.get(member.replica_id)
         is_here = stranger is not None and stranger.is_here(now)
-        if not is_here and member.replica_id not in state.holders.gone:
+        if not is_here and member.replica_id not in state.holders.stateless:
             return member.replica_id
     return None
 
@@ -148,8 +148,8 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
         old_record.advance_ids_past(state, hello)
     state.adopt_branch(quorum, branch)
     for member in quorum.member_ids:
-        is_gone = member.replica_id in state.holders.gone
-        timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
+        is_stateless = member.replica_id in state.holders.stateless
+        timeout_s = config.suspect_reconnect_timeout_s if is_stateless else config.return_timeout_s
         state.expect_back(member, now + timeout_s)
     fields = {
         "quorum": str(quorum.id),

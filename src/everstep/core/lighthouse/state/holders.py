@@ -7,7 +7,7 @@ from everstep.core.messages import Hello, JournalRecord
 from everstep.core.types import BoundedSet
 
 OBSOLETE_KEPT_MAX = 16
-GONE_KEPT_MAX = 100_000
+STATELESS_KEPT_MAX = 100_000
 # A Stranger counts as present for this long after its Hello, which it repeats within two seconds.
 STRANGER_TIMEOUT_S = 6.0
 
@@ -46,8 +46,8 @@ class Holders:
         # These have said Hello with state, and were told to wait (strangers.py).
         self.strangers: dict[str, Stranger] = {}
         # These certainly hold no state: their process has died or left, or was declared dead. A
-        # restarted group that waits as a joiner is also gone.
-        self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
+        # restarted group that waits as a joiner is also stateless.
+        self.stateless: BoundedSet[str] = BoundedSet(STATELESS_KEPT_MAX)
         # The job has finished with the state on these branches, or has discarded it.
         self.obsolete_branches = record.closed
 
@@ -55,7 +55,7 @@ class Holders:
 
     def note_missed(self, group: str, now: float, branch: Branch | None) -> bool:
         """Note that this group may hold state. Returns whether it was added to `missed`."""
-        if group in self.gone or group in self.missed:
+        if group in self.stateless or group in self.missed:
             return False
         self.missed[group] = Missed(now, branch)
         return True
@@ -64,17 +64,17 @@ class Holders:
         self.missed.pop(group, None)
         self.strangers.pop(group, None)
 
-    def note_gone(self, group: str) -> None:
+    def mark_stateless(self, group: str) -> None:
         """Note that no process of this group holds state.
 
         The note lasts until the group enters a quorum, or sends a Hello with state.
         """
-        self.gone.add(group)
+        self.stateless.add(group)
         self.stop_missing(group)
 
     def note_holding(self, group: str) -> None:
-        """Note that this group holds state, or is about to, so that it is no longer gone."""
-        self.gone.discard(group)
+        """Note that this group holds state, or is about to, so that it is no longer stateless."""
+        self.stateless.discard(group)
 
     def note_stranger(self, hello: Hello, branch: Branch, now: float) -> bool:
         """Remember a stranger, and miss it and its peers. Returns whether `missed` has grown."""

@@ -48,9 +48,9 @@ class JobConfig:
     ids_above: int = 0
     # After an outage or a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
-    # The shorter timeout for a member that others report as gone. It must be at least the longest
+    # The shorter timeout for a member that others report as dead. It must be at least the longest
     # pause between a member's tries to reconnect.
-    gone_return_timeout_s: float = 2.5
+    suspect_reconnect_timeout_s: float = 2.5
     # The file that has the job's token, for the commands that people are told to run.
     token_file: str = ""
 

@@ -185,7 +185,7 @@ class JobState:
 
     def depart(self, member: MemberId, *, had_state: bool) -> None:
         """Note a known member's Goodbye. Its group holds no state any more."""
-        self.holders.note_gone(member.replica_id)
+        self.holders.mark_stateless(member.replica_id)
         self.departed[member] = had_state
 
     def end_membership(self, member: MemberId) -> None:

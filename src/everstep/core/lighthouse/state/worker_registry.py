@@ -51,7 +51,7 @@ class WorkerRegistry:
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
 
-    def agent_gone(self, link: int) -> None:
+    def on_agent_disconnected(self, link: int) -> None:
         self.group_of.pop(link, None)
         self._forget_workers_of(link)
 
