@@ -280,6 +280,7 @@ class Optimizer(torch.optim.Optimizer):
             "schedulers": self._scheduler_states.required_states(),
             **self._scheduler_states.further_state(),
             # Whether the script steps its schedulers after every step.
+            # How often the script steps its schedulers.
             "scheduler_pace": self._script_schedulers.interval_state(),
             "optimizer": state_of(self._optimizer),
             # The settings that the job began with, to find those that the user has edited since.

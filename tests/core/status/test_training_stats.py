@@ -24,7 +24,7 @@ def test_the_speed_is_what_the_members_steps_say() -> None:
     assert (status["step"], status["steps_per_s"], status["usual_steps_per_s"]) == (240, 4.0, 4.0)
 
 
-def test_the_pace_shows_a_stalled_job() -> None:
+def test_the_speed_shows_a_stalled_job() -> None:
     status = after(60, stalled_s=30)
     assert (status["steps_per_s"], status["usual_steps_per_s"], status["step_s_ago"]) == (
         0.0,
