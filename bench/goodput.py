@@ -5,7 +5,8 @@
 First all groups train undisturbed, then one is killed (SIGKILL) at each instant, and started again at once. Every
 forward pass sleeps for --compute-ms: it stands for an accelerator, so that a group that starts, which takes seconds of
 a core, slows the others no more than it would on a machine of its own. While half of the groups or more are
-away, the next kill is postponed, and counted as such: groups come back too slowly then for such a rhythm.
+down, the next kill is postponed, and counted as such: groups come back too slowly then for such a
+rhythm.
 
     lost      steps that a live group computed and that did not commit
     rate      committed steps a second and live group: the commits of all groups, over the seconds in which each lived;

@@ -33,8 +33,8 @@ def test_a_machine_that_is_well_passes_with_a_collective_of_its_own(
 
 
 def test_a_lighthouse_that_does_not_answer_comes_with_its_port(lighthouse: str) -> None:
-    away = target(lighthouse="127.0.0.1:1")
-    found = next(found for found in doctor.examine(away) if found.what == "lighthouse")
+    down = target(lighthouse="127.0.0.1:1")
+    found = next(found for found in doctor.examine(down) if found.what == "lighthouse")
     assert found.is_fatal
     assert "port 1" in found.remedy
 

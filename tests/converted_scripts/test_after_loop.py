@@ -135,7 +135,7 @@ if dist.get_rank() == 0:
     assert steps_in("model.pt") == {5.0}
 
 
-def test_rank_0_is_not_called_away_if_it_is_signalled_when_the_code_after_its_loop_runs_again(
+def test_rank_0_is_not_reported_down_if_it_is_signalled_when_the_code_after_its_loop_runs_again(
     start, tmp_path
 ):
     source = """

@@ -78,7 +78,7 @@ for step in manager.steps(2):
         pytest.param(0, "save", 2, marks=pytest.mark.soak),
     ],
 )
-def test_every_checkpoint_loads_whichever_rank_is_away(start, tmp_path, victim, place, ranks):
+def test_every_checkpoint_loads_whichever_rank_is_down(start, tmp_path, victim, place, ranks):
     job = start(script(tmp_path, SETUP + RESUMES), victim, place, ranks=ranks).wait()
     for epoch in range(3):
         state = {"weight": torch.empty(4, 4), "bias": torch.empty(4)}

@@ -131,7 +131,7 @@ def test_a_group_that_was_left_behind_saves_nothing_and_returns_as_a_new_process
 
 
 @soak
-def test_the_user_is_notified_when_rank_0_stays_away_and_nothing_saves(start, tmp_path):
+def test_the_user_is_notified_when_rank_0_stays_down_and_nothing_saves(start, tmp_path):
     told = tmp_path / "told"
     options = ("--max-restarts=0", f"--notify=cat >> {told}")
     job = start(*options, SCRIPT, tmp_path, "--batches=1000", "--dies=0@0")

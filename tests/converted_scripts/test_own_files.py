@@ -108,7 +108,7 @@ def test_only_a_file_that_lacks_its_end_is_called_cut_short(tmp_path, share):
         pytest.param(LACKS_OTHER_FILE, 0, False, id="other", marks=pytest.mark.soak),
     ],
 )
-def test_a_missing_file_of_a_rank_that_was_away_is_explained(
+def test_a_missing_file_of_a_rank_that_was_down_is_explained(
     start, tmp_path, rest, restarts, is_told
 ):
     job = start("--job-ranks", f"--max-restarts={restarts}", script(tmp_path, SETUP + rest))

@@ -235,7 +235,7 @@ counter = {"updates": 0}
 
 def read_counter():
     if rank == 1 and 6 <= progress["whole_steps"] < 18:
-        raise OSError("the disk is away")
+        raise OSError("the disk is offline")
     return dict(counter)
 
 manager.register_state_dict_fn("counter", counter.update, read_counter)
@@ -250,5 +250,5 @@ manager.register_state_dict_fn("counter", counter.update, read_counter)
     )
     assert results == [1, 1]
     assert log.count("the state of 'counter' cannot be read") == 1
-    assert "OSError: the disk is away" in log
+    assert "OSError: the disk is offline" in log
     assert "only some ranks change" not in log

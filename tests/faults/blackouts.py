@@ -32,7 +32,7 @@ GROUPS = 3
 FORWARD_S = 0.25
 JOURNALS = ("whole", "whole", "touched", "old", "old", "gone", "gone", "damaged")
 # Shorter and longer than the ten seconds after which the lighthouse begins to decide.
-AWAY_S = (1.0, 5.0, 18.0, 25.0)
+DOWN_S = (1.0, 5.0, 18.0, 25.0)
 LOOK_S = 0.5
 HEAL_S = 300.0
 
@@ -82,19 +82,19 @@ class Blackouts:
         return f"group {group} dies"
 
     def _stop(self) -> str:
-        member, away_s = self._rng.choice(self._members), self._rng.choice(AWAY_S[:2])
+        member, down_s = self._rng.choice(self._members), self._rng.choice(DOWN_S[:2])
         _signal([member], signal.SIGSTOP)
-        self._pass(away_s)
+        self._pass(down_s)
         _signal([member], signal.SIGCONT)
         self.counts["stops"] += 1
-        return f"group {member.plan.group} pauses for {away_s:g} s"
+        return f"group {member.plan.group} pauses for {down_s:g} s"
 
     def _blackout(self) -> str:
         job, rng = self._job, self._rng
         dead = sorted(rng.sample(range(GROUPS), rng.choice((0, 1, 1, 2, 2))))
         living = [member for member in self._members if member.plan.group not in dead]
         late = rng.sample(living, rng.choice((len(living), rng.randint(0, len(living)))))
-        journal, away_s = rng.choice(JOURNALS), rng.choice(AWAY_S)
+        journal, down_s = rng.choice(JOURNALS), rng.choice(DOWN_S)
         job.kill_lighthouse()
         _signal(late, signal.SIGSTOP)
         for group in dead:
@@ -103,12 +103,12 @@ class Blackouts:
         job.start_lighthouse()
         for group in dead:
             self._start(group)
-        self._pass(away_s if late else 0.0)
+        self._pass(down_s if late else 0.0)
         _signal(late, signal.SIGCONT)
         self.counts["blackouts"] += 1
         self.counts[f"{journal} journals"] += 1
         names = sorted(member.plan.group for member in late)
-        return f"blackout with groups {dead}, {journal} journal, {names} heard after {away_s:g} s"
+        return f"blackout with groups {dead}, {journal} journal, {names} heard after {down_s:g} s"
 
     def _harm(self, how: str) -> None:
         if how == "touched":

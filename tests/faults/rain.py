@@ -55,7 +55,7 @@ class Standing:
     running: Running
     healthy_since: float | None = None  # it commits, and we did nothing to it
     stopped_until: float | None = None
-    is_leaving: bool = False  # was asked to, and may be away at any moment
+    is_leaving: bool = False  # was asked to, and may exit at any moment
     was_asked: bool = False
     seen: int = 0  # of its steps
     evictions: int = 0
@@ -290,7 +290,7 @@ class Rain(Job):
         return True
 
     def _join(self) -> bool:
-        """A group that is away, at once; else one more than the job was begun with."""
+        """A group that is down, at once; else one more than the job was begun with."""
         absent = [group for group in range(self.groups + 1) if group not in self._standing]
         if not absent:
             return False

@@ -117,7 +117,7 @@ def test_a_stopped_process_is_evicted_in_time_and_ended_by_its_agent() -> None:
 
 
 @pytest.mark.soak
-def test_a_process_that_was_evicted_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> (
+def test_a_process_that_was_evicted_while_its_agent_was_down_is_ended_when_the_agent_is_back() -> (
     None
 ):
     with Job(2, heartbeat_timeout_s=1.0) as job:

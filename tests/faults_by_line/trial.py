@@ -153,7 +153,7 @@ class Trial:
         return found + _flaws_of_checkpoints(folder) + _flaws_of_final_states(folder)
 
     def _has_ended_without_rank_0(self, folder):
-        """Whether the others have finished the loop while rank 0 was away, and kept the weights."""
+        """Whether the others have finished the loop while rank 0 was down, and kept the weights."""
         is_in_rank_0s_group = self.rank < self.ranks
         is_told = "the end of its last iteration" in (folder / "log").read_text()
         kept = map(_read_checkpointers, folder.glob("everstep-final-*/step-*"))

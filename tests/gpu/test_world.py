@@ -25,8 +25,8 @@ def test_rank_0_dies_and_returns_in_a_script_that_chooses_its_gpu_late(start, tm
     job = start(*command, ranks=ranks).wait()
     size = 2 * ranks
     job.weights(size)
-    (while_away,) = job.said("iteration", rank=ranks, number=1)
-    assert while_away["results"] == results_among(range(ranks, size), size)
+    (while_down,) = job.said("iteration", rank=ranks, number=1)
+    assert while_down["results"] == results_among(range(ranks, size), size)
     for said in job.said("setup") + job.said("end"):
         assert said["results"] == results_among(range(size), size)
 

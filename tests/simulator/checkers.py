@@ -148,7 +148,8 @@ class Checkers:
         The first unit says whose samples the step counts: each once (I4).
 
         A new history ends the one before it (I1 over histories). One step of that may still be
-        committed by somebody who was away: the step whose votes were complete when all others died.
+        committed by somebody who was disconnected: the step whose votes were complete when all
+        others died.
         """
         if lineage.history not in self._ends:
             self._ends[lineage.history] = -1

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 CRASH_LOOP_S = 3.0
 RERUN_AFTER_S = 1.5
 # Shorter and longer than the time for which a lighthouse waits for its members to come back.
-AWAY_S = (0.5, 3.0, 8.0, 15.0, 25.0)
+DOWN_S = (0.5, 3.0, 8.0, 15.0, 25.0)
 
 
 class Injector:
@@ -217,10 +217,10 @@ class Injector:
             if fate == "kill":
                 self._strike(fate, process, self._rng.choice((0.1, 0.1, 2.0, 12.0, 40.0)))
             elif fate != "spared":
-                self._strike(fate, process, self._rng.choice(AWAY_S))
+                self._strike(fate, process, self._rng.choice(DOWN_S))
 
     def _cut_off(self, victim: "Party", seconds: float | None) -> None:
-        victim.cut_off(self._or(seconds, AWAY_S))
+        victim.cut_off(self._or(seconds, DOWN_S))
 
     def _kill(self, victim: "Party", seconds: float | None, is_noticed: bool = True) -> None:
         if len(self._world.living()) < 2:

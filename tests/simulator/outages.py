@@ -12,7 +12,7 @@ from tests.simulator.network import Delays
 from tests.simulator.world import World
 
 JOURNALS = ("whole", "whole", "old", "old", "behind", "empty", "damaged")
-# Steps are slow, so that a minute in which groups are away costs few events.
+# Steps are slow, so that a minute in which groups are down costs few events.
 UNHURRIED = Climate(
     name="unhurried", delays=Delays(compute=(0.3, 0.6), transfer=(0.01, 1.0)), patience=3.0
 )

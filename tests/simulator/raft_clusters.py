@@ -403,8 +403,8 @@ class ClusterWorld:
             node.leave() if kind == "leave" else node.end(has_power=kind == "kill")
             if kind == "forget":
                 node.remembered = ()
-            away_s = rng.choice((0.01, 1.0, 4.0, 10.0))
-            self.clock.after(away_s, lambda: node.cluster or node.start())
+            down_s = rng.choice((0.01, 1.0, 4.0, 10.0))
+            self.clock.after(down_s, lambda: node.cluster or node.start())
         elif kind == "notice":
             node.give_notice(rng.choice((0.1, 0.3, 1.0, 4.0)))
             self.clock.after(5.0, lambda: node.cluster or node.start())

@@ -87,7 +87,7 @@ LEAVER_SURVIVES_ALONE = (
     at("VoteCast", "error", by="g0", nth=4),
     at("Proposal", "kill", by="g1", after_s=0.2, seconds=0.5),
 )
-# g2 is evicted while it is away; the record of that Grant is still being written when the
+# g2 is evicted while it is disconnected; the record of that Grant is still being written when the
 # lighthouse dies.
 GRANT_NOT_ON_DISK = (
     at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),
@@ -109,7 +109,7 @@ FAILS_AS_RANKS_REDUCE = tuple(at("RankUnitReduced", "error", nth=n) for n in (6,
 ROUND_FORGOTTEN = (at("lighthouse:Ready", "lighthouse", seconds=0.01),)
 
 # g2 is evicted while its link is down, and the others continue.
-EVICTED_WHILE_AWAY = (at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),)
+EVICTED_WHILE_DISCONNECTED = (at("VoteEnded", "link", by="g2", nth=3, seconds=1.0),)
 # A proposal misses the member whose link is just then down for a moment.
 PROPOSAL_MISSED = (
     at("VoteEnded", "join", nth=4),

@@ -79,7 +79,7 @@ def test_an_epoch_that_the_loop_leaves_early_is_over() -> None:
         assert loop.sampler.state_dict()["cursor"] == SAMPLES + BATCH
 
 
-def test_a_group_that_was_away_continues_in_the_epoch_of_the_others_and_repeats_no_validation() -> (
+def test_a_group_that_was_down_continues_in_the_epoch_of_the_others_and_repeats_no_validation() -> (
     None
 ):
     with es.Manager() as manager:

@@ -164,7 +164,7 @@ class Wires:
         """Tell this member's callers that the group has lost `rank`, or an unknown member.
 
         Few members have a connection to the lost one. If each that hears of the loss passes it on,
-        all know of it after log2(size) hops, even while the lighthouse is away.
+        all know of it after log2(size) hops, even while the lighthouse is down.
         """
         self._loss_notice = _LOSS_NOTICE.pack(_LOSS_MARK, _UNKNOWN_RANK if rank is None else rank)
         for sock in filter(None, self.incoming):

@@ -301,7 +301,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # (member/learners.py).
     is_learner: bool = msgspec.field(default=False, name="is_partial")
     # The group has left the quorum as stuck or after a failed join, and must not be let in yet.
-    is_away: bool = False
+    defers_join: bool = msgspec.field(default=False, name="is_away")
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
     # The group has rejoined after a failure, and its loop counts the steps itself. That count began

@@ -310,7 +310,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     newest: QuorumId | None = None
     # The group has left the quorum after a failed try to join (member/learners.py). It must not be
     # let in again until a heartbeat clears this flag.
-    is_away: bool = False
+    defers_join: bool = msgspec.field(default=False, name="is_away")
     # The member has begun no step since it planned a tree of transfers (member/tree_wait.py).
     waits_for_tree: bool = False
 
@@ -364,8 +364,8 @@ class RefusalCode(str, enum.Enum):
     REPLICAS_DIFFER = "replicas-differ"
     # The group died before the job's end, and came back after it. The others have done its work.
     JOB_FINISHED = "job-finished"
-    # Every member left while the group was joining or away. Or the operator has started a new
-    # history, which discards the state that the group holds.
+    # Every member left while the group was joining or disconnected. Or the operator has started a
+    # new history, which discards the state that the group holds.
     JOB_ENDED = "job-ended"
 
 

@@ -1,4 +1,4 @@
-"""Says what it costs that ranks of a converted script are away."""
+"""Says what it costs that ranks of a converted script are down."""
 
 import time
 from collections.abc import Set
@@ -6,7 +6,7 @@ from collections.abc import Set
 from everstep.engine.engine import Engine
 from everstep.monitor import agent_notes
 
-# Once rank 0 has been away for this long, the job reports that it writes no checkpoints.
+# Once rank 0 has been down for this long, the job reports that it writes no checkpoints.
 UNSAVED_AFTER_S = 60.0
 GROUPS_NAMED_MAX = 4
 

@@ -1,6 +1,6 @@
 """Explains a FileNotFoundError in a script whose ranks each write a file of their own.
 
-A rank that is away writes nothing. Its file is then missing when it returns and resumes, or when
+A rank that is down writes nothing. Its file is then missing when it returns and resumes, or when
 another rank merges all files after a barrier.
 """
 
@@ -35,13 +35,13 @@ def explain_missing_file(engine: Engine) -> None:
     group_size = engine.participant.ranks_per_group
     everyone = range(ranks.world_size)
     # Before its loop, a group that returns knows only of its own absence.
-    away: Container[int] = [ranks.rank]
+    down: Container[int] = [ranks.rank]
     if engine.participant.has_ever_begun:
         present = session.recovery.group_numbers
-        away = {rank for rank in everyone if rank // group_size not in present}
-    others = [rank for rank in everyone if rank not in away][:RANKS_TRIED_MAX]
+        down = {rank for rank in everyone if rank // group_size not in present}
+    others = [rank for rank in everyone if rank not in down][:RANKS_TRIED_MAX]
     for number in re.finditer(r"\d+", path):
-        if int(number[0]) not in away:
+        if int(number[0]) not in down:
             continue
         # The script may pad its numbers with zeros.
         names = (str(rank).zfill(width) for rank in others for width in (1, len(number[0])))

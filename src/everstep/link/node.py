@@ -211,7 +211,8 @@ class NodeClient:
     def _wait_for_change(self) -> bool:
         """Wait for a change, for SAY_AFTER_S at most. Return whether there was one.
 
-        Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
+        Raises LighthouseUnreachable if the lighthouse has been unreachable for the whole join
+        timeout.
         """
         # Without a lost link, either one is open, or the first one is still being opened.
         # LinkClient limits the wait for the first one, by the target's connect timeout.

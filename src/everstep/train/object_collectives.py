@@ -23,7 +23,7 @@ from everstep.train.world.world_group import WorldGroup
 
 # A library may have replaced the names in `dist` by wrappers of its own, which call these.
 _GATHERS: list[Callable[..., Any]] = [c10d.all_gather_object, c10d.gather_object]
-# The values are the rules of `es.init_process_group()` for a source that is away.
+# The values are the rules of `es.init_process_group()` for a source that is down.
 _FROM_ONE_SOURCE: dict[Callable[..., Any], Callable[..., None]] = {
     c10d.broadcast_object_list: broadcast_objects,
     c10d.scatter_object_list: scatter_objects,

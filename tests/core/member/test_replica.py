@@ -266,7 +266,9 @@ def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
     replica = settled()
     replica.tell(AskToLeave(grace_s=5.0))
     if how == "evicted":
-        effects = replica.tell(Refused(RefusalCode.EVICTED, "it was away", A, incarnation=7))
+        effects = replica.tell(
+            Refused(RefusalCode.EVICTED, "it was disconnected", A, incarnation=7)
+        )
     else:
         effects = replica.tick(9.0)
     assert replica.departure.has_left
@@ -371,7 +373,7 @@ def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None
     replica = reduced()
     attempt = replica.attempt_id
     assert replica.given_in(attempt) == 1
-    replica.tell(Refused(RefusalCode.EVICTED, "it was away", A, incarnation=7))
+    replica.tell(Refused(RefusalCode.EVICTED, "it was disconnected", A, incarnation=7))
     assert (replica.units, replica.given_in(attempt), replica.given_in(replica.attempt_id)) == (
         0,
         1,

@@ -22,7 +22,7 @@ Current thread 0x2 (most recent call first):
 """
 
 
-def test_a_node_keeps_the_newest_reports_for_a_lighthouse_that_is_away_and_says_them_once() -> None:
+def test_a_node_keeps_the_newest_reports_for_a_lighthouse_that_is_down_and_says_them_once() -> None:
     node = NodeMachine("g", SPEC)
     node.link_up()
     for n in range(REPORTS_KEPT_MAX + 5):

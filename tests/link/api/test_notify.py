@@ -69,7 +69,7 @@ def test_a_command_reads_the_text_and_runs_nothing_of_it(tmp_path, monkeypatch):
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_receiver_that_is_away_for_a_moment_gets_it_again():
+def test_a_receiver_that_is_down_for_a_moment_gets_it_again():
     with webhook(503) as hook:
         send(Receiver(url=hook.url))
     assert len(hook.posts) == 2

@@ -51,7 +51,7 @@ class BatchWorld:
         self.not_finite = set(rng.sample(range(SAMPLES), rng.randint(0, 5)))
         self.fatal = {rng.randrange(SAMPLES)} if is_sound else set()
         self.kill_chance = rng.choice([0.0, 0.1]) if is_sound else 0.0
-        # A group that has ended is away for at least and at most so many attempts.
+        # A group that has ended is down for at least and at most so many attempts.
         self.absence = (2, 60)
         self.order = []
         self.returns = {}

@@ -58,8 +58,8 @@ class HidesItsNeed(Replica):
         return msgspec.structs.replace(super().hello(), needs_initial_donor=False)
 
 
-def world_whose_initial_donor_dies(seed, process_type, away_s=5.0, **more):
-    dies = Trigger(point="Build", fault="kill", by="g1", victim="g1", seconds=away_s)
+def world_whose_initial_donor_dies(seed, process_type, down_s=5.0, **more):
+    dies = Trigger(point="Build", fault="kill", by="g1", victim="g1", seconds=down_s)
     world = World(
         seed,
         groups=3,
@@ -107,8 +107,8 @@ def test_a_history_that_begins_without_the_initial_donor_is_caught(script, sabot
         trains(world_whose_initial_donor_dies(0, script, **sabotage))
 
 
-def test_the_operator_may_discard_the_checkpoint_of_an_initial_donor_that_stays_away():
-    world = world_whose_initial_donor_dies(0, OnlyOneHasACheckpoint, away_s=3600.0)
+def test_the_operator_may_discard_the_checkpoint_of_an_initial_donor_that_stays_down():
+    world = world_whose_initial_donor_dies(0, OnlyOneHasACheckpoint, down_s=3600.0)
     assert not trains(world)
     world.lighthouse.ask(StartNewHistory())
     with pytest.raises(Violation, match="weights that it never loaded"):

@@ -156,10 +156,12 @@ def test_a_drain_that_the_operator_asked_for_outlives_the_lighthouse() -> None:
 
 
 def test_a_group_whose_link_is_down_is_not_evicted_from_a_job_that_all_others_leave() -> None:
-    away = at("VoteEnded", "link", by="g1", nth=4, seconds=1.0)
+    disconnects = at("VoteEnded", "link", by="g1", nth=4, seconds=1.0)
     left = at("VoteEnded", "leave", by="g0", nth=4)
     for seed in range(8):
-        world = World(seed, groups=2, steps=6, faults=Faults(), triggers=(away, left), climate=LAN)
+        world = World(
+            seed, groups=2, steps=6, faults=Faults(), triggers=(disconnects, left), climate=LAN
+        )
         outcome = world.run()
         assert outcome.result in ("ok", "short"), str(outcome)
         assert "job ended" not in [log.event for log in world.lighthouse.logs]

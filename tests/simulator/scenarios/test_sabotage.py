@@ -18,7 +18,7 @@ from tests.simulator.schedules import (
     ALL_DONORS_DIE,
     DIES_AS_IT_LETS_GO,
     DIES_WHILE_RANKS_RECOVER,
-    EVICTED_WHILE_AWAY,
+    EVICTED_WHILE_DISCONNECTED,
     FAILS_AS_A_UNIT_IS_GIVEN,
     FAILS_AS_IT_REDUCES,
     FAILS_AS_IT_VOTES,
@@ -196,7 +196,7 @@ CASES = {
         groups=3,
         climate=LAN,
         faults=NOTHING,
-        triggers=EVICTED_WHILE_AWAY,
+        triggers=EVICTED_WHILE_DISCONNECTED,
     ),
     "a leaver is granted alone": Sabotage(
         lighthouse=sabotage.GrantsToLeaversAlone,

@@ -15,7 +15,7 @@ EPOCHS = 2
 
 
 class Gone(Counting):
-    """Its group leaves in the middle of a step, and stays away."""
+    """Its group leaves in the middle of a step, and stays down."""
 
     def die(self):
         raise es.GroupDrained

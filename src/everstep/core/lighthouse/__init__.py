@@ -9,7 +9,6 @@ In the prose, "state" is the training state: the weights and all that goes with 
 - A *suspect* is a member against which there is evidence of a failure. A member is *stuck* if it is
   alive, but keeps the others waiting for too long.
 - A *newcomer* is a member in its first steps, which may be slow because it compiles.
-- A joiner is *away* if it has dropped out, and is not ready for another try.
 - A *leaver* is a member that was asked to leave. A member is *departed* if it has said Goodbye, but
   is still known.
 - When all members are leavers, they are the job's *last members*. A *successor* is a group that

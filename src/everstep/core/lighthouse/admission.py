@@ -271,7 +271,7 @@ class Admission:
     def _add_peer(self, member: MemberId, link: int, hello: Hello, now: float) -> Peer:
         """Enter the process in the roster, and have the failure detector watch it."""
         peer = Peer(member, hello, link, last_seen_at=now, holds_state=hello.report.has_state)
-        peer.is_away = hello.report.is_away
+        peer.defers_join = hello.report.defers_join
         # After an eviction, a process says Hello again on the same link, under a new incarnation.
         # The entry of its evicted incarnation is then still on that link, and is replaced.
         former_self = self._roster.on(link)

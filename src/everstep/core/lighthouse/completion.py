@@ -221,7 +221,7 @@ class Completion:
         ):
             out += self._state.note_main_rank(None)
         if self._after_training:
-            # A group that has failed after a loop stays away, unless the others wait for it.
+            # A group that has failed after a loop stays down, unless the others wait for it.
             is_awaited = beat.activity is Activity.WAITING and not self._state.can_train()
             passed = [
                 link

@@ -390,7 +390,7 @@ class LighthouseMachine:
                         why = f"{peer.member} sent a Ready in the name of {message.report.member}"
                         return [Close(link, why)]
                     peer.holds_state = message.report.has_state
-                    peer.is_away = message.report.is_away
+                    peer.defers_join = message.report.defers_join
                     out += self._rounds.ready(message.report, now)
             case Adopted():
                 out += self._on_adopted(message, now)
@@ -408,12 +408,12 @@ class LighthouseMachine:
         state = self._state
         out: list[Effect] = []
         # A joiner is proposed only when it is ready. It is not ready while its script still
-        # computes, or while it is away.
-        was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
-        has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
+        # computes, or while it defers its join.
+        was_not_ready = peer.defers_join or is_busy_in_script(peer.heartbeat)
+        has_become_ready = was_not_ready and not (beat.defers_join or is_busy_in_script(beat))
         begins_to_hold = beat.may_hold_joiners and not peer.heartbeat.may_hold_joiners
         peer.heartbeat = beat
-        peer.is_away = beat.is_away
+        peer.defers_join = beat.defers_join
         self._ledgers.record_time_spent(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
         # A Hello or a Ready says whether the member holds the training state. If the member gets
         # that state afterwards, the lighthouse learns of it only from a heartbeat.

@@ -19,7 +19,7 @@ rules on the link thread, and P rules concern learners.
 - It is *without state* (`holds_state` is False) if it has no `lineage`. So is a learner, whose
   `lineage` only says which step it follows.
 - A learner's *stage* says how far it has got with copying the state. Once it has dropped out, it
-  is *away* until its script begins another iteration.
+  defers its next join until its script begins another iteration.
 - A group is *relieved* if the others have finished the job while it is still in its loop. It leaves
   instead of voting.
 """

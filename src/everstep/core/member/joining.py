@@ -23,7 +23,7 @@ class Joining:
     has_older_state: bool = False
     # This joiner has dropped out, or has left the quorum while it was catching up. Unless a new
     # history begins, it may join again only when its script begins another iteration.
-    is_away: bool = False
+    defers_join: bool = False
     drop_outs: DropOutCounts = dataclasses.field(default_factory=DropOutCounts)
     # This joiner has failed to copy the state in pieces. So the others must pause while the joiner
     # fetches the whole state.
@@ -42,7 +42,7 @@ class Joining:
     def drop_out(self, reason: DropOutReason, detail: str) -> None:
         self.drop_outs.note(reason, detail)
         self.needs_all_at_once = self.drop_outs.needs_all_at_once
-        self.is_away = True
+        self.defers_join = True
 
     def succeed(self) -> None:
         """Forget the earlier failures to join, now that this group is a full member."""

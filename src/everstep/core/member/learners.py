@@ -7,8 +7,9 @@ docs/internals/protocol.md.
     ENTERED --> FETCHING --> CHECKING --> FULL
 
 If anything keeps a learner from catching up, it drops out: it asks
-for a failure round, leaves the quorum in that round, and is away until its script begins another
-iteration. Then it joins again, or after too many drop-outs *stays out* until it is restarted.
+for a failure round, leaves the quorum in that round, and defers its next join until its script
+begins another iteration. Then it joins again, or after too many drop-outs *stays out* until it is
+restarted.
 """
 
 import collections

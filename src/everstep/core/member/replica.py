@@ -478,9 +478,9 @@ class Replica(ReplicaState):
             return self._link.send(
                 Failed(next_quorum.id, detail="it had left this quorum while it was disconnected")
             )
-        # A group that is away must not enter, but the others already count on it. So it asks for a
-        # round that evicts it. Exception: it enters if the quorum starts a new history.
-        if self.joining.is_away and switch.first_lineage is None:
+        # A group that defers its join must not enter, but the others already count on it. So it
+        # asks for a round that evicts it. Exception: it enters if the quorum starts a new history.
+        if self.joining.defers_join and switch.first_lineage is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was disconnected"
             return self._link.send(Failed(next_quorum.id, detail=why, drops_out=True))
@@ -490,7 +490,7 @@ class Replica(ReplicaState):
         out: list[Effect] = self._leave_quorum()
         if switch.first_lineage is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
-            self.joining.is_away = False
+            self.joining.defers_join = False
             self.joining.drop_outs.clear()
         # A new history begins with the initial state of one member, the *initial donor*. The other
         # members will fetch that state. Without an initial donor, each member keeps its own initial
@@ -877,9 +877,9 @@ class Replica(ReplicaState):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
                 return self._drop_out(reason, detail, now) if is_current else []
             case Returned():
-                # The script has begun an iteration, so `is_away` usually becomes False here.
+                # The script has begun an iteration, so `defers_join` usually becomes False here.
                 # Exception: `stays_out` is True for a group that has failed to join too often.
-                self.joining.is_away = self.stays_out
+                self.joining.defers_join = self.stays_out
                 return self._link.send(self.heartbeat(now))
 
     def _drop_out(self, reason: DropOutReason, detail: str, now: float) -> list[Effect]:
@@ -891,7 +891,7 @@ class Replica(ReplicaState):
         """
         if (
             self.holds_state
-            or self.joining.is_away
+            or self.joining.defers_join
             or self.departure.has_left
             or self.quorum is None
         ):
@@ -919,7 +919,7 @@ class Replica(ReplicaState):
         out = self._leave_quorum()
         if self.is_learner:
             self._drop_state()
-            self.joining.is_away = True
+            self.joining.defers_join = True
         return out
 
     @property
@@ -927,7 +927,7 @@ class Replica(ReplicaState):
         """Whether this learner is in its first steps, and may drop out if late (P6)."""
         if (
             not self.is_learner
-            or self.joining.is_away
+            or self.joining.defers_join
             or self.departure.has_left
             or not self._link.is_up
             or self.patience_s > 0

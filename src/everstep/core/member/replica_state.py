@@ -321,7 +321,7 @@ class ReplicaState:
         if self.departure.has_left:
             return Wait("this group has left the job")
         if self.quorum is None:
-            if self.joining.is_away and not self.stays_out:
+            if self.joining.defers_join and not self.stays_out:
                 # This group has dropped out, and joins again when its script begins an iteration.
                 return Return()
             return Wait(self.waiting_for)
@@ -411,7 +411,7 @@ class ReplicaState:
 
     @property
     def _must_not_be_proposed(self) -> bool:
-        return self.joining.is_away or self.departure.stuck_grace is not None
+        return self.joining.defers_join or self.departure.stuck_grace is not None
 
     def report(self) -> Report:
         """Return what this member tells the lighthouse about itself in Hello and Ready."""
@@ -427,7 +427,7 @@ class ReplicaState:
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
             has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
-            is_away=self._must_not_be_proposed,
+            defers_join=self._must_not_be_proposed,
             waits_for_tree=self.joining.tree_wait.may_continue and not self.departure.has_left,
         )
 
@@ -495,7 +495,7 @@ class ReplicaState:
             is_learner=self.is_learner,
             patience_s=self.patience_s,
             may_hold_joiners=self._proposals.may_hold_joiners,
-            is_away=self._must_not_be_proposed,
+            defers_join=self._must_not_be_proposed,
             stays_out_for=self.joining.drop_outs.stays_out_for,
             serves_at=self.joining.serves_at if self.joining.has_allowed_late else (),
             acknowledged_preempted=self.departure.preempted,

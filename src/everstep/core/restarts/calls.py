@@ -7,7 +7,7 @@ Every rank sends `Ready`. When all have, each gets `Begin`. If the function rais
 `End`, leave the function, and send `Ready` again. When the function has returned on every rank, all
 get `Over`.
 
-    AWAY --Ready--> READY --(all are)--> RUNNING --Finished--> FINISHED --(all are)--> Over
+     NEW --Ready--> READY --(all are)--> RUNNING --Finished--> FINISHED --(all are)--> Over
                       ^                     |                      |
                       +-------Ready------- ENDING <---Failed, End---+
 
@@ -79,7 +79,7 @@ class _Stage(enum.Enum):
     """How far one rank is. The top of this file has a drawing."""
 
     # The rank has not sent its first Ready yet.
-    AWAY = enum.auto()
+    NEW = enum.auto()
     READY = enum.auto()
     RUNNING = enum.auto()
     FINISHED = enum.auto()
@@ -108,7 +108,7 @@ class Calls:
     def __init__(self, terms: Terms, now: float) -> None:
         self._terms = terms
         # The stage of each rank. A rank that is lost has no entry.
-        self._stages = dict.fromkeys(range(terms.size), _Stage.AWAY)
+        self._stages = dict.fromkeys(range(terms.size), _Stage.NEW)
         self._calls_begun = 0
         # The first failure in the current call, and the rank on which it happened.
         self._first_failure = ""
@@ -163,7 +163,7 @@ class Calls:
         if self._join_deadline is None or now < self._join_deadline:
             return []
         self._join_deadline = None
-        missing = self._ranks_in(_Stage.AWAY)
+        missing = self._ranks_in(_Stage.NEW)
         lacking = self._terms.min_ranks - len(self._stages)
         who = f"ranks {missing}" if missing else f"{lacking} more ranks"
         why = f"{who} did not join within {self._terms.join_timeout_s:g} s"

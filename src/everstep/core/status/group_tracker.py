@@ -412,8 +412,8 @@ class GroupTracker:
             record.restarts = event.restarts
             record.restarts_max = event.restarts_max
         # The group may be on its way back by now. In that case, its state does not change.
-        is_away = record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING)
-        if is_away or record.is_left_behind:
+        is_down = record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING)
+        if is_down or record.is_left_behind:
             record.is_left_behind = False
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)

@@ -101,7 +101,7 @@ class Recovery:
     # ---- a new quorum
 
     def tell_number(self, group_number: int) -> None:
-        """Tell the members of each quorum this group's number, so that they know who is away."""
+        """Tell the members of each quorum this group's number, so that they know who is down."""
         self._group_number = group_number
 
     def settle(self, quorum: Quorum, claim: Claim, reduction_log: ReductionLog) -> None:

@@ -53,7 +53,7 @@ class SetupCollectives:
         # The index of the first result that the script has not passed.
         self._position = 0
         self._reduced_bytes = 0
-        # Whether a collective waits for rank 0 however long it is away. The script's own do, since
+        # Whether a collective waits for rank 0 however long it is down. The script's own do, since
         # rank 0 may have died halfway through preparing the data.
         self.needs_rank_zero = True
 

@@ -1,8 +1,9 @@
 """Lets Hugging Face's Trainer train with an exact sampler: `prepare(trainer, exact=True)`.
 
 The Trainer accumulates a fixed number of batches, but in an exact job a group takes more of them
-while another is away. So the Trainer gets each step as one batch, a `Step`, and accumulates nothing.
-The methods that look into a batch are replaced by ones that go through the step's real batches.
+while another is down. So the Trainer gets each step as one batch, a `Step`, and accumulates
+nothing. The methods that look into a batch are replaced by ones that go through the step's real
+batches.
 """
 
 import dataclasses

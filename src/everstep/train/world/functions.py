@@ -94,7 +94,7 @@ def broadcast_objects(
 
 
 def try_broadcast_objects(world: WorldGroup, object_list: list[Any], source: int) -> bool:
-    """Fill the list with the source's objects. Return False if the source is away."""
+    """Fill the list with the source's objects. Return False if the source is down."""
     return _try_from(source, world, functools.partial(_torchs_broadcast, object_list, group=world))
 
 
@@ -113,7 +113,7 @@ def scatter_objects(
 
 
 def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]) -> bool:
-    """Run torch's function with this source. Return False if the source is away."""
+    """Run torch's function with this source. Return False if the source is down."""
     while True:
         # A source that has returned must receive what it sent at the job's start, such as the name
         # of the run's directory. It knows that case by getting another number back than it has

@@ -1,4 +1,4 @@
-"""torch's default group after `es.init_process_group()`, and its rules for ranks that are away.
+"""torch's default group after `es.init_process_group()`, and its rules for ranks that are down.
 
 As in its base class, every operation is an all-reduce, which engine/world.py makes. Each call waits
 for the other ranks, also with `async_op=True`.
@@ -138,7 +138,7 @@ class WorldGroup(MembersGroup):
         return super()._gather(source, copy_results, min_bytes)
 
     def _abort_for_missing(self, member: object, task: str) -> None:
-        """Let the step continue. A rank may be away for an hour, and no step would commit."""
+        """Let the step continue. A rank may be down for an hour, and no step would commit."""
 
     @untraced
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:

@@ -33,7 +33,7 @@ class Node:
     machine: NodeMachine
     link: int = 0
     connects_at: float = 0.0
-    # It was away for so long that the lighthouse may have given its group to another.
+    # It was disconnected for so long that the lighthouse may have given its group to another.
     was_declared_dead: bool = False
     first_assignment: Seat | None = None
 

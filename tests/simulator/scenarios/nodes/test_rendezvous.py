@@ -106,7 +106,7 @@ class DropsTheEnd(RendezvousMachine):
 
 
 class DropsTheEndForThoseWhoComeBack(DropsTheEnd):
-    """A node that was away while its round ended hears nothing of that."""
+    """A node that was disconnected while its round ended hears nothing of that."""
 
     def _is_end(self, effect: Effect) -> bool:
         return super()._is_end(effect) and "continued without" in repr(effect)

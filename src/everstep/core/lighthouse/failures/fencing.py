@@ -38,7 +38,7 @@ def fence_evicted(
         workers = _workers_to_kill(state, registry, member)
         has_group_restarted = cause is Cause.SUPERSEDED
         if not has_group_restarted:
-            # Tell people how the job has continued while the group is away. If the agent of its
+            # Tell people how the job has continued while the group is down. If the agent of its
             # node is missing too, this reports the node as lost.
             incidents.note_how_others_continued(member)
         stuck = state.suspicions.stuck.get(member)

@@ -90,7 +90,7 @@ def _joiners_that_stay(
 
     def can_continue(member: MemberId) -> bool:
         report = round_.reports.get(member)
-        if report is None or not report.never_had_state or report.is_away:
+        if report is None or not report.never_had_state or report.defers_join:
             return False
         is_going = member in state.leaving or member in state.departed
         is_well = state.roster.is_connected(member) and member not in state.suspicions.suspects

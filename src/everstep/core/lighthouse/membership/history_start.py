@@ -429,4 +429,4 @@ class HistoryStart:
 
 def _may_hang(joiner: Peer) -> bool:
     """Return whether the job has left this group behind, and its script has not come back yet."""
-    return joiner.is_away and joiner.heartbeat.activity is not Activity.WAITING
+    return joiner.defers_join and joiner.heartbeat.activity is not Activity.WAITING

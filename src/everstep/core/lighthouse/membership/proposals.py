@@ -133,7 +133,7 @@ class Proposer:
             # An evicted process says Hello again at once, from its link thread, while its script
             # may still be compiling. If it were let in now, the members would wait for it again.
             is_still_busy = is_busy_in_script(peer.heartbeat)
-            if is_still_busy or peer.is_away:
+            if is_still_busy or peer.defers_join:
                 continue
             # `with_has_returned` notes in the Member whether its group returns after a failure.
             address = self._state.ending.with_has_returned(peer.address)

@@ -134,7 +134,7 @@ class JobState:
     def expect_back(self, member: MemberId, until: float) -> None:
         """Wait for a member that has not said Hello to this lighthouse.
 
-        It is suspected if it stays away past `until`.
+        It is suspected if it stays disconnected past `until`.
         """
         self.return_deadlines[member] = until
         # After `watch(member, t)`, a silent member is suspected at t + heartbeat_timeout_s.

@@ -43,7 +43,7 @@ class Peer(msgspec.Struct):
     holds_state: bool = False
     # The group has dropped out as a learner, and is not ready to join again.
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
-    is_away: bool = False
+    defers_join: bool = False
     # The workers that their agents have yet to confirm as alive. The lighthouse asks the agents
     # when the peer falls silent (agents.py).
     unconfirmed_workers: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
