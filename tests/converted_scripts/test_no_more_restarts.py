@@ -112,10 +112,10 @@ def test_a_job_that_dies_sooner_after_each_resume_still_makes_progress(start, tm
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("failed_starts", "timeout_s", "code"), [(4, 1800, 0), (99, 5, 1)])
-def test_an_outage_is_retried_until_the_timeout(start, tmp_path, failed_starts, timeout_s, code):
+@pytest.mark.parametrize(("failed_attempts", "timeout_s", "code"), [(4, 1800, 0), (99, 5, 1)])
+def test_an_outage_is_retried_until_the_timeout(start, tmp_path, failed_attempts, timeout_s, code):
     before = f"""
-if os.path.exists("down") and int(os.environ["TORCHELASTIC_RESTART_COUNT"]) <= {failed_starts}:
+if os.path.exists("down") and int(os.environ["TORCHELASTIC_RESTART_COUNT"]) <= {failed_attempts}:
     raise OSError(116, "Stale file handle")
 """
     after = """

@@ -29,7 +29,7 @@ def _sleep(seconds: float) -> None:
 
 
 def _sum_of_ranks() -> int:
-    """The first collective of a call."""
+    """The first collective of an attempt."""
     dist.init_process_group("gloo")
     ranks = torch.tensor(float(dist.get_rank()))
     dist.all_reduce(ranks)
@@ -71,7 +71,7 @@ FAULTS: dict[str, Callable[[], object]] = {
 
 
 def go_through(say: Say, faults: list[tuple[int, str]], **options: Any) -> Any:
-    """In call i, the rank with that original number meets faults[i]. The last call trains."""
+    """In attempt i, the rank with that original number meets faults[i]. The last attempt trains."""
 
     @es.restartable(max_restarts=len(faults), **options)
     def train(attempt: es.Attempt) -> tuple[int, int, int]:
@@ -90,7 +90,7 @@ def go_through(say: Say, faults: list[tuple[int, str]], **options: Any) -> Any:
 
 
 def keep_its_store(say: Say, port: int) -> int:
-    """Rank 0 keeps the script's own store, and begins the second call long before rank 1."""
+    """Rank 0 keeps the script's own store, and begins the second attempt long before rank 1."""
     kept = []
 
     @es.restartable()
@@ -306,7 +306,7 @@ def fail_always(say: Say) -> None:
 
 
 def train_as_group(say: Say, steps: int) -> float:
-    """Group 1 raises in its first call, and hangs in its second, while group 0 trains on."""
+    """Group 1 raises in its first attempt, and hangs in its second, while group 0 trains on."""
 
     @es.restartable(hang_timeout_s=None)
     def train(attempt: es.Attempt) -> float:
@@ -335,7 +335,7 @@ def train_as_group(say: Say, steps: int) -> float:
 
 
 def wait_for_a_late_group(say: Say) -> int:
-    """Group 0 waits for group 1 for several hang timeouts. Returns the number of the last call."""
+    """Group 0 waits for group 1 for several hang timeouts. Returns the number of the last attempt."""
 
     @es.restartable(hang_timeout_s=2.0)
     def train(attempt: es.Attempt) -> int:

@@ -1,4 +1,4 @@
-"""What a failed call of a restartable function leaves behind is freed."""
+"""What a failed attempt of a restartable function leaves behind is freed."""
 
 import weakref
 

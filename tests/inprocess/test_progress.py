@@ -11,7 +11,7 @@ from everstep.monitor.page import W_BEAT
 DEFAULT_S = restartable().hang_timeout_s
 
 
-class Call:
+class TimedAttempt:
     def __init__(self):
         self.now = 1000.0
         self.progress = Progress(clock=lambda: self.now)
@@ -27,34 +27,34 @@ class Call:
 
 
 @pytest.fixture
-def call():
-    call = Call()
+def attempt():
+    attempt = TimedAttempt()
     before = here.words[W_BEAT]
     here.words[W_BEAT] = 0
-    call.progress.note_new_call()
-    yield call
+    attempt.progress.note_new_attempt()
+    yield attempt
     here.words[W_BEAT] = before
 
 
-def test_the_first_long_step_raises_the_default_but_no_given_timeout(call):
-    call.step(320)
-    assert call.progress.timeout_s(DEFAULT_S) == 1600
-    assert call.progress.timeout_s(300.0) == 300
+def test_the_first_long_step_raises_the_default_but_no_given_timeout(attempt):
+    attempt.step(320)
+    assert attempt.progress.timeout_s(DEFAULT_S) == 1600
+    assert attempt.progress.timeout_s(300.0) == 300
 
 
-def test_a_validation_is_remembered_beyond_many_steps_and_fades_as_for_every_detector(call):
-    call.step(200)
+def test_a_validation_is_remembered_beyond_many_steps_and_fades_as_for_every_detector(attempt):
+    attempt.step(200)
     for _ in range(100):
-        call.step(1)
-    assert call.progress.timeout_s(DEFAULT_S) > 990
+        attempt.step(1)
+    assert attempt.progress.timeout_s(DEFAULT_S) > 990
     for _ in range(int(2 * HALF_LIFE_FACTOR * 200 / 10)):
-        call.step(10)
-    assert call.progress.timeout_s(DEFAULT_S) == 300
+        attempt.step(10)
+    assert attempt.progress.timeout_s(DEFAULT_S) == 300
 
 
-def test_a_hang_does_not_raise_the_timeout_of_the_next_call(call):
-    call.step(1)
-    call.computes(300)
-    call.progress.note_new_call()
-    call.step(1)
-    assert call.progress.timeout_s(DEFAULT_S) == 300
+def test_a_hang_does_not_raise_the_timeout_of_the_next_attempt(attempt):
+    attempt.step(1)
+    attempt.computes(300)
+    attempt.progress.note_new_attempt()
+    attempt.step(1)
+    assert attempt.progress.timeout_s(DEFAULT_S) == 300

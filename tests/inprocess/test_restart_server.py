@@ -6,7 +6,7 @@ from multiprocessing.connection import Connection
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from everstep.core.restarts.calls import Terms
+from everstep.core.restarts.attempt_coordinator import Terms
 from everstep.inprocess.restart_server import connect_to_server
 from everstep.settings.config import GroupSettings
 from tests.kit.forks import Forked

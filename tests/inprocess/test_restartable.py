@@ -55,8 +55,8 @@ def test_a_replica_group_that_raises_or_hangs_joins_the_others_anew_in_its_proce
         world.until_all_end(60.0)
         steady, restarted = world.ranks
         assert steady.said == [("call", 0, 1)], world.describe()
-        ((_, call_number, begun_at),) = restarted.said
-        assert call_number == 2
+        ((_, attempt_number, begun_at),) = restarted.said
+        assert attempt_number == 2
         assert begun_at > 40
         assert restarted.result == steady.result
 
@@ -95,7 +95,7 @@ def test_the_gradients_of_a_kept_model_do_not_make_each_restart_look_through_all
         assert world.ranks[0].result < OBJECTS_MAX, world.describe()
 
 
-def test_ranks_find_each_other_in_a_store_that_still_has_the_last_calls_addresses() -> None:
+def test_ranks_find_each_other_in_a_store_that_still_has_the_last_attempts_addresses() -> None:
     with reserved_port() as port, World(one_world(2), functions.keep_its_store, port=port) as world:
         world.until_all_end()
         assert [rank.result for rank in world.ranks] == [1, 1], world.describe()
@@ -113,7 +113,7 @@ def test_a_rank_that_waits_in_a_store_from_outside_the_function_is_ended_and_can
         assert [rank.result for rank in world.ranks] == [2, 2], world.describe()
 
 
-def test_a_function_is_ended_after_an_import_since_half_a_module_would_fail_each_call() -> None:
+def test_a_function_is_ended_after_an_import_since_half_a_module_would_fail_each_attempt() -> None:
     with World(one_world(1), functions.end_within_import) as world:
         world.until_all_end()
         assert world.ranks[0].result == 1, world.describe()
@@ -143,7 +143,7 @@ def test_a_process_that_cannot_leave_its_function_ends_and_the_others_continue()
         assert world.ranks[1].process.exitcode == 1
 
 
-def test_hooks_see_each_call_and_a_spare_stands_in_for_a_rank_that_is_ill() -> None:
+def test_hooks_see_each_attempt_and_a_spare_stands_in_for_a_rank_that_is_ill() -> None:
     with World(one_world(3), functions.hook) as world:
         world.until_all_end()
         ill, second, spare = world.ranks
@@ -194,7 +194,7 @@ def test_the_documented_script_resumes_where_its_checkpoint_is(tmp_path: Path) -
 
 @pytest.mark.soak
 @pytest.mark.parametrize("has_own_store", [False, True])
-def test_a_rank_that_was_ended_while_it_made_its_process_group_finds_the_others_in_the_next_call(
+def test_a_rank_that_was_ended_while_it_made_its_process_group_finds_the_others_in_the_next_attempt(
     has_own_store: bool,
 ) -> None:
     with reserved_port() as port:

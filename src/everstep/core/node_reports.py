@@ -59,13 +59,15 @@ class StepTimes(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     Of two such values the greater is the newer, so `max` combines what several nodes know.
     """
 
-    # This many pauses between two steps were timed, not counting those of a start.
+    # This many pauses between two steps were timed, not counting those of a startup.
     pauses: Annotated[int, msgspec.Meta(ge=0)] = 0
-    # `--restart-on-hang` has ended this many attempts in a row during their start.
-    ended_starts: Annotated[int, msgspec.Meta(ge=0)] = 0
-    # The longest time without a step in a start that has succeeded, or 0 if none has.
-    start_s: Seconds = 0.0
-    # The longest pause in the steps that follow a start. The script may compile again there.
+    # `--restart-on-hang` has ended this many attempts in a row during their startup.
+    ended_startups: Annotated[int, msgspec.Meta(ge=0)] = msgspec.field(
+        default=0, name="ended_starts"
+    )
+    # The longest time without a step in a startup that has succeeded, or 0 if none has.
+    startup_s: Seconds = msgspec.field(default=0.0, name="start_s")
+    # The longest pause in the steps that follow a startup. The script may compile again there.
     early_pause_s: Seconds = 0.0
     # The longest recent pause.
     pause_s: Seconds = 0.0
@@ -88,7 +90,7 @@ class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AttemptReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One start of the workers of a job without replica groups, as one node has seen it."""
+    """One attempt of the workers of a job without replica groups, as one node has seen it."""
 
     round: str
     # The workers were launched this long ago. The other times count from that launch.

@@ -30,16 +30,16 @@ _log = logging.getLogger("everstep.restartable")
 
 
 class Connections:
-    """The sockets of this process during one call of the function. One thread uses it at a time."""
+    """The sockets of this process during one attempt. One thread uses it at a time."""
 
     def __init__(self) -> None:
-        # These describe the store through which the ranks find each other in this call.
+        # These describe the store through which the ranks find each other in this attempt.
         self.store_port = 0
         self.world_size = 1
 
-        self._open_before_call: set[OpenSocket] = set()
-        # Duplicates of the cut sockets. They keep the connections open until the next call, even if
-        # Gloo closes the originals. A peer that is still in its function may send on such a
+        self._open_before_attempt: set[OpenSocket] = set()
+        # Duplicates of the cut sockets. They keep the connections open until the next attempt, even
+        # if Gloo closes the originals. A peer that is still in its function may send on such a
         # connection. If the connection were closed, the peer's Gloo could lose track of that send,
         # and never stop waiting for it to complete.
         self._duplicates: list[socket.socket] = []
@@ -48,13 +48,13 @@ class Connections:
         # counts as the same socket as its original.
         self._cut_inodes: set[int] = set()
         self._woken_listener_inodes: set[int] = set()
-        # These cut connections belong to stores that the script made before the call. The next
-        # call needs them again.
+        # These cut connections belong to stores that the script made before the attempt. The next
+        # attempt needs them again.
         self._stores_to_reconnect: dict[OpenSocket, Address] = {}
 
     def note_open_sockets(self) -> None:
         """Remember which sockets were there before the function is called."""
-        self._open_before_call = open_sockets()
+        self._open_before_attempt = open_sockets()
 
     def cut_collectives(self) -> list[OpenSocket]:
         """Make every collective of this process fail. Return Gloo's sockets."""
@@ -67,19 +67,19 @@ class Connections:
     def cut_stores(self, ports_in_use: set[int]) -> None:
         """Make every wait at a TCPStore fail.
 
-        That concerns this call's store, and the stores that the script made before the call.
+        That concerns this attempt's store, and the stores that the script made before the attempt.
         `ports_in_use` has the ports of the stores at which the function may be waiting.
         """
         scripts_ports = ports_in_use - {self.store_port}
-        to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_call)
+        to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_attempt)
         for opened in to_scripts_stores:
             ends = ends_of(opened)
             if ends is not None and ends.remote is not None:
                 self._stores_to_reconnect[opened] = ends.remote
-        to_this_calls_store = find_sockets(_leads_to({self.store_port}))
+        to_this_attempts_store = find_sockets(_leads_to({self.store_port}))
         # Here the sending side is shut down too. Otherwise a request could still reach the store, a
         # quick reply could still be read, and the store would seem to work.
-        self._cut([*to_scripts_stores, *to_this_calls_store], socket.SHUT_RDWR)
+        self._cut([*to_scripts_stores, *to_this_attempts_store], socket.SHUT_RDWR)
 
     def cut_waits_for_peers(self, gloo_sockets: Iterable[OpenSocket]) -> None:
         """Fail every Gloo group that is still waiting for its peers to connect."""
@@ -98,11 +98,11 @@ class Connections:
 
     def cut_all_new(self) -> None:
         """Cut every connection that has been opened since the function was called."""
-        new = open_sockets() - self._open_before_call
+        new = open_sockets() - self._open_before_attempt
         self._cut(find_sockets(lambda ends: not ends.is_listening, new))
 
     def reconnect_stores(self) -> None:
-        """Reconnect the script's own stores, from before the call, that `cut_stores` has cut."""
+        """Reconnect the script's own stores, from before the attempt, that `cut_stores` has cut."""
         while self._stores_to_reconnect:
             opened, address = self._stores_to_reconnect.popitem()
             try:
@@ -113,7 +113,7 @@ class Connections:
                 )
 
     def forget_cuts(self) -> None:
-        """Forget which sockets were cut, so that they can be cut again to end the next call."""
+        """Forget which sockets were cut, so that they can be cut again to end the next attempt."""
         self._cut_inodes.clear()
         self._woken_listener_inodes.clear()
 

@@ -64,7 +64,7 @@ class Interrupted(BaseException):
 
 
 class Interrupter:
-    """Calls a function on the main thread, and ends the call on request or when it hangs.
+    """Calls a function on the main thread, and ends the attempt on request or when it hangs.
 
     Only the main thread may use `call`, `atomic`, `begin_clean_up` and `finish_clean_up`. Any
     thread may call the rest.
@@ -84,7 +84,7 @@ class Interrupter:
         - `end_timeout_s` is how long ending the function may take.
         - `on_failure` is called with the reason for a failure that the function cannot report
           itself, such as a hang. It runs on another thread.
-        - `abort` is called once for each call that ends early, on any thread.
+        - `abort` is called once for each attempt that ends early, on any thread.
         """
         self._hang_timeout_s = hang_timeout_s
         self._end_timeout_s = end_timeout_s
@@ -150,11 +150,11 @@ class Interrupter:
     # ---- asking for the function's end
 
     def clear_end_reason(self) -> None:
-        """Forget why the last call ended, so that the reason does not end the next one.
+        """Forget why the last attempt ended, so that the reason does not end the next one.
 
-        A server tells all ranks when to begin a call and when to end it (restart_server.py). Call
-        this when it says to begin, on the thread that receives its messages. An order to end may
-        follow at once, and if the main thread did the clearing, it could erase that new reason.
+        A server tells all ranks when to begin an attempt and when to end it (restart_server.py).
+        Call this when it says to begin, on the thread that receives its messages. An order to end
+        may follow at once, and if the main thread did the clearing, it could erase that new reason.
         """
         with self._changed:
             self._end_reason = ""
@@ -188,12 +188,12 @@ class Interrupter:
         If the function was told to end, this raises Interrupted, even if the function caught it.
         """
         # The connections that were cut may be closed only when no peer sends into them any more.
-        # That is so now, because all ranks have left their last call.
+        # That is so now, because all ranks have left their last attempt.
         self.connections.close_cut_connections()
         self._has_called_abort = False
         _let_agent_watch_again()
         self.connections.note_open_sockets()
-        self._progress.note_new_call()
+        self._progress.note_new_attempt()
         try:
             with self._changed:
                 self._is_running = True
@@ -249,7 +249,7 @@ class Interrupter:
 
     def finish_clean_up(self) -> None:
         """Cancel the deadline that `begin_clean_up` has set."""
-        # If the agent has asked for the end of this call, that request is now fulfilled.
+        # If the agent has asked for the end of this attempt, that request is now fulfilled.
         here.words[W_ABORT_REQUESTED] = 0
         faulthandler.cancel_dump_traceback_later()
         self.connections.forget_cuts()
@@ -268,7 +268,7 @@ class Interrupter:
         _, handled, _ = sys.exc_info()
         if self._is_cleaning_up(handled):
             return
-        # A package that is left half imported would fail in every later call. Imports can come
+        # A package that is left half imported would fail in every later attempt. Imports can come
         # late: torch imports its compiler only when the first optimizer is made, for example.
         if is_importing(below=Interrupter.call.__code__):
             return
@@ -315,7 +315,7 @@ class Interrupter:
         This catches a hang in a C call that holds the GIL. Such a call stops every Python thread,
         so the watching thread could not notice it.
         """
-        # `_leave` cancels the deadline under the same lock, so none is set after the call's end.
+        # `_leave` cancels the deadline under the same lock, so none is set after the attempt's end.
         with self._changed:
             if self._is_running and self._hang_timeout_s is not None:
                 timeout_s = self._progress.timeout_s(self._hang_timeout_s)

@@ -1,4 +1,4 @@
-"""Frees what a failed call of a restartable function has left in its process."""
+"""Frees what a failed attempt of a restartable function has left in its process."""
 
 import gc
 import threading
@@ -29,12 +29,12 @@ def collect_garbage() -> None:
     A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
     objects that survive are frozen (`gc.freeze`), and later collections skip them.
 
-    Suppose that a surviving object refers to a tensor, and becomes garbage in the next call of the
-    restartable function. If it were frozen, no collection would free the tensor's memory. So we
+    Suppose that a surviving object refers to a tensor, and becomes garbage in the next attempt of
+    the restartable function. If it were frozen, no collection would free the tensor's memory. So we
     freeze only if none of the objects to be frozen refers to a tensor.
 
     Objects that are frozen already need no such check, and `gc.get_referrers` does not see them. An
-    example is a model that was made before the first call: restartable.py has frozen it.
+    example is a model that was made before the first attempt: restartable.py has frozen it.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:

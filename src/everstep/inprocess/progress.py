@@ -34,11 +34,11 @@ DEFAULT_HANG_TIMEOUT_S = GrowingTimeout(300.0)
 
 
 class Progress:
-    """The signs of life of one call of the function. Times are on the monotonic clock."""
+    """The signs of life of one attempt of the function. Times are on the monotonic clock."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._call_began_at = 0.0
+        self._attempt_began_at = 0.0
         self._last_ran_python_at = 0.0
         self._last_held_up_at = 0.0
         # The last heartbeat that a check has seen, and the longest silence since.
@@ -46,9 +46,9 @@ class Progress:
         self._silence_s = 0.0
         self._longest_silence = Peak()
 
-    def note_new_call(self) -> None:
-        self._call_began_at = self._last_ran_python_at = self._clock()
-        # The last call may have ended in a hang, which must not raise the timeout.
+    def note_new_attempt(self) -> None:
+        self._attempt_began_at = self._last_ran_python_at = self._clock()
+        # The last attempt may have ended in a hang, which must not raise the timeout.
         self._silence_s = 0.0
 
     def note_python_ran(self) -> None:
@@ -62,7 +62,7 @@ class Progress:
         # Each heartbeat writes its time, in nanoseconds, to this word (monitor/page.py).
         heartbeat_at = here.words[W_BEAT] / 1e9
         self._measure_silence(heartbeat_at)
-        sends_heartbeats = heartbeat_at > self._call_began_at
+        sends_heartbeats = heartbeat_at > self._attempt_began_at
         own_progress_at = heartbeat_at if sends_heartbeats else self._last_ran_python_at
         return max(own_progress_at, self._last_held_up_at)
 
@@ -79,7 +79,7 @@ class Progress:
             self._heartbeat_at = heartbeat_at
             self._longest_silence.note(self._silence_s, heartbeat_at)
             self._silence_s = 0.0
-        since = max(heartbeat_at, self._call_began_at, self._last_held_up_at)
+        since = max(heartbeat_at, self._attempt_began_at, self._last_held_up_at)
         self._silence_s = max(self._silence_s, self._clock() - since)
 
 

@@ -1,7 +1,8 @@
-"""Tells people why a call of a restartable function has failed, and that it is called again.
+"""Tells people why an attempt of a restartable function has failed, and that it is called again.
 
-restartable.py uses this. `Begin` is the message that announces a call (core/restarts/calls.py).
-`Begin.culprit` is the rank whose failure has ended the previous call.
+restartable.py uses this. `Begin` is the message that announces an attempt
+(core/restarts/attempt_coordinator.py). `Begin.culprit` is the rank whose failure has ended the
+previous attempt.
 """
 
 import logging
@@ -10,7 +11,7 @@ import traceback
 from types import TracebackType
 
 from everstep.core.hangs.stacks import OURS, own_line
-from everstep.core.restarts.calls import WHY_CHARS_MAX, Begin
+from everstep.core.restarts.attempt_coordinator import WHY_CHARS_MAX, Begin
 
 _log = logging.getLogger("everstep.restartable")
 
@@ -24,15 +25,15 @@ def describe_failure(error: BaseException) -> str:
 
 
 def cause_of_restart(begin: Begin, size: int) -> str:
-    """Return what has ended the last call. The culprit is named if there are several ranks."""
+    """Return what has ended the last attempt. The culprit is named if there are several ranks."""
     return f"rank {begin.culprit}: {begin.why}" if size > 1 else begin.why
 
 
 def log_restart(begin: Begin, *, rank: int, size: int, limit: int | None, ended_at: float) -> None:
-    """Log that another call begins. One rank logs a warning, and the others only inform.
+    """Log that another attempt begins. One rank logs a warning, and the others only inform.
 
     `rank` and `size` are those that the process was started with. `limit` is `max_restarts`.
-    `ended_at` is when the last call ended, on the monotonic clock.
+    `ended_at` is when the last attempt ended, on the monotonic clock.
     """
     logs_for_all = rank == begin.ranks[0]
     _log.log(
@@ -46,11 +47,11 @@ def log_restart(begin: Begin, *, rank: int, size: int, limit: int | None, ended_
     )
 
 
-def log_failure(level: int, call_number: int, error: BaseException | None) -> None:
+def log_failure(level: int, attempt_number: int, error: BaseException | None) -> None:
     """Log what this rank's function has raised, if anything, with the script's traceback."""
     if error is not None:
         exc_info = (type(error), error, _scripts_traceback(error))
-        _log.log(level, "attempt %d failed here", call_number, exc_info=exc_info)
+        _log.log(level, "attempt %d failed here", attempt_number, exc_info=exc_info)
 
 
 def _scripts_traceback(error: BaseException) -> TracebackType | None:

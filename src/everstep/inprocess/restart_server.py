@@ -5,7 +5,8 @@ own, so the others can continue when rank 0 dies or hangs. It runs this file, wi
 torch.
 
 A connecting rank first proves that it knows the server's secret (net/peer_auth.py). From then on
-both sides send frames (net/frames.py). core/restarts/calls.py has the messages and the rules.
+both sides send frames (net/frames.py). core/restarts/attempt_coordinator.py has the messages and
+the rules.
 """
 
 import contextlib
@@ -23,7 +24,14 @@ from datetime import timedelta
 
 import msgspec
 
-from everstep.core.restarts.calls import Calls, FromRank, Over, Send, Terms, ToRank
+from everstep.core.restarts.attempt_coordinator import (
+    AttemptCoordinator,
+    FromRank,
+    Over,
+    Send,
+    Terms,
+    ToRank,
+)
 from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
@@ -58,11 +66,11 @@ class OneRank:
     host = "127.0.0.1"
 
     def __init__(self, on_message: MessageHandler) -> None:
-        self._calls = Calls(Terms(size=1), now=0.0)
+        self._coordinator = AttemptCoordinator(Terms(size=1), now=0.0)
         self._on_message = on_message
 
     def send(self, message: FromRank) -> None:
-        for _, reply in self._calls.receive(0, message, now=0.0):
+        for _, reply in self._coordinator.receive(0, message, now=0.0):
             self._on_message(reply)
 
     def close(self) -> None:
@@ -113,8 +121,8 @@ def connect_to_server(
     MASTER_PORT. Return the connection and that store. Raise OSError or one of torch's errors if
     ranks do not come in time.
 
-    The caller must keep a reference to the store until the function's first call begins. Rank 0 may
-    be hosting the store, and slower ranks still have to read the port from it.
+    The caller must keep a reference to the store until the function's first attempt begins. Rank 0
+    may be hosting the store, and slower ranks still have to read the port from it.
     """
     if group.size == 1:
         return OneRank(on_message), None
@@ -206,7 +214,7 @@ def listen(address: str) -> socket.socket:
 
 
 class _Server:
-    """Passes the ranks' messages to the rules of calls.py, and sends out their answers."""
+    """Passes the ranks' messages to the rules of attempt_coordinator.py, and sends out their answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
         credentials = PeerCredentials(secret=bytes.fromhex(secret), purpose=PURPOSE)
@@ -214,7 +222,7 @@ class _Server:
         # field `about`, which must therefore consist of digits.
         gate = Gate(listener, credentials, accepts=bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank_decoder, FRAME_BYTES_MAX)
-        self._calls = Calls(terms, time.monotonic())
+        self._coordinator = AttemptCoordinator(terms, time.monotonic())
         self._connections: dict[int, Connection] = {}
         # Until this time the server runs even without ranks.
         self._first_rank_deadline = time.monotonic() + FIRST_RANK_TIMEOUT_S
@@ -223,13 +231,13 @@ class _Server:
         """Serve until the last rank has left."""
         while self._connections or time.monotonic() < self._first_rank_deadline:
             wait_s = _POLL_INTERVAL_S
-            if (deadline := self._calls.next_deadline()) is not None:
+            if (deadline := self._coordinator.next_deadline()) is not None:
                 wait_s = min(wait_s, max(0.0, deadline - time.monotonic()))
             self._server.poll(wait_s)
             now = time.monotonic()
-            self._send(self._calls.tick(now))
+            self._send(self._coordinator.tick(now))
             # Drop the ranks that were told to end their function, and have not done so in time.
-            for rank in self._calls.late(now):
+            for rank in self._coordinator.late(now):
                 self._disconnect(rank)
 
     def on_connect(self, connection: Connection) -> None:
@@ -242,12 +250,12 @@ class _Server:
         self._first_rank_deadline = 0.0
 
     def on_message(self, connection: Connection, message: FromRank) -> None:
-        self._send(self._calls.receive(_rank_of(connection), message, time.monotonic()))
+        self._send(self._coordinator.receive(_rank_of(connection), message, time.monotonic()))
 
     def on_disconnect(self, connection: Connection) -> None:
         rank = _rank_of(connection)
         del self._connections[rank]
-        self._send(self._calls.lose(rank, time.monotonic()))
+        self._send(self._coordinator.lose(rank, time.monotonic()))
 
     def _disconnect(self, rank: int) -> None:
         if rank in self._connections:

@@ -2,13 +2,13 @@
 
 No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
 
-Scripts know a call as an `Attempt`. A small server (restart_server.py) makes the ranks begin and
-end each call together, by the rules in core/restarts/calls.py. interrupt.py ends a running
-function. call_store.py has the store from which the function makes its process groups.
+Each call is an `Attempt`. A small server (restart_server.py) makes the ranks begin and
+end each attempt together, by the rules in core/restarts/attempt_coordinator.py. interrupt.py ends a
+running function. attempt_store.py has the store from which the function makes its process groups.
 
 Each rank sends the server `Ready`, and gets `Begin`. Rank 0 then sends the store's address in
 `StoreAt`, which the server passes on. Each rank calls the function, and sends `Finished` or
-`Failed`. The server sends `End` to end a failed call, and `Over` when no call will follow.
+`Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
 `Over` has an empty `why` if every rank has finished, and otherwise says what went wrong.
 """
 
@@ -33,7 +33,7 @@ from everstep.collectives.torch_private.script_groups import (
     number_process_groups,
 )
 from everstep.collectives.torch_private.script_stores import override_env_rendezvous
-from everstep.core.restarts.calls import (
+from everstep.core.restarts.attempt_coordinator import (
     Begin,
     End,
     Failed,
@@ -48,7 +48,7 @@ from everstep.core.restarts.calls import (
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess import leftovers
-from everstep.inprocess.call_store import CallStore
+from everstep.inprocess.attempt_store import AttemptStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.progress import DEFAULT_HANG_TIMEOUT_S
 from everstep.inprocess.restart_log import (
@@ -68,12 +68,12 @@ _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
 _Message = TypeVar("_Message")
 
-# This is the rank of a process that takes no part in a call.
+# This is the rank of a process that takes no part in an attempt.
 SPARE = -1
 # torch numbers its process groups, and the ranks publish their addresses in the store under the
-# group's number. If a call reused a number, its ranks could read an earlier call's
-# addresses. So call n numbers its groups from n * GROUPS_PER_CALL_MAX on.
-GROUPS_PER_CALL_MAX = 1_000_000
+# group's number. If an attempt reused a number, its ranks could read an earlier attempt's
+# addresses. So attempt n numbers its groups from n * GROUPS_PER_ATTEMPT_MAX on.
+GROUPS_PER_ATTEMPT_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
 SERVER_GRACE_S = 5.0
@@ -195,7 +195,7 @@ class restartable:  # noqa: N801  # used like a function
 
 
 class _Run:
-    """One invocation of a restartable function by the script, with all its calls.
+    """One invocation of a restartable function by the script, with all its attempts.
 
     Only `_send`, `_on_message` and `_call_abort` may run on another thread than the main one.
     """
@@ -205,8 +205,8 @@ class _Run:
         self._function = function
         # This holds the RANK and WORLD_SIZE that the process was started with.
         self._group = own_group()
-        # This describes the latest call. The script's function and its hooks get it.
-        self._call = Attempt(first_rank=self._group.rank)
+        # This describes the latest attempt. The script's function and its hooks get it.
+        self._attempt = Attempt(first_rank=self._group.rank)
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._connection: ServerConnection | None = None
 
@@ -215,12 +215,12 @@ class _Run:
         # alive for slower ranks, until `_find_store` drops it.
         self._launchers_store: object = None
         # This is a second store, from which the function makes its process groups.
-        self._store = CallStore()
+        self._store = AttemptStore()
 
-        # What this rank's function raised in the latest call, and when that call ended.
+        # What this rank's function raised in the latest attempt, and when that attempt ended.
         self._error: BaseException | None = None
         self._ended_at = time.monotonic()
-        # `_warn_of_threads` skips these: they are older than the first call, or were reported.
+        # `_warn_of_threads` skips these: they are older than the first attempt, or were reported.
         self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
             hang_timeout_s=options.hang_timeout_s,
@@ -230,7 +230,7 @@ class _Run:
         )
 
     def run(self) -> object:
-        """Make calls until one succeeds. Return the function's result, or None on a spare."""
+        """Make attempts until one succeeds. Return the function's result, or None on a spare."""
         if dist.is_initialized():
             raise ConfigError(
                 "a restartable function creates its own process groups: call it before "
@@ -249,27 +249,27 @@ class _Run:
                 self._group, terms, self._on_message
             )
             stack.enter_context(contextlib.closing(self._connection))
-            # Each call sets RANK and WORLD_SIZE. This restores them at the end.
+            # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
-            # This makes a plain `init_process_group()` use the call's store.
+            # This makes a plain `init_process_group()` use the attempt's store.
             stack.enter_context(override_env_rendezvous(self._store_for_process_group))
-            # Freeze all existing objects, so that garbage collections between calls skip them.
+            # Freeze all existing objects, so that garbage collections between attempts skip them.
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
-                has_succeeded, result = self._make_call()
+                has_succeeded, result = self._make_attempt()
                 if has_succeeded:
                     return result
                 try:
                     self._clean_up()
                 except Exception:
-                    # The function's own error is normally logged when the next call begins. This
-                    # rank makes no next call, so log that error now.
-                    log_failure(logging.ERROR, self._call.number, self._error)
+                    # The function's own error is normally logged when the next attempt begins. This
+                    # rank makes no next attempt, so log that error now.
+                    log_failure(logging.ERROR, self._attempt.number, self._error)
                     raise
 
-    def _make_call(self) -> tuple[bool, object]:
-        """Make one call. Return whether it has succeeded on all ranks, and this rank's result."""
+    def _make_attempt(self) -> tuple[bool, object]:
+        """Make one attempt. Return whether it has succeeded on all ranks, and this rank's result."""
         self._send(Ready())
         begin = self._receive(Begin)
         self._explain_restart(begin)
@@ -279,7 +279,7 @@ class _Run:
         try:
             result = self._interrupter.call(functools.partial(self._take_part, begin))
         except Interrupted:
-            # No `Failed` is sent here. Either the server has ended the call itself, or the
+            # No `Failed` is sent here. Either the server has ended the attempt itself, or the
             # interrupter has reported the cause through `on_failure`.
             return False, None
         except BaseException as error:
@@ -296,31 +296,31 @@ class _Run:
         has_failed_elsewhere = isinstance(self._receive(Over, End), End)
         if has_failed_elsewhere:
             return False, None
-        self._options.completion(self._call)
+        self._options.completion(self._attempt)
         if clean_exit is not None:
             raise clean_exit
         return True, result
 
     def _explain_restart(self, begin: Begin) -> None:
-        """Log why there is another call, or raise if no restart is left."""
+        """Log why there is another attempt, or raise if no restart is left."""
         if begin.number == 0:
             return
         limit = self._options.max_restarts
         group = self._group
-        # The culprit is the rank whose failure ended the call. Other errors are consequences.
+        # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
         is_culprit = begin.culprit == group.rank
         if limit is not None and begin.number > limit:
             if is_culprit and self._error is not None:
                 raise self._error
             cause = cause_of_restart(begin, group.size)
             raise NotRestarted(f"the restart limit of {limit} is reached; {cause}") from self._error
-        # Log what this rank's function raised in the previous call, if anything.
+        # Log what this rank's function raised in the previous attempt, if anything.
         level = logging.ERROR if is_culprit else logging.DEBUG
-        log_failure(level, self._call.number, self._error)
+        log_failure(level, self._attempt.number, self._error)
         log_restart(begin, rank=group.rank, size=group.size, limit=limit, ended_at=self._ended_at)
 
     def _take_part(self, begin: Begin) -> object:
-        """Set up this rank's place in the call, and call the function unless it is a spare."""
+        """Set up this rank's place in the attempt, and call the function unless it is a spare."""
         options = self._options
         first_rank = self._group.rank
         order = tuple(options.rank_assignment(begin.ranks))
@@ -332,7 +332,7 @@ class _Run:
             )
         rank = order.index(first_rank) if first_rank in order else SPARE
         self._find_store(rank, len(order))
-        self._call = Attempt(
+        self._attempt = Attempt(
             number=begin.number,
             rank=rank,
             world_size=len(order),
@@ -343,16 +343,16 @@ class _Run:
         if rank == SPARE:
             return None
         set_rank(rank, len(order))
-        number_process_groups(begin.number * GROUPS_PER_CALL_MAX)
-        options.initialize(self._call)
-        return self._function(self._call)
+        number_process_groups(begin.number * GROUPS_PER_ATTEMPT_MAX)
+        options.initialize(self._attempt)
+        return self._function(self._attempt)
 
     def _find_store(self, rank: int, world_size: int) -> None:
-        """Host the store of this call on rank 0, and connect the other ranks to it."""
+        """Host the store of this attempt on rank 0, and connect the other ranks to it."""
         if rank == 0:
             assert self._connection is not None
             # Let go of the store at MASTER_PORT. It has served to find the server, and every rank
-            # of this call has done that.
+            # of this attempt has done that.
             self._launchers_store = None
             self._store.host(self._connection.host)
             self._send(StoreAt(joined(self._store.address)))
@@ -370,16 +370,16 @@ class _Run:
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
 
-        # `uses` counts how often `init_process_group` has used the store in this call.
+        # `uses` counts how often `init_process_group` has used the store in this attempt.
         self._store.uses = 0
 
     def _store_for_process_group(self) -> tuple[Store, int, int]:
         """Return the store, the rank and the world size for the script's `init_process_group`."""
-        call = self._call
-        return self._store.for_process_group(call.number), call.rank, call.world_size
+        attempt = self._attempt
+        return self._store.for_process_group(attempt.number), attempt.rank, attempt.world_size
 
     def _clean_up(self) -> None:
-        """Free all that the failed call left behind, except what the script keeps on purpose."""
+        """Free all that the failed attempt left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
         # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends unless
         # `finish_clean_up` follows within `end_timeout_s`.
@@ -394,15 +394,15 @@ class _Run:
         groups = destroy_process_groups()
         # The local variables in the error's traceback would keep the model and the groups alive.
         leftovers.clear_frames(self._error)
-        call = dataclasses.replace(self._call, error=self._error)
-        self._options.finalize(call)
+        attempt = dataclasses.replace(self._attempt, error=self._error)
+        self._options.finalize(attempt)
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             # This raises if a CUDA error has made the GPU unusable for this process.
             torch.cuda.synchronize()
         leftovers.collect_garbage()
         self._free_groups(groups)
         self._warn_of_threads()
-        self._options.health_check(call)
+        self._options.health_check(attempt)
         self._interrupter.finish_clean_up()
 
     def _free_groups(self, groups: list[object]) -> None:
@@ -415,7 +415,7 @@ class _Run:
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
-        # If the script made its own store, the next call will make one on the same port. Wait
+        # If the script made its own store, the next attempt will make one on the same port. Wait
         # until the old store is freed, so that no rank connects to it by mistake.
         if used_scripts_store:
             freeing.join()
@@ -428,7 +428,7 @@ class _Run:
         if new:
             self._known_threads.update(new)
             names = ", ".join(thread.name for thread in new)
-            _log.warning("threads of attempt %d are still running: %s", self._call.number, names)
+            _log.warning("threads of attempt %d are still running: %s", self._attempt.number, names)
 
     def _send(self, message: FromRank) -> None:
         assert self._connection is not None
@@ -443,7 +443,7 @@ class _Run:
         self._inbox.put(message)
 
     def _receive(self, *kinds: type[_Message]) -> _Message:
-        """Return the next message of these kinds. Skip others, which are for an earlier call.
+        """Return the next message of these kinds. Skip others, which are for an earlier attempt.
 
         Raises NotRestarted if an `Over` message with a reason arrives.
         """
@@ -456,7 +456,7 @@ class _Run:
 
     def _call_abort(self) -> None:
         try:
-            self._options.abort(self._call)
+            self._options.abort(self._attempt)
         except Exception:
             # The script's hook may raise anything. The function is ended all the same.
             _log.exception("the abort hook has failed")

@@ -636,7 +636,7 @@ class Agent:
         self._followed_failures.note_start(time.monotonic())
         agent_notes.forget_unfinished(self._node.scratch)
         if group == WORLD:
-            is_restart = start.start_number > 1 or start.restarts > 0
+            is_restart = start.attempt_number > 1 or start.restarts > 0
             self._node.memory.prepare(
                 rendezvous.round, rendezvous.replica_address, is_restart=is_restart
             )

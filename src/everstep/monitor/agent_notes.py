@@ -39,7 +39,7 @@ def ask_for_groups() -> bool:
 
 
 def ask_for_job_ranks() -> bool:
-    """Ask for job ranks at all later starts, and say that this worker waits for the next one.
+    """Ask for job ranks in all later attempts, and say that this worker waits for the next one.
 
     Return False if that fails.
     """
@@ -88,12 +88,12 @@ def note_saved(step: int) -> None:
 
 
 def note_history(digest: str) -> None:
-    """Record, for the workers of later starts, that this history is one of this job's."""
+    """Record, for the workers of later attempts, that this history is one of this job's."""
     _write(_HISTORY_PREFIX + digest, "")
 
 
 def note_checkpoint_folder(training: str, mark: str, folder: str) -> None:
-    """Record, for later starts of this training, a folder in which checkpoints have this mark."""
+    """Record, for later attempts of this training, a folder in which checkpoints have this mark."""
     import json
 
     text = json.dumps([mark, folder])
@@ -138,9 +138,9 @@ def does_job_fail() -> bool:
 def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
-    A typo in the script makes every rank raise the same exception at every start, and one traceback
-    is enough. So the first caller gets False and shows it, and all later callers get True. At
-    another step, or with other words in its message, the exception counts as a new one.
+    A typo in the script makes every rank raise the same exception in every attempt, and one
+    traceback is enough. So the first caller gets False and shows it, and all later callers get
+    True. At another step, or with other words in its message, the exception counts as a new one.
     """
     scope = show_once_scope()
     if not scope:

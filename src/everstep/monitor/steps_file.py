@@ -94,7 +94,7 @@ class StepsFile:
         self._write(_FIELDS.pack(self._steps, step, False), offset=0)
 
     def disown_steps(self, step: int) -> None:
-        """Let this start count as one without progress, since its machine is suspect.
+        """Let this attempt count as one without progress, since its machine is suspect.
 
         Otherwise the steps in which it was only catching up would buy it a restart each time.
         `step` is the job's step number.

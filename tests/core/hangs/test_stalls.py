@@ -169,14 +169,14 @@ def test_a_machine_that_was_frozen_makes_no_stall():
     assert ranks.pause(1, hangs) is None
 
 
-def trained(start_s=100, **policy):
-    """Return ranks that have got through a start of so many seconds, and have trained."""
+def trained(startup_s=100, **policy):
+    """Return ranks that have got through a startup of so many seconds, and have trained."""
     ranks = Ranks(**policy)
-    ranks.pause(start_s - 1, validates)
+    ranks.pause(startup_s - 1, validates)
     return ranks.step(5)
 
 
-def test_a_first_start_is_looked_at_once_a_minute_and_is_never_overdue():
+def test_a_first_startup_is_looked_at_once_a_minute_and_is_never_overdue():
     ranks = Ranks(timeout_s=15.0)
     looks = [stall for _ in range(7200) if (stall := ranks.pause(1, hangs))]
     assert [stall.for_s for stall in looks] == list(range(60, 7201, 60))
@@ -184,7 +184,7 @@ def test_a_first_start_is_looked_at_once_a_minute_and_is_never_overdue():
     assert all(stall.has_no_limit and not stall.is_overdue for stall in looks)
 
 
-def test_a_start_that_takes_far_longer_than_the_earlier_ones_is_reported_and_overdue():
+def test_a_startup_that_takes_far_longer_than_the_earlier_ones_is_reported_and_overdue():
     ranks = trained().restart()
     assert ranks.pause(499, hangs) is None
     stall = ranks.pause(1, hangs)
@@ -193,7 +193,7 @@ def test_a_start_that_takes_far_longer_than_the_earlier_ones_is_reported_and_ove
     assert not ranks.detector.is_overdue_even_if_busy(stall)
 
 
-def test_the_limit_doubles_with_each_start_that_is_ended_until_one_succeeds():
+def test_the_limit_doubles_with_each_startup_that_is_ended_until_one_succeeds():
     ranks = trained().restart()
     for limit_s in (500, 1000, 2000):
         assert ranks.seconds_until_overdue(hangs) == limit_s
@@ -204,12 +204,12 @@ def test_the_limit_doubles_with_each_start_that_is_ended_until_one_succeeds():
 
 @pytest.mark.parametrize("timeout_s", [None, 15.0])
 def test_a_resume_that_reads_gets_half_an_hour_also_after_the_step_of_torchs_loader(timeout_s):
-    ranks = trained(start_s=2, timeout_s=timeout_s).restart().step(1, steps_per_s=1)
+    ranks = trained(startup_s=2, timeout_s=timeout_s).restart().step(1, steps_per_s=1)
     ranks.activity = Activity.BUSY
     assert ranks.seconds_until_overdue(lambda _: [at(9)] * 2) == OVERDUE_BUSY_S
 
 
-def test_a_start_is_never_ended_before_a_given_timeout():
+def test_a_startup_is_never_ended_before_a_given_timeout():
     assert trained(timeout_s=3600.0).restart().seconds_until_overdue(hangs) == 3600
 
 
@@ -238,7 +238,7 @@ def test_a_compilation_in_the_first_steps_is_expected_again_however_long_ago_it_
 
 
 def test_a_rank_that_never_steps_holds_up_no_start():
-    detector = trained(start_s=2).restart().detector
+    detector = trained(startup_s=2).restart().detector
     for now in range(100, 1000):
         assert not detector.note({"rank 0": LastStep(now, now), "rank 1": LastStep(0, 6.0)}, now)
 

@@ -43,7 +43,7 @@ def hello(name):
 def test_a_group_that_stops_restarting_closes_its_rendezvous_with_its_exit_code():
     machine = agent()
     machine.receive(Joined("", size=2), 0.0)
-    actions = machine.receive(WorkerExited(group="", start_number=1, local_rank=0, code=93), 1.0)
+    actions = machine.receive(WorkerExited(group="", attempt_number=1, local_rank=0, code=93), 1.0)
     assert [action.exit_code for action in actions if isinstance(action, CloseGroup)] == [93]
 
 

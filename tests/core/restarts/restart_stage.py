@@ -84,7 +84,7 @@ class RestartStage:
             self._tell(
                 WorkerExited(
                     group=name,
-                    start_number=self._attempt[name],
+                    attempt_number=self._attempt[name],
                     local_rank=local_rank,
                     code=code,
                     signal=signal,
@@ -147,8 +147,8 @@ class RestartStage:
                 self._write(said)
             if isinstance(action, StartWorkers):
                 assert not self.alive.get(action.group), "two attempts at once"
-                assert action.start_number == self._attempt.get(action.group, 0) + 1
-                self._attempt[action.group] = action.start_number
+                assert action.attempt_number == self._attempt.get(action.group, 0) + 1
+                self._attempt[action.group] = action.attempt_number
                 self.alive[action.group] = dict.fromkeys(range(self._workers))
 
     def _write(self, line: str) -> None:

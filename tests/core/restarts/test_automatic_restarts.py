@@ -6,7 +6,7 @@ import pytest
 
 from everstep.core.error_kinds import ErrorKind
 from everstep.core.rendezvous.node_messages import EndDecision, EndOrder
-from everstep.core.restarts.budget import BudgetPolicy, Exhausted, FailedStart, RestartBudget
+from everstep.core.restarts.budget import AttemptProgress, BudgetPolicy, Exhausted, RestartBudget
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     DrainRequested,
@@ -34,76 +34,76 @@ def running(budget=AUTOMATIC):
 
 
 def exited(attempt=1, **how):
-    return WorkerExited(group="0", start_number=attempt, local_rank=0, **how)
+    return WorkerExited(group="0", attempt_number=attempt, local_rank=0, **how)
 
 
-class Starts:
-    """The starts of a node's groups, each of which fails."""
+class FailingAttempts:
+    """The attempts of a node's groups, each of which fails."""
 
     def __init__(self, policy=AUTOMATIC):
         self.budget = RestartBudget(policy)
 
     def fail(self, ran_s, steps=0, reached=0, epoch=0, group="0"):
         position = (0, epoch, reached) if steps else ()
-        return self.budget.ask(group, FailedStart(ran_s=ran_s, steps=steps, position=position))
+        return self.budget.ask(group, AttemptProgress(ran_s=ran_s, steps=steps, position=position))
 
-    def fail_until_restarts_stop(self, *starts):
-        for start in itertools.islice(itertools.cycle(starts), 1000):
+    def fail_until_restarts_stop(self, *attempts):
+        for start in itertools.islice(itertools.cycle(attempts), 1000):
             if isinstance(answer := self.fail(**start), Exhausted):
                 return answer
         return None
 
 
 def test_a_group_that_trains_between_its_deaths_comes_back_at_once_a_thousand_times():
-    starts = Starts()
-    assert {starts.fail(5.0, steps=20, reached=20 * n) for n in range(1, 1001)} == {0.0}
+    attempts = FailingAttempts()
+    assert {attempts.fail(5.0, steps=20, reached=20 * n) for n in range(1, 1001)} == {0.0}
 
 
 def test_while_others_train_a_group_that_cannot_start_waits_longer_each_time_up_to_half_an_hour():
-    starts = Starts()
+    attempts = FailingAttempts()
     pauses = []
     for _ in range(20):
-        pauses.append(starts.fail(40.0))
-        starts.budget.note_incident("0", do_others_train=True)
+        pauses.append(attempts.fail(40.0))
+        attempts.budget.note_incident("0", do_others_train=True)
     assert pauses[:5] == [0.0, 1.0, 2.0, 4.0, 8.0]
     assert pauses[-5:] == [1800.0] * 5
-    assert starts.fail(1.0, group="2") == 0.0, "each group has pauses of its own"
-    assert starts.fail(60.0, steps=50, reached=900) == 0.0
+    assert attempts.fail(1.0, group="2") == 0.0, "each group has pauses of its own"
+    assert attempts.fail(60.0, steps=50, reached=900) == 0.0
 
 
 def test_a_node_never_stops_trying_by_itself():
-    assert Starts().fail_until_restarts_stop({"ran_s": 20.0}) is None
+    assert FailingAttempts().fail_until_restarts_stop({"ran_s": 20.0}) is None
 
 
 def test_a_number_of_futile_starts_that_was_given_holds_however_short_they_are():
-    starts = Starts(GIVEN)
-    starts.fail(60.0, steps=164, reached=164)
-    answers = [starts.fail(3.0) for _ in range(3)]
+    attempts = FailingAttempts(GIVEN)
+    attempts.fail(60.0, steps=164, reached=164)
+    answers = [attempts.fail(3.0) for _ in range(3)]
     assert answers[-1] == Exhausted("3 attempts in a row ended before their first step", 93)
 
 
-def test_with_that_number_a_start_that_fails_while_others_train_does_not_count():
-    starts = Starts(GIVEN)
+def test_with_that_number_an_attempt_that_fails_while_others_train_does_not_count():
+    attempts = FailingAttempts(GIVEN)
     for _ in range(20):
-        assert not isinstance(starts.fail(3.0), Exhausted)
-        starts.budget.note_incident("0", do_others_train=True)
+        assert not isinstance(attempts.fail(3.0), Exhausted)
+        attempts.budget.note_incident("0", do_others_train=True)
 
 
 def test_a_job_that_has_gone_back_to_its_checkpoint_makes_progress_from_there():
-    starts = Starts(GIVEN)
+    attempts = FailingAttempts(GIVEN)
     reached = [5000, 120, 140, 160, 180, 200]
-    assert {starts.fail(3600.0, steps=20, reached=step) for step in reached} == {0.0}
+    assert {attempts.fail(3600.0, steps=20, reached=step) for step in reached} == {0.0}
 
 
 def test_a_later_epoch_is_progress_although_the_resumed_job_counts_fewer_steps():
-    starts = Starts(GIVEN)
+    attempts = FailingAttempts(GIVEN)
     places = [(12, 1200), (20, 812), (27, 720), (33, 627), (34, 133), (35, 134)]
-    assert {starts.fail(3600.0, 100, step, epoch) for epoch, step in places} == {0.0}
+    assert {attempts.fail(3600.0, 100, step, epoch) for epoch, step in places} == {0.0}
 
 
 def test_starts_that_end_now_a_little_sooner_and_now_later_are_no_longer_restarted():
     ends = [{"ran_s": 5.0, "steps": 40, "reached": step} for step in (92, 91)]
-    assert "without passing step 92" in Starts(GIVEN).fail_until_restarts_stop(*ends).why
+    assert "without passing step 92" in FailingAttempts(GIVEN).fail_until_restarts_stop(*ends).why
 
 
 @pytest.mark.parametrize("code", [90, 93])
@@ -194,7 +194,7 @@ def plain_script(budget):
 
 def plain_failure(kind):
     error = ScriptError(kind=kind, type_and_line="Error, train.py:9")
-    return WorkerExited(group="", start_number=1, local_rank=0, code=1, error=error)
+    return WorkerExited(group="", attempt_number=1, local_rank=0, code=1, error=error)
 
 
 def test_a_plain_script_with_a_number_of_restarts_gets_them_all_as_under_torchrun():
@@ -219,7 +219,7 @@ def test_a_plain_scripts_count_is_compared_at_the_first_failure_of_each_attempt(
         now = 100.0 * number
         machine.tick(now)
         machine.receive(Joined(""), now)
-        how = {"group": "", "start_number": number, "code": 1}
+        how = {"group": "", "attempt_number": number, "code": 1}
         told = machine.receive(WorkerExited(local_rank=1, counted_steps=steps, **how), now)[0]
         machine.receive(WorkerExited(local_rank=0, counted_steps=steps + 1, **how), now)
         found.append((told.attempt.is_progress, told.attempt.has_passed_error))

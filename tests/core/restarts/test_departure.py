@@ -53,7 +53,7 @@ def test_the_only_node_of_a_group_closes_its_rendezvous_unless_it_was_drained(ha
     machine.start(0.0)
     machine.receive(Joined("1"), 0.0)
     exited = WorkerExited(
-        group="1", start_number=1, local_rank=0, code=0, has_departed=has_departed
+        group="1", attempt_number=1, local_rank=0, code=0, has_departed=has_departed
     )
     actions = machine.receive(exited, 1.0)
     assert any(isinstance(action, CloseGroup) for action in actions) is not has_departed

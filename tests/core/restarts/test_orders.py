@@ -32,8 +32,8 @@ def running(max_restarts=1):
     return machine
 
 
-def ends(machine, start_number, code=1):
-    exited = WorkerExited(group="1", start_number=start_number, local_rank=0, code=code)
+def ends(machine, attempt_number, code=1):
+    exited = WorkerExited(group="1", attempt_number=attempt_number, local_rank=0, code=code)
     return machine.receive(exited, 100.0)
 
 

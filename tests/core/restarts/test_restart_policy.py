@@ -6,7 +6,7 @@ import pytest
 
 from everstep.core.error_kinds import ErrorKind
 from everstep.core.rendezvous.node_messages import NodeHealth
-from everstep.core.restarts.budget import Exhausted, FailedStart, RestartBudget
+from everstep.core.restarts.budget import AttemptProgress, Exhausted, RestartBudget
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     NO_RESTART_CODES,
@@ -52,7 +52,7 @@ class World:
         )
         self.alive: dict[str, dict[int, bool]] = {name: {} for name in groups}  # True: told to end
         self.attempts = dict.fromkeys(groups, 0)
-        self.failed_starts = dict.fromkeys(groups, 0)
+        self.failed_attempts = dict.fromkeys(groups, 0)
         self.asked: dict[str, int] = {}  # groups that want the next round
         self.ended: dict[str, int] = {}
         self.exit_code: int | None = None
@@ -106,7 +106,7 @@ class World:
         attempt = self.attempts[group]
         self.tell(
             WorkerExited(
-                group=group, start_number=attempt, local_rank=rank, code=code, signal=signal
+                group=group, attempt_number=attempt, local_rank=rank, code=code, signal=signal
             )
         )
 
@@ -191,7 +191,7 @@ def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: 
 
 def ask(budget, ran_s, steps, reached=0):
     position = (0, 0, reached) if steps else ()
-    return budget.ask("0", FailedStart(ran_s=ran_s, steps=steps, position=position))
+    return budget.ask("0", AttemptProgress(ran_s=ran_s, steps=steps, position=position))
 
 
 def test_quick_failures_are_followed_by_growing_pauses() -> None:
@@ -234,11 +234,11 @@ def test_a_plain_script_that_cannot_start_ends_the_job_unless_an_earlier_attempt
     )
     machine.start(0.0)
     machine.receive(Joined(group), 0.0)
-    killed = WorkerExited(group=group, start_number=1, local_rank=0, signal=9)
+    killed = WorkerExited(group=group, attempt_number=1, local_rank=0, signal=9)
     assert JoinNext(group, 1) in machine.receive(killed, ran_s)
     machine.receive(Joined(group, 1), ran_s)
     error = ScriptError(kind=ErrorKind.CANNOT_START, type_and_line="ImportError, train.py:1")
-    mistake = WorkerExited(group=group, start_number=2, local_rank=0, code=1, error=error)
+    mistake = WorkerExited(group=group, attempt_number=2, local_rank=0, code=1, error=error)
     assert (Exit(93) in machine.receive(mistake, ran_s + 2.0)) == is_the_end
 
 
@@ -251,14 +251,14 @@ def _node_with_one_of_two_workers_failed(policy: RestartPolicyName) -> RestartMa
     machine = RestartMachine(RestartConfig(groups=("",), workers=2, policy=policy, budget=budget))
     machine.start(0.0)
     machine.receive(Joined("", 0, 3), 0.0)
-    machine.receive(WorkerExited(group="", start_number=1, local_rank=0, code=1), 1.0)
+    machine.receive(WorkerExited(group="", attempt_number=1, local_rank=0, code=1), 1.0)
     return machine
 
 
 def test_a_node_with_a_tolerated_failure_exits_if_its_last_worker_outlasts_the_rendezvous() -> None:
     machine = _node_with_one_of_two_workers_failed(RestartPolicyName.MIN_HEALTHY)
     assert machine.receive(Closed("", "every node has finished"), 2.0) == []
-    last = WorkerExited(group="", start_number=1, local_rank=1, code=0)
+    last = WorkerExited(group="", attempt_number=1, local_rank=1, code=0)
     assert Exit(0) in machine.receive(last, 3.0)
 
 
@@ -269,5 +269,5 @@ def test_a_drain_during_a_restart_is_the_reason_why_the_group_ends(
     machine = _node_with_one_of_two_workers_failed(policy)
     machine.receive(RoundOver("", "too few are healthy"), 2.0)
     machine.receive(DrainRequested("SIGTERM"), 3.0)
-    last = WorkerExited(group="", start_number=1, local_rank=1, signal=15)
+    last = WorkerExited(group="", attempt_number=1, local_rank=1, signal=15)
     assert GroupEnded("", 92, "SIGTERM") in machine.receive(last, 4.0)

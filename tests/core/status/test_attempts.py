@@ -8,8 +8,8 @@ from everstep.core.status.attempts import Attempts
 from everstep.core.status.restarts import goodput_entries
 
 
-def attempt(name, start_s, steps, **more):
-    times = {"first_step_s": start_s + 60, "last_step_s": start_s + 60 * steps} if steps else {}
+def attempt(name, startup_s, steps, **more):
+    times = {"first_step_s": startup_s + 60, "last_step_s": startup_s + 60 * steps} if steps else {}
     return AttemptReport(round=name, steps=steps, has_checkpointer=True, **times | more)
 
 

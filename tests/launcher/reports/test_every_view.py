@@ -197,7 +197,9 @@ while True:
 
 
 @pytest.mark.soak
-def test_a_spare_knows_how_long_a_start_takes_and_ends_one_that_hangs(spawn, tmp_path, lighthouse):
+def test_a_spare_knows_how_long_a_startup_takes_and_ends_one_that_hangs(
+    spawn, tmp_path, lighthouse
+):
     options = (*QUICK, "--restart-on-hang", "--ft-safety-factor", "2")
     command = (script(tmp_path, HANGS_IN_LOAD, "train.py"), str(tmp_path), "2")
     first = start(spawn, tmp_path, lighthouse, *options, *command)
@@ -217,7 +219,7 @@ def test_a_spare_knows_how_long_a_start_takes_and_ends_one_that_hangs(spawn, tmp
 
 
 @pytest.mark.soak
-def test_a_first_start_is_described_at_intervals_and_is_not_ended(spawn, tmp_path, lighthouse):
+def test_a_first_startup_is_described_at_intervals_and_is_not_ended(spawn, tmp_path, lighthouse):
     options = ("--no-standby", "--ft-learned-timeout-floor", "0.2", "--hang-timeout", "0.5")
     path = script(tmp_path, "import threading\nthreading.Event().wait()\n", "train.py")
     agent = start(spawn, tmp_path, lighthouse, *options, "--restart-on-hang", path)

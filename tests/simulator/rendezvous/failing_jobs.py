@@ -91,7 +91,7 @@ class _Node(Agent):
     def __init__(self, job, group):
         super().__init__(job, group, random.Random(f"{job.seed} {group}"))
         self.code = None
-        self._start_number = 0
+        self._attempt_number = 0
         self._is_running = False
         config = RestartConfig(
             groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=job.story.budget
@@ -113,7 +113,7 @@ class _Node(Agent):
                     joined = events.Joined(group, restarts, lighthouse_decides_end=True)
                     job.after(0.01, lambda joined=joined: self._tell(joined))
                 case events.StartWorkers():
-                    self._start_number = action.start_number
+                    self._attempt_number = action.attempt_number
                     self._is_running = True
                     slow_s = job.story.slow_s * (self._name in job.story.sound)
                     job.after(slow_s + self._rng.uniform(0.02, 0.2), self._set_up)
@@ -168,7 +168,7 @@ class _Node(Agent):
         if kind is not None:
             error = events.ScriptError(kind=kind, type_and_line=kind.name, note=note)
             how = {"code": 1, "has_raised": True, "error": error}
-        place = {"group": self._name, "start_number": self._start_number, "local_rank": 0}
+        place = {"group": self._name, "attempt_number": self._attempt_number, "local_rank": 0}
         self._tell(events.WorkerExited(**place, steps=steps, reached=step, note=note, **how))
 
     def _arrived(self, link, message):

@@ -55,7 +55,7 @@ class Node:
         self.group = group
         self.code = None
         self.is_lost = False
-        self.was_last_start_killed = False
+        self.was_last_attempt_killed = False
         self.knows_job_is_complete = False
         self.why_job_failed = ""
         self._nonce = f"agent {next(job.numbers)}"
@@ -65,7 +65,7 @@ class Node:
         self._decisions = itertools.count()
         self._has_trained = not is_replacement
         self._report = None
-        self._start_number = 0
+        self._attempt_number = 0
         self._alive = set()
         self._arrival = {"up": 0.0, "down": 0.0}
         budget = BudgetPolicy(is_automatic=True)
@@ -160,9 +160,9 @@ class Node:
 
     def _start(self, start):
         job = self.job
-        self._start_number = start.start_number
+        self._attempt_number = start.attempt_number
         self._alive = set(range(job.workers))
-        is_first = self._has_trained and start.start_number == 1
+        is_first = self._has_trained and start.attempt_number == 1
         job.has_joined[self] = is_first or start.rerun is not Rerun.NO
         if job.is_exported and start.rerun is not Rerun.NO:
             raise Violation("G15 the main rank has finished, and runs again")
@@ -176,7 +176,7 @@ class Node:
             return
         self._steps = LAST_STEP * is_first
         endings = [job.next_ending(self.group, rank) for rank in range(job.workers)]
-        self.was_last_start_killed = "killed" in endings
+        self.was_last_attempt_killed = "killed" in endings
         if "is slow to join" in endings:
             job.has_joined[self] = False
             self._notes = [ScriptNote()] * job.workers
@@ -194,11 +194,11 @@ class Node:
         )
         self._notes = [note] * job.workers
         self._notes[0] = msgspec.structs.replace(note, is_main=self.group == MAIN)
-        job.after(0.2, functools.partial(self._look, start.start_number))
+        job.after(0.2, functools.partial(self._look, start.attempt_number))
         if start.rerun is Rerun.WITH_FETCHED and not job.nodes[STATE_HOLDER].has_state:
             endings = ["hangs"] * job.workers
         if "hangs" in endings:
-            job.after(45.0, functools.partial(self._look, start.start_number, are_idle=True))
+            job.after(45.0, functools.partial(self._look, start.attempt_number, are_idle=True))
         for rank, ending in enumerate(endings):
             seconds = 7200.0 if ending == "works for hours" else job.rng.uniform(*job.after_loop_s)
             if ending != "hangs":
@@ -213,10 +213,10 @@ class Node:
         self.tell(events.ScriptsRun(self.group, start, notes, are_idle))
 
     def _end_after(self, seconds, rank, ending):
-        self.job.after(seconds, functools.partial(self._end, self._start_number, rank, ending))
+        self.job.after(seconds, functools.partial(self._end, self._attempt_number, rank, ending))
 
     def _end(self, start, rank, ending):
-        if start != self._start_number or rank not in self._alive or not self.is_there:
+        if start != self._attempt_number or rank not in self._alive or not self.is_there:
             return
         self._alive.remove(rank)
         note, how = self._notes[rank], HOW_IT_ENDS[ending]
@@ -227,7 +227,7 @@ class Node:
             how = how | {"error": error}
         exited = events.WorkerExited(
             group=self.group,
-            start_number=start,
+            attempt_number=start,
             local_rank=rank,
             steps=self._steps,
             reached=LAST_STEP * note.has_joined,
@@ -239,7 +239,7 @@ class Node:
 
 
 class JobEnd:
-    """`endings` says how each start of a group ends, by the group. The last word repeats.
+    """`endings` says how each attempt of a group ends, by the group. The last word repeats.
 
     That is the story of the group's first worker. The key of its second one is as in "0.1".
     """

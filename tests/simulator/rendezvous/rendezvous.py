@@ -402,7 +402,7 @@ class SpareWorld(RendezvousWorld):
         self._until(10.0)
         lost = []
         for pauses in (1, 2, 3):
-            learned = StepTimes(pauses=pauses, start_s=60.0)
+            learned = StepTimes(pauses=pauses, startup_s=60.0)
             for node in self._members():
                 node.machine.note_step_times(learned)
                 node.send([NodeHeartbeat(NodeNews(step_times=learned))])

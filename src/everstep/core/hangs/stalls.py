@@ -13,11 +13,11 @@ limit is at least LEARNING_FACTOR * `floor_s`, and the first case above does not
 
 What is learned belongs to the job: each attempt begins with the StepTimes of those before it.
 
-An attempt's *start* lasts until its step number WARM_UP. Its first step would be too early an end,
-since torch's checkpoint functions step the optimizer before they load. In a start, the limit is the
-safety factor times what earlier starts have taken. A resume loads more than a first start, and may
-exceed that. So busy ranks get their time even under `timeout_s`, and the limits double with each
-start that is ended.
+An attempt's *startup* lasts until its step number WARM_UP. Its first step would be too early an
+end, since torch's checkpoint functions step the optimizer before they load. In a startup, the limit
+is the safety factor times what earlier startups have taken. A resume loads more than a first
+startup, and may exceed that. So busy ranks get their time even under `timeout_s`, and the limits
+double with each startup that is ended.
 """
 
 import collections
@@ -38,7 +38,7 @@ LEARNING_FACTOR = 6.0
 # A stall is overdue once no rank has been busy for this factor times `floor_s`.
 OVERDUE_IDLE_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
-# The limits of a start double at most this often. A minute has then grown to weeks.
+# The limits of a startup double at most this often. A minute has then grown to weeks.
 DOUBLINGS_MAX = 16
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
 POLL_GAP_MAX_S = 5.0
@@ -54,8 +54,8 @@ class StallPolicy:
 
     floor_s: float = 10.0
     safety_factor: float = SAFETY_FACTOR
-    # If set, a stall is overdue after exactly this time, in place of this file's own rules. A start
-    # that has a limit of its own gets at least this time.
+    # If set, a stall is overdue after exactly this time, in place of this file's own rules. A
+    # startup that has a limit of its own gets at least this time.
     timeout_s: float | None = None
 
 
@@ -90,9 +90,9 @@ class _StepTimer:
         self.earlier = earlier
         # The most steps that a rank has made in this attempt.
         self.steps = 0
-        # The longest pause between two steps of this attempt's start.
+        # The longest pause between two steps of this attempt's startup.
         self.warm_up_s = 0.0
-        self._start_s = earlier.start_s
+        self._startup_s = earlier.startup_s
         self._early_pause_s = earlier.early_pause_s
         self._longest_pause = Peak(earlier.pause_s)
         # The peak as it was at the last step, so that it does not fade during a stall.
@@ -105,7 +105,7 @@ class _StepTimer:
         """
         pause_s = max(0.0, after.at - before.at)
         if before.steps < WARM_UP:
-            self._start_s = max(self._start_s, pause_s)
+            self._startup_s = max(self._startup_s, pause_s)
             if before.steps:
                 self.warm_up_s = max(self.warm_up_s, pause_s)
             return
@@ -116,12 +116,12 @@ class _StepTimer:
 
     @property
     def times(self) -> StepTimes:
-        """What the job knows by now. An attempt adds nothing until it is beyond its start."""
+        """What the job knows by now. An attempt adds nothing until it is beyond its startup."""
         if self.steps <= WARM_UP:
             return self.earlier
         return StepTimes(
             pauses=self.earlier.pauses + self.steps - WARM_UP,
-            start_s=self._start_s,
+            startup_s=self._startup_s,
             early_pause_s=self._early_pause_s,
             pause_s=self.pause_s,
         )
@@ -158,19 +158,19 @@ class StallDetector:
     @property
     def times_if_ended(self) -> StepTimes:
         """What the next attempt is to begin with, if this one is ended for its stall."""
-        if not self.is_in_timed_start:
+        if not self.is_in_timed_startup:
             return self.times
-        return msgspec.structs.replace(self.times, ended_starts=self.times.ended_starts + 1)
+        return msgspec.structs.replace(self.times, ended_startups=self.times.ended_startups + 1)
 
     @property
-    def is_in_timed_start(self) -> bool:
-        """Whether the attempt is in its start, and earlier ones show how long that takes."""
-        return self.steps < WARM_UP and self._timer.earlier.start_s > 0
+    def is_in_timed_startup(self) -> bool:
+        """Whether the attempt is in its startup, and earlier ones show how long that takes."""
+        return self.steps < WARM_UP and self._timer.earlier.startup_s > 0
 
     @property
     def has_limit(self) -> bool:
         """Whether anything is known of how long the next step may take."""
-        return self.steps > 0 or self.is_in_timed_start
+        return self.steps > 0 or self.is_in_timed_startup
 
     @property
     def limit_s(self) -> float:
@@ -180,9 +180,9 @@ class StallDetector:
         floor_s = LEARNING_FACTOR * policy.floor_s
         if not self.has_limit:
             return floor_s
-        if self.is_in_timed_start:
+        if self.is_in_timed_startup:
             # A script that saves before it validates may resume with that validation.
-            longest_s = max(timer.earlier.start_s, timer.warm_up_s, timer.pause_s)
+            longest_s = max(timer.earlier.startup_s, timer.warm_up_s, timer.pause_s)
             floor_s = min(floor_s, policy.timeout_s or floor_s)
             return self._growth * limit_for(longest_s, policy.safety_factor, floor_s)
         longest_s = timer.pause_s
@@ -197,7 +197,7 @@ class StallDetector:
 
     @property
     def _growth(self) -> int:
-        return 1 << min(self._timer.earlier.ended_starts, DOUBLINGS_MAX)
+        return 1 << min(self._timer.earlier.ended_startups, DOUBLINGS_MAX)
 
     @property
     def _is_learned(self) -> bool:
@@ -209,7 +209,7 @@ class StallDetector:
         self._polled_at = now
         for name, last_step in ranks.items():
             self.learn(name, last_step)
-        if self.steps and not self.is_in_timed_start:
+        if self.steps and not self.is_in_timed_startup:
             # No limit for a pause between steps applies to a rank that has made none.
             ranks = {name: last_step for name, last_step in ranks.items() if last_step.steps}
         # Each rank has its own time without a step. All ranks share one limit for that time.
@@ -288,19 +288,19 @@ class StallDetector:
         """Return whether this stall is overdue by its length alone.
 
         If so, the agent need not know what the ranks on other nodes do. That never holds for a
-        start, since this node's ranks may be such as never step.
+        startup, since this node's ranks may be such as never step.
         """
-        return not self.is_in_timed_start and self._is_overdue_by_length(stall.for_s)
+        return not self.is_in_timed_startup and self._is_overdue_by_length(stall.for_s)
 
     def _is_overdue(self, for_s: float) -> bool:
         """Return whether a stall is overdue, based on the ranks of this node alone."""
-        if self.is_in_timed_start:
-            return self._is_start_overdue(for_s)
+        if self.is_in_timed_startup:
+            return self._is_startup_overdue(for_s)
         if not self.has_limit:
             return False
         return self._is_overdue_by_length(for_s) or self._is_overdue_by_idleness()
 
-    def _is_start_overdue(self, for_s: float) -> bool:
+    def _is_startup_overdue(self, for_s: float) -> bool:
         idle_max_s = OVERDUE_IDLE_FACTOR * self._policy.floor_s
         if (timeout_s := self._policy.timeout_s) is not None:
             if for_s < self._growth * timeout_s:

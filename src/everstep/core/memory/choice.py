@@ -109,7 +109,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     action: ResumeAction = ResumeAction.START
     checkpoint: CheckpointId | None = None
-    # Why the training does not resume from memory. It is empty at the job's first start.
+    # Why the training does not resume from memory. It is empty in the job's first attempt.
     reason: str = ""
     # The previous attempt has completed this many steps.
     reached: int = 0

@@ -26,11 +26,11 @@ def is_after_training(exited: WorkerExited) -> bool:
 
 @dataclasses.dataclass
 class AfterLoopState:
-    """One group's part in the job's end. It outlasts the starts of the group's workers."""
+    """One group's part in the job's end. It outlasts the attempts of the group's workers."""
 
     # The lighthouse answers reports. That of a job without replica groups is not asked.
     lighthouse_decides: bool = False
-    # This describes the latest start that had joined the job, or else the latest of all.
+    # This describes the latest attempt that had joined the job, or else the latest of all.
     report: EndReport = dataclasses.field(default_factory=EndReport)
     # The lighthouse has said that the training is over, so no workers start until its decision.
     is_training_over: bool = False
@@ -50,7 +50,7 @@ class AfterLoopState:
         is_in_rerun = self.rerun is not Rerun.NO and exited.note.has_joined and not exited.steps
         return is_after_training(exited) or is_in_rerun
 
-    def note_start(self) -> None:
+    def note_attempt_started(self) -> None:
         self.is_held = False
         self.are_workers_at_work = self.rerun is not Rerun.NO
         if self.has_never_joined:
@@ -75,8 +75,8 @@ class AfterLoopState:
         if (has_finished or is_final) and exited.note.is_rank_zero_by_itself:
             self._change(has_rank_zero_quit=True)
 
-    def note_start_ended(self, workers: Sequence[WorkerExited], *, was_stopped: bool) -> None:
-        """Note how the latest start has ended, now that all its workers on this node are gone."""
+    def note_attempt_ended(self, workers: Sequence[WorkerExited], *, was_stopped: bool) -> None:
+        """Note how the latest attempt has ended, now that all its workers on this node are gone."""
         notes = [exited.note for exited in workers]
         is_clean = not was_stopped and all(exited.is_clean for exited in workers)
         if not any(note.has_joined for note in notes):
@@ -114,7 +114,7 @@ class AfterLoopState:
         self._change(**_place_of(notes))
 
     def _note_never_joined(self, workers: Sequence[WorkerExited], *, is_clean: bool) -> None:
-        """Such a start says nothing against what an earlier one has found at the job's end."""
+        """Such an attempt says nothing against what an earlier one has found at the job's end."""
         if self.report.is_after_training or self.is_training_over or not is_clean:
             return
         if any(exited.note.is_too_late for exited in workers):

@@ -12,7 +12,7 @@ import msgspec
 from everstep.core.restarts.frontier import NOWHERE, Frontier, Position
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
 
-# A start that has committed this many steps refills the budget, and ends a series of pauses.
+# An attempt that has committed this many steps refills the budget, and ends a series of pauses.
 STEPS_OF_PROGRESS = 10
 # While the other groups train, the pauses grow up to this. The node may be broken.
 AUTOMATIC_PAUSE_MAX_S = 1800.0
@@ -33,12 +33,12 @@ class BudgetPolicy:
     # The first pause before a restart, and the longest one while the job is stalled.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
-    # A start that fails within this time has failed quickly.
+    # An attempt that fails within this time has failed quickly.
     quick_s: float = 10.0
-    # A start that runs for this long refills the budget, whatever its steps.
+    # An attempt that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
     # If the user gives this number, it replaces the no-progress check: a group is no longer
-    # restarted after so many starts in a row without progress, and with 0 never.
+    # restarted after so many attempts in a row without progress, and with 0 never.
     no_progress_cycles: int | None = None
     # The lighthouse ends a job that has been stalled for this long. None sets no limit.
     no_progress_s: float | None = 1800.0
@@ -48,8 +48,8 @@ class BudgetPolicy:
         return self.is_automatic or self.max_restarts > 0
 
 
-class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a start of a group has come."""
+class AttemptProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a failed attempt of a group has come."""
 
     ran_s: float = 0.0
     # The steps that it has committed, or None for a script that has no es.Manager.
@@ -58,10 +58,10 @@ class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
     position: Position = NOWHERE
     # It has raised an exception that nothing outside of the script seems to have caused.
     has_own_error: bool = False
-    # A script without an es.Manager has made steps, and no recent start has failed at that count.
+    # A script without an es.Manager has made steps, and no recent attempt has failed at that count.
     # Such a script resumes by itself, so only a count that recurs shows that it gets no further.
     has_new_count: bool = False
-    # That count is also higher than those of the recent starts.
+    # That count is also higher than those of the recent attempts.
     has_highest_count: bool = False
 
 
@@ -75,14 +75,14 @@ class Exhausted(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass
 class _Failures:
-    """What a budget remembers of the failed starts of one group."""
+    """What a budget remembers of the failed attempts of one group."""
 
-    # The pause grows with this. A start with STEPS_OF_PROGRESS begins a new series.
+    # The pause grows with this. An attempt with STEPS_OF_PROGRESS begins a new series.
     in_series: int = 0
     # The fields below serve `--ft-max-no-progress-cycles`.
     frontier: Frontier = dataclasses.field(default_factory=Frontier)
     without_progress: int = 0
-    latest: FailedStart = dataclasses.field(default_factory=FailedStart)
+    latest: AttemptProgress = dataclasses.field(default_factory=AttemptProgress)
 
 
 class RestartBudget:
@@ -95,7 +95,7 @@ class RestartBudget:
         # How many of each group's restarts no longer count, because progress was made after them.
         self._forgiven_restarts: dict[str, int] = {}
         self._failures: dict[str, _Failures] = {}
-        # This many starts in a row, of any group, have failed quickly.
+        # This many attempts in a row, of any group, have failed quickly.
         self._quick_failures = 0
         self._do_others_train = False
 
@@ -113,15 +113,17 @@ class RestartBudget:
             count - self._forgiven_restarts.get(group, 0) for group, count in self._restarts.items()
         )
 
-    def ask(self, group: str, start: FailedStart) -> float | Exhausted:
+    def ask(self, group: str, attempt: AttemptProgress) -> float | Exhausted:
         """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal."""
         policy = self._policy
         if not policy.allows_restarts:
             return Exhausted("no restarts (--max-restarts auto enables them)", CODE_FAILED)
         failures = self._failures.setdefault(group, _Failures())
-        if refusal := self._count_cycle(failures, start):
+        if refusal := self._count_cycle(failures, attempt):
             return refusal
-        has_run_well = start.ran_s >= policy.progress_s or (start.steps or 0) >= STEPS_OF_PROGRESS
+        has_run_well = (
+            attempt.ran_s >= policy.progress_s or (attempt.steps or 0) >= STEPS_OF_PROGRESS
+        )
         if policy.is_automatic:
             failures.in_series = 1 if has_run_well else failures.in_series + 1
             self._restarts[group] = self.restarts(group) + 1
@@ -132,7 +134,7 @@ class RestartBudget:
         if self.used >= policy.max_restarts:
             why = f"{self.used} of {policy.max_restarts} restarts are used up"
             return Exhausted(why, CODE_DO_NOT_RESTART)
-        self._quick_failures = self._quick_failures + 1 if start.ran_s < policy.quick_s else 0
+        self._quick_failures = self._quick_failures + 1 if attempt.ran_s < policy.quick_s else 0
         self._restarts[group] = self.restarts(group) + 1
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
@@ -165,28 +167,28 @@ class RestartBudget:
         self._forgiven_restarts = dict(self._restarts)
         self._quick_failures = 0
 
-    def _count_cycle(self, failures: _Failures, start: FailedStart) -> Exhausted | None:
-        """Count the start for `--ft-max-no-progress-cycles`, and refuse if that is reached."""
+    def _count_cycle(self, failures: _Failures, attempt: AttemptProgress) -> Exhausted | None:
+        """Count the attempt for `--ft-max-no-progress-cycles`, and refuse if that is reached."""
         policy = self._policy
         if not policy.no_progress_cycles:
             return None
-        failures.latest = start
+        failures.latest = attempt
         frontier = failures.frontier
         frontier.begin_pass()
-        if start.steps is None:
+        if attempt.steps is None:
             # Nothing is known of this script's loop. A number of restarts means what torchrun's does.
-            has_run_long = start.ran_s >= policy.progress_s
-            is_progress = not policy.is_automatic or has_run_long or start.has_new_count
+            has_run_long = attempt.ran_s >= policy.progress_s
+            is_progress = not policy.is_automatic or has_run_long or attempt.has_new_count
         else:
-            is_progress = frontier.advances_to(start.position)
+            is_progress = frontier.advances_to(attempt.position)
         if is_progress:
             failures.without_progress = 0
-        elif policy.is_automatic or frontier.furthest > NOWHERE or start.has_own_error:
+        elif policy.is_automatic or frontier.furthest > NOWHERE or attempt.has_own_error:
             failures.without_progress += 1
         if failures.without_progress < policy.no_progress_cycles:
             return None
         how = "before their first step"
-        if start.steps:
+        if attempt.steps:
             how = f"without passing step {frontier.furthest[-1]}"
         why = f"{failures.without_progress} attempts in a row ended {how}"
         return Exhausted(why, CODE_DO_NOT_RESTART)

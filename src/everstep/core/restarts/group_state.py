@@ -44,7 +44,8 @@ SAVING_S = 10.0
 # When the lighthouse ends a job, its members have this long to finish their step, and to hand the
 # weights to their agent. It allows for steps of minutes.
 LAST_STEP_S = 600.0
-# The step counts of this many starts are compared. One failure may recur at a few different counts.
+# The step counts of this many attempts are compared. One failure may recur at a few different
+# counts.
 COUNTS_KEPT = 8
 _SAVING_TEXT = "the workers get more time, because they are writing a checkpoint"
 
@@ -82,8 +83,8 @@ class GroupState(msgspec.Struct):
     # Once this is set, the group ends as soon as its workers have exited.
     outcome: Outcome | None = None
 
-    # These describe the latest start of the workers.
-    start_number: int = 0
+    # These describe the latest attempt of the workers.
+    attempt_number: int = 0
     started_at: float = 0.0
     nodes_in_round: int = 1
     # The local ranks of the workers that still run.
@@ -92,9 +93,9 @@ class GroupState(msgspec.Struct):
     exits: list[WorkerExited] = []
     # This many workers have failed before they were told to end.
     failures: int = 0
-    # `steps` counts the steps that this start has committed, and `reached` is the job's step number
-    # at the last of them, or 0 if unknown. A start that resumes at step 100 and fails after step
-    # 150 has 50 and 150. Both are the maximum over the workers that have ended.
+    # `steps` counts the steps that this attempt has committed, and `reached` is the job's step
+    # number at the last of them, or 0 if unknown. An attempt that resumes at step 100 and fails
+    # after step 150 has 50 and 150. Both are the maximum over the workers that have ended.
     steps: int = 0
     reached: int = 0
     # The workers were sent SIGKILL.
@@ -104,10 +105,10 @@ class GroupState(msgspec.Struct):
     # A failure before this instant is put down to a loss of contact to one of the round's nodes.
     excused_until: float = 0.0
 
-    # A start has trained: it has committed a step or, if its script counts no steps, has run for at
-    # least the budget's `quick_s`.
+    # An attempt has trained: it has committed a step or, if its script counts no steps, has run for
+    # at least the budget's `quick_s`.
     has_trained: bool = False
-    # For a script without an es.Manager, the steps that the agent has counted in earlier starts.
+    # For a script without an es.Manager, the steps that the agent has counted in earlier attempts.
     earlier_counts: tuple[int, ...] = ()
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
@@ -143,7 +144,7 @@ class GroupState(msgspec.Struct):
 
     @property
     def first_error(self) -> ScriptError | None:
-        """The exception for which the latest start has failed, if there was one."""
+        """The exception for which the latest attempt has failed, if there was one."""
         return next((exited.error for exited in self.exits if not exited.is_clean), None)
 
     @property
@@ -151,12 +152,12 @@ class GroupState(msgspec.Struct):
         """The exit code that the group ends with, or None while the group is to continue."""
         return self.outcome.code if self.outcome is not None else None
 
-    # ---- one start of the workers
+    # ---- one attempt of the workers
 
-    def begin_start(self, workers: int, nodes_in_round: int, now: float) -> None:
-        """Enter RUNNING with this many new workers, and forget the previous start."""
+    def begin_attempt(self, workers: int, nodes_in_round: int, now: float) -> None:
+        """Enter RUNNING with this many new workers, and forget the previous attempt."""
         self.stage = GroupStage.RUNNING
-        self.start_number += 1
+        self.attempt_number += 1
         self.started_at = now
         self.nodes_in_round = nodes_in_round
         self.alive = set(range(workers))
@@ -168,7 +169,7 @@ class GroupState(msgspec.Struct):
         )
         self.earlier_counts = (*self.earlier_counts, counted_steps)[-COUNTS_KEPT:]
         self.exits = []
-        self.after_loop.note_start()
+        self.after_loop.note_attempt_started()
         self.steps = 0
         self.reached = 0
         self.is_killed = False
@@ -186,7 +187,7 @@ class GroupState(msgspec.Struct):
         if not was_stopped:
             self.after_loop.note_worker_exited(exited)
         if not self.alive:
-            self.after_loop.note_start_ended(self.exits, was_stopped=was_stopped)
+            self.after_loop.note_attempt_ended(self.exits, was_stopped=was_stopped)
         self.steps = max(self.steps, exited.steps or 0)
         self.reached = max(self.reached, exited.reached)
         self.has_departed |= exited.has_departed
@@ -202,7 +203,7 @@ class GroupState(msgspec.Struct):
         is_pausing = after_loop.report.is_main and after_loop.is_held and now < self.pause_until
         if self.stage is GroupStage.JOINING:
             # A spare has yet to start, and may never.
-            is_busy = self.start_number > 0 and not after_loop.is_training_over
+            is_busy = self.attempt_number > 0 and not after_loop.is_training_over
         elif self.stage is GroupStage.WAITING:
             is_busy = is_pausing
         else:
@@ -216,7 +217,7 @@ class GroupState(msgspec.Struct):
             group=self.name,
             is_busy=is_busy,
             is_last=self.stage is GroupStage.ENDED,
-            is_restart=self.start_number > 1,
+            is_restart=self.attempt_number > 1,
             may_rerun=budget.allows_restarts and not after_loop.report.deliberate_exit,
             is_rerun=after_loop.rerun is not Rerun.NO,
             is_training_over=after_loop.is_training_over,
@@ -248,7 +249,7 @@ class GroupState(msgspec.Struct):
         if timeout_s <= 0:
             # The tick that follows this event kills the workers.
             return []
-        return [StopWorkers(self.name, self.start_number, Stop.ASK)]
+        return [StopWorkers(self.name, self.attempt_number, Stop.ASK)]
 
     def kill(self, config: RestartConfig, now: float) -> list[RestartAction]:
         if self.is_killed:
@@ -256,7 +257,7 @@ class GroupState(msgspec.Struct):
         self.is_killed = True
         self.kill_at = None
         self.abandon_at = now + config.abandon_after_s
-        return [StopWorkers(self.name, self.start_number, Stop.KILL)]
+        return [StopWorkers(self.name, self.attempt_number, Stop.KILL)]
 
     def set_kill_deadline(self, within_s: float | None, config: RestartConfig, now: float) -> None:
         """Move a pending `kill_at`, since an operator has ordered a restart or a stop.

@@ -2,8 +2,8 @@
 
 `group` names a replica group of this node. It is "" in a job without replica groups.
 
-`start_number` counts the starts of a group's workers on this node, from 1. The machine ignores
-events about an earlier start.
+`attempt_number` counts the attempts of a group's workers on this node, from 1. The machine ignores
+events about an earlier attempt.
 """
 
 import enum
@@ -56,7 +56,7 @@ class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
     """A worker has ended, with all processes that it started. Or it could not be started."""
 
     group: str
-    start_number: int
+    attempt_number: int
     local_rank: int
     code: int | None = None
     signal: int | None = None
@@ -243,7 +243,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
     """What the group's running workers have noted has changed, or whether they are at work."""
 
     group: str
-    start_number: int
+    attempt_number: int
     notes: tuple[ScriptNote, ...]
     # They have used no CPU time or I/O of late. That is measured only after a loop, and in a
     # rerun.
@@ -285,7 +285,7 @@ class StartWorkers(msgspec.Struct, frozen=True):
     """Start all workers of the group on this node. One WorkerExited must follow for each."""
 
     group: str
-    start_number: int
+    attempt_number: int
     restarts: int
     # The workers get a place for the final state, in case the code after the loop has to run again.
     keeps_final_state: bool = False
@@ -298,7 +298,7 @@ class StopWorkers(msgspec.Struct, frozen=True):
     """Tell the group's workers that still run to end."""
 
     group: str
-    start_number: int
+    attempt_number: int
     how: Stop
 
 

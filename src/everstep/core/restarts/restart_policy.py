@@ -37,7 +37,7 @@ from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, Failed
 from everstep.core.restarts.after_loop_state import AfterLoopState, is_after_training
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, RestartBudget
-from everstep.core.restarts.failed_start import attempt_to_report, counts_steps, describe_start
+from everstep.core.restarts.failed_attempt import attempt_to_report, counts_steps, describe_attempt
 from everstep.core.restarts.group_state import (
     JOB_COMPLETE,
     SUCCESS,
@@ -225,7 +225,7 @@ class RestartMachine:
                     return group.end(Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
-            case ScriptsRun() if event.start_number == group.start_number and group.alive:
+            case ScriptsRun() if event.attempt_number == group.attempt_number and group.alive:
                 group.after_loop.note_running(event)
             case StillSaving():
                 return group.put_off_kill(now)
@@ -256,10 +256,10 @@ class RestartMachine:
         if after_loop.is_training_over:
             group.stage = GroupStage.WAITING
             return []
-        group.begin_start(self._config.workers, joined.size, now)
+        group.begin_attempt(self._config.workers, joined.size, now)
         restarts = self._budget.restarts(group.name)
         end = (after_loop.lighthouse_decides, after_loop.rerun, after_loop.proven_end)
-        return [StartWorkers(group.name, group.start_number, restarts, *end)]
+        return [StartWorkers(group.name, group.attempt_number, restarts, *end)]
 
     def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
         after_loop = group.after_loop
@@ -288,7 +288,7 @@ class RestartMachine:
     def _on_worker_exited(
         self, group: GroupState, exited: WorkerExited, now: float
     ) -> list[RestartAction]:
-        if exited.start_number != group.start_number or exited.local_rank not in group.alive:
+        if exited.attempt_number != group.attempt_number or exited.local_rank not in group.alive:
             return []
         group.alive.remove(exited.local_rank)
         group.note_progress(exited, self._config, now)
@@ -399,7 +399,8 @@ class RestartMachine:
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
         if is_after_training(exited) and group.name and not after_loop.lighthouse_decides:
-            # An earlier release's lighthouse would tell the next start that nothing is left to do.
+            # An earlier release's lighthouse would tell the next attempt that nothing is left to
+            # do.
             return self._stop_restarting(
                 group, CODE_FAILED, why, "no restart: the training is over", now
             )
@@ -528,7 +529,7 @@ class RestartMachine:
         group.after_loop = AfterLoopState(lighthouse_decides=group.after_loop.lighthouse_decides)
         actions: list[RestartAction] = [Report(request.why, group.name)]
         if group.stage is GroupStage.ENDED:
-            self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
+            self._groups[group.name] = GroupState(group.name, attempt_number=group.attempt_number)
             next_round = JoinNext(group.name, self._budget.restarts(group.name))
             return [*actions, ReviveGroup(group.name), next_round]
         if group.is_in_round:
@@ -574,9 +575,9 @@ class RestartMachine:
             )
         if now < group.excused_until or any(note.waits_for_epoch for note in exited.notes):
             return self._restart_for_free(group, why, now)
-        start = describe_start(group, exited, now)
-        attempt = attempt_to_report(start, exited, self._config.budget)
-        answer = self._budget.ask(group.name, start)
+        progress = describe_attempt(group, exited, now)
+        attempt = attempt_to_report(progress, exited, self._config.budget)
+        answer = self._budget.ask(group.name, progress)
         if isinstance(answer, Exhausted):
             return self._stop_restarting(group, answer.code, why, answer.why, now, attempt)
         return self._restart_after_failure(group, why, pause_s=answer, now=now, attempt=attempt)

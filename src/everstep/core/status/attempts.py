@@ -1,6 +1,6 @@
 """Works out what each restart has cost a job without replica groups.
 
-An *attempt* is one start of all workers. The time between the last step of one attempt and the
+An *attempt* is one run of all workers. The time between the last step of one attempt and the
 start of the first step of the next is lost, and so are the steps that are repeated:
 
     last step    failure noticed    workers gone    workers launched          first step

@@ -292,8 +292,8 @@ class NodeRegistry:
     def _fresh_reports(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
         """Return the recent reports of a group's nodes, by link.
 
-        Once a node is through its start, the nodes without a step are excluded. Their ranks may be
-        such as never step.
+        Once a node is through its startup, the nodes without a step are excluded. Their ranks may
+        be such as never step.
         """
         nodes = {link: self._nodes[link] for link in links}
         fresh = {

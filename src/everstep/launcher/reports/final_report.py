@@ -42,9 +42,10 @@ class FinalReport:
     def __init__(self, settings: JobSettings, scratch: Path) -> None:
         self._settings = settings
         self._scratch = scratch
-        # The failures of each group since its latest start on this node.
+        # The failures of each group in its latest attempt on this node.
         self._failures: dict[str, list[Failure]] = {}
-        # Those of the start before, and the incident with which the lighthouse has ended the job.
+        # Those of the previous attempt, and the incident with which the lighthouse has ended the
+        # job.
         self._earlier_failures: dict[str, list[Failure]] = {}
         # For each group, those that have led to the first rerun of the code after the loop.
         self._before_rerun: dict[str, list[Failure]] = {}
@@ -67,7 +68,7 @@ class FinalReport:
             self._failures.setdefault(failure.group, []).append(failure)
 
     def first_failure_of(self, group: str) -> Failure | None:
-        """Return the likely root cause among the failures since the group's latest start."""
+        """Return the likely root cause among the failures in the group's latest attempt."""
         failures = self._failures.get(group)
         return first_failure(failures) if failures else None
 

@@ -1,4 +1,4 @@
-"""Times each start of the workers of a job without replica groups (core/status/attempts.py).
+"""Times each attempt of the workers of a job without replica groups (core/status/attempts.py).
 
 The steps come from one source at a time. A checkpointer knows the script's own step, so its count
 is used from the moment that it exists. Otherwise the optimizer's hook counts from the launch.

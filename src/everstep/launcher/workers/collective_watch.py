@@ -54,7 +54,7 @@ class _Received(NamedTuple):
 
 
 class CollectiveWatch:
-    """Watches the workers of one start on this node. Any thread may use it while `run` runs."""
+    """Watches the workers of one attempt on this node. Any thread may use it while `run` runs."""
 
     def __init__(self, client: NodeClient, round_: RoundInfo) -> None:
         self._client = client

@@ -25,12 +25,12 @@ _UNKNOWN = (
 
 
 class ScriptWatch:
-    """Belongs to one start of the workers, and to the agent's main thread."""
+    """Belongs to one attempt of the workers, and to the agent's main thread."""
 
     def __init__(self, start: StartWorkers, log_with_stacks: Callable[[str], None]) -> None:
         self._log_with_stacks = log_with_stacks
         self._start = start
-        self._told = ScriptsRun(start.group, start.start_number, ())
+        self._told = ScriptsRun(start.group, start.attempt_number, ())
         self._poll_at = 0.0
         self._meter = ActivityMeter(SAMPLE_S)
         self._known_at = 0.0
@@ -49,7 +49,7 @@ class ScriptWatch:
             activity = None
         self._report_if_unknown(activity, now)
         are_idle = activity is Activity.IDLE
-        scripts_run = ScriptsRun(self._start.group, self._start.start_number, notes, are_idle)
+        scripts_run = ScriptsRun(self._start.group, self._start.attempt_number, notes, are_idle)
         if scripts_run == self._told:
             return None
         self._told = scripts_run

@@ -40,7 +40,7 @@ MEMORY_SHARE_MAX = 0.2
 RENEW_EVERY_S = 60.0
 
 Environment = Mapping[str, str]
-# This identifies a worker of this node, over all of its starts.
+# This identifies a worker of this node, over all of its attempts.
 _WorkerKey = tuple[str | None, ...]
 
 log = logging.getLogger("everstep.launcher")

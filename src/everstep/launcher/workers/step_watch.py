@@ -73,7 +73,7 @@ class _Rank:
 
 
 class StepWatch:
-    """Watches the workers of one start of a group on this node, on a thread of its own.
+    """Watches the workers of one attempt of a group on this node, on a thread of its own.
 
     Call `add` before each worker starts, then `start`, and `remove` when a worker has ended. The
     thread ends with the last worker. Any thread may call `remove`, `mark_stopping` and `end_hung`.
@@ -374,8 +374,8 @@ class StepWatch:
         when = (
             f"after step {self._detector.steps if self._timer is None else self._timer.report.step}"
         )
-        if self._detector.is_in_timed_start:
-            when = f"during startup, which previously took {self._detector.times.start_s:.0f} s"
+        if self._detector.is_in_timed_startup:
+            when = f"during startup, which previously took {self._detector.times.startup_s:.0f} s"
         detail = f"no step for {stall.for_s:.0f} s {when}: {stall.where}"
         # The stacks are logged once for each stall: at once if the ranks are idle, and only after
         # BUSY_S if they are busy, since busy ranks probably do useful work.

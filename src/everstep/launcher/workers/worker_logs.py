@@ -116,7 +116,7 @@ class _Output(NamedTuple):
 
 
 class WorkerLogs:
-    """The output of one start of a group's workers.
+    """The output of one attempt of a group's workers.
 
     Call `files` for each worker, `started` once they all run, and `finish` when they are gone.
     `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
@@ -150,7 +150,7 @@ class WorkerLogs:
         self._terminals: dict[tuple[int, int], int] = {}
 
     def files(self, index_in_group: int) -> WorkerFiles:
-        """Open the streams of one worker, and remove the error file of its previous start."""
+        """Open the streams of one worker, and remove the error file of its previous attempt."""
         local_rank = self._first_local_rank + index_in_group
         folder = self._make_folder(local_rank)
         if folder is not None:

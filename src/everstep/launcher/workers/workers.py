@@ -98,7 +98,7 @@ class LocalNode:
 
 
 class GroupWorkers:
-    """The workers of one group on this node, from one start until they have ended.
+    """The workers of one group on this node, for one attempt.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
     `fence`, `read_process_state` and `output_tails`. The node's `on_worker_exited` is called for
@@ -135,7 +135,7 @@ class GroupWorkers:
         self._is_replaced = False
 
     def start(self) -> None:
-        # This is read once, since all workers of a start must get the same kind of ranks.
+        # This is read once, since all workers of an attempt must get the same kind of ranks.
         self._has_job_ranks = self._node.wants_job_ranks()
         started = []
         # In this file, `local_rank` is a worker's index among its group's workers on this node. The
@@ -269,7 +269,7 @@ class GroupWorkers:
             worker.process.why_ended = why
 
     def fence(self, name: str) -> None:
-        """Kill the named worker, if it belongs to this start: the job has continued without it."""
+        """Kill the named worker, if it belongs to this attempt: the job has continued without it."""
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others continued without it", name)
@@ -407,12 +407,12 @@ class GroupWorkers:
         """Return the variables that fit a worker's output to the console."""
         settings = self._node.settings
         variables = {}
-        # A mistake raises the same exception on every rank at every start, and the console shows it
-        # once. A job without replica groups may count no steps that would tell its failures apart,
-        # so it shows the exception once for each start.
+        # A mistake raises the same exception on every rank in every attempt, and the console shows
+        # it once. A job without replica groups may count no steps that would tell its failures
+        # apart, so it shows the exception once for each attempt.
         if files.is_shown and not files.log:
-            spans_starts = settings.has_automatic_restarts or bool(self._start.group)
-            scope = "1" if spans_starts else f"start {self._start.start_number}"
+            spans_attempts = settings.has_automatic_restarts or bool(self._start.group)
+            scope = "1" if spans_attempts else f"start {self._start.attempt_number}"
             variables["EVERSTEP_SHOW_ONCE"] = scope
         # Some progress bars trust this variable more than their terminal.
         columns = settings.environment.get("COLUMNS", "")
@@ -495,7 +495,7 @@ class GroupWorkers:
             error = root_cause.as_script_error(self._note_of(root_cause.local_rank))
         exited = WorkerExited(
             group=self._start.group,
-            start_number=self._start.start_number,
+            attempt_number=self._start.attempt_number,
             local_rank=local_rank,
             code=CODE_CONFIGURATION if failure and self._node.memory.has_refused else status.code,
             signal=status.signal,

@@ -65,7 +65,7 @@ def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds)
         for node, code in zip(nodes, codes, strict=True):
             # A node fails if the lighthouse dies before it has told it, and the main rank's is gone.
             # It also fails if its script was killed, and it has missed the order to run again.
-            is_done = node.knows_job_is_complete and not node.was_last_start_killed
+            is_done = node.knows_job_is_complete and not node.was_last_attempt_killed
             assert (node.code == 0) == (code == 0 and is_done), seed
 
 

@@ -1,17 +1,17 @@
-"""Begins and ends the calls of a restartable function on all ranks together.
+"""Begins and ends the attempts of a restartable function on all ranks together.
 
 After a failure the function is called again within the same processes.
 
 Every rank sends `Ready`. When all have, each gets `Begin`. If the function raises, its rank sends
-`Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other ranks get
-`End`, leave the function, and send `Ready` again. When the function has returned on every rank, all
-get `Over`.
+`Failed`. If a rank's connection closes, the rank is lost. Either ends the attempt: the other ranks
+get `End`, leave the function, and send `Ready` again. When the function has returned on every rank,
+all get `Over`.
 
      NEW --Ready--> READY --(all are)--> RUNNING --Finished--> FINISHED --(all are)--> Over
                       ^                     |                      |
                       +-------Ready------- ENDING <---Failed, End---+
 
-Scripts know a call as an `es.Attempt`. inprocess/restart_server.py carries the messages.
+Each attempt calls the function once. inprocess/restart_server.py carries the messages.
 """
 
 import enum
@@ -37,7 +37,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
 
 
 class StoreAt(msgspec.Struct, frozen=True, tag="store"):
-    """The ranks of this call find each other at this store.
+    """The ranks of this attempt find each other at this store.
 
     Rank 0 sends this, and it is passed on to all running ranks, including rank 0.
     """
@@ -48,11 +48,11 @@ class StoreAt(msgspec.Struct, frozen=True, tag="store"):
 class Begin(msgspec.Struct, frozen=True, tag="begin"):
     """Call the function."""
 
-    # Calls are counted from 0.
+    # Attempts are counted from 0.
     number: int
     # The ranks that take part, by the original numbers that they were started with.
     ranks: tuple[int, ...]
-    # Why the previous call ended, and the rank that caused it.
+    # Why the previous attempt ended, and the rank that caused it.
     why: str = ""
     culprit: int = NO_RANK
 
@@ -86,14 +86,14 @@ class _Stage(enum.Enum):
     ENDING = enum.auto()
     # The drawing shows this stage as part of ENDING. The rank has sent Failed itself, or is being
     # dropped because it has not left its function in time. If such a rank is lost, that is a result
-    # of the failure, so `lose` does not record it as the reason why the call ended.
+    # of the failure, so `lose` does not record it as the reason why the attempt ended.
     FAILED = enum.auto()
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True):
-    """How many ranks a call needs, and how long they are waited for."""
+    """How many ranks an attempt needs, and how long they are waited for."""
 
-    # The first call needs this many ranks. After the loss of a rank, `min_ranks` are enough.
+    # The first attempt needs this many ranks. After the loss of a rank, `min_ranks` are enough.
     size: int
     min_ranks: int = 1
     # The timeout for missing ranks to join.
@@ -102,15 +102,15 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     end_timeout_s: float = 60.0
 
 
-class Calls:
-    """Follows all ranks through the calls of the function, and returns what to send to them."""
+class AttemptCoordinator:
+    """Follows all ranks through the attempts of the function, and returns what to send to them."""
 
     def __init__(self, terms: Terms, now: float) -> None:
         self._terms = terms
         # The stage of each rank. A rank that is lost has no entry.
         self._stages = dict.fromkeys(range(terms.size), _Stage.NEW)
-        self._calls_begun = 0
-        # The first failure in the current call, and the rank on which it happened.
+        self._attempts_begun = 0
+        # The first failure in the current attempt, and the rank on which it happened.
         self._first_failure = ""
         self._culprit = NO_RANK
         self._join_deadline: float | None = now + terms.join_timeout_s
@@ -123,14 +123,15 @@ class Calls:
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
             case Ready():
-                # A lost rank that returns ends the current call, so that the next one includes it.
+                # A lost rank that returns ends the current attempt, so that the next one includes
+                # it.
                 was_lost = rank not in self._stages
-                sends = self._end_call(rank, "it is back", now) if was_lost else []
+                sends = self._end_attempt(rank, "it is back", now) if was_lost else []
                 self._stages[rank] = _Stage.READY
                 return sends + self._begin_if_all_ready(now)
             case Failed(why):
                 self._stages[rank] = _Stage.FAILED
-                return self._end_call(rank, why[:WHY_CHARS_MAX], now)
+                return self._end_attempt(rank, why[:WHY_CHARS_MAX], now)
             case Finished():
                 if self._stages.get(rank) is _Stage.RUNNING:
                     self._stages[rank] = _Stage.FINISHED
@@ -146,7 +147,7 @@ class Calls:
             # The rank's death breaks the others' collectives, and their Failed may arrive before
             # its connection closes. The death is the true cause, so it replaces the recorded one.
             self._first_failure = ""
-            sends += self._end_call(rank, "its process ended", now)
+            sends += self._end_attempt(rank, "its process ended", now)
         return sends + self._begin_if_all_ready(now)
 
     def late(self, now: float) -> list[int]:
@@ -159,7 +160,7 @@ class Calls:
         return late
 
     def tick(self, now: float) -> list[Send]:
-        """Time out if the ranks that a call needs have not come in time."""
+        """Time out if the ranks that an attempt needs have not come in time."""
         if self._join_deadline is None or now < self._join_deadline:
             return []
         self._join_deadline = None
@@ -171,7 +172,7 @@ class Calls:
             why += f"; earlier, rank {self._culprit}: {self._first_failure}"
         return [(rank, Over(why)) for rank in self._ranks_in(_Stage.READY)]
 
-    def _end_call(self, culprit: int, why: str, now: float) -> list[Send]:
+    def _end_attempt(self, culprit: int, why: str, now: float) -> list[Send]:
         if not self._first_failure:
             self._first_failure = why
             self._culprit = culprit
@@ -191,8 +192,8 @@ class Calls:
             # Too few ranks are left, so wait for lost ones to come back.
             self._join_deadline = self._join_deadline or now + self._terms.join_timeout_s
             return []
-        begin = Begin(self._calls_begun, tuple(ready), self._first_failure, self._culprit)
-        self._calls_begun += 1
+        begin = Begin(self._attempts_begun, tuple(ready), self._first_failure, self._culprit)
+        self._attempts_begun += 1
         self._join_deadline = None
         self._first_failure = ""
         self._culprit = NO_RANK

@@ -1,10 +1,10 @@
-"""Describes a failed start of a group, for the node's budget and for the no-progress check."""
+"""Describes a failed attempt of a group, for the node's budget and for the no-progress check."""
 
 import msgspec
 
 from everstep.core.error_kinds import ErrorKind
 from everstep.core.rendezvous.node_messages import FailedAttempt
-from everstep.core.restarts.budget import BudgetPolicy, FailedStart
+from everstep.core.restarts.budget import AttemptProgress, BudgetPolicy
 from everstep.core.restarts.frontier import NOWHERE
 from everstep.core.restarts.group_state import GroupState
 from everstep.core.restarts.restart_events import CODE_FAILED, WorkerExited
@@ -20,9 +20,9 @@ def counts_steps(group: GroupState, exited: WorkerExited) -> bool:
     return is_replica_group or exited.steps is not None
 
 
-def describe_start(group: GroupState, exited: WorkerExited, now: float) -> FailedStart:
-    """Describe the group's latest start, in which `exited` was the first worker to fail."""
-    return FailedStart(
+def describe_attempt(group: GroupState, exited: WorkerExited, now: float) -> AttemptProgress:
+    """Describe the group's latest attempt, in which `exited` was the first worker to fail."""
+    return AttemptProgress(
         ran_s=now - group.started_at,
         steps=group.steps if counts_steps(group, exited) else None,
         # The step alone would not do: a converted script that resumes forgets its earlier steps.
@@ -34,23 +34,23 @@ def describe_start(group: GroupState, exited: WorkerExited, now: float) -> Faile
 
 
 def attempt_to_report(
-    start: FailedStart, exited: WorkerExited, policy: BudgetPolicy
+    progress: AttemptProgress, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt | None:
     """Return the report for the no-progress check, or None if the user's options replace it."""
     cannot_rejoin = any(note.cannot_rejoin for note in exited.notes)
-    is_as_under_torchrun = start.steps is None and not policy.is_automatic
+    is_as_under_torchrun = progress.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:
         return FailedAttempt(cannot_rejoin=True) if cannot_rejoin else None
     error = exited.error
     attempt = FailedAttempt(
-        position=start.position,
+        position=progress.position,
         has_job_stepped=exited.counted_steps > 0,
-        error=error.type_and_line if error is not None and start.has_own_error else "",
+        error=error.type_and_line if error is not None and progress.has_own_error else "",
         no_progress_s=policy.no_progress_s,
         has_own_budget=not policy.is_automatic,
     )
-    if start.steps is None:
-        return _without_manager(attempt, start, exited, policy)
+    if progress.steps is None:
+        return _without_manager(attempt, progress, exited, policy)
     is_out_of_memory = error is not None and error.kind is ErrorKind.OUT_OF_GPU_MEMORY
     return msgspec.structs.replace(
         attempt,
@@ -71,7 +71,7 @@ def _is_of_main(exited: WorkerExited) -> bool:
 
 
 def _without_manager(
-    attempt: FailedAttempt, start: FailedStart, exited: WorkerExited, policy: BudgetPolicy
+    attempt: FailedAttempt, progress: AttemptProgress, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt:
     """Add what holds for a script whose loop is unknown. Each of its ranks stops the whole job."""
     kind = exited.error.kind if exited.error is not None else None
@@ -80,9 +80,9 @@ def _without_manager(
         attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
     return msgspec.structs.replace(
         attempt,
-        is_progress=start.has_new_count or start.ran_s >= policy.progress_s,
+        is_progress=progress.has_new_count or progress.ran_s >= policy.progress_s,
         # A bug that strikes at a random step must still end the job.
-        has_passed_error=start.has_highest_count,
+        has_passed_error=progress.has_highest_count,
         is_of_main=True,
         is_mistake=exited.has_programming_error,
     )

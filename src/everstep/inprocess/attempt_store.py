@@ -1,9 +1,9 @@
 """The TCPStore from which a restartable function makes its process groups.
 
-Before each call, restartable.py has rank 0 host the store, and the other ranks connect to it. The
-function's `init_process_group()` then uses it.
+Before each attempt, restartable.py has rank 0 host the store, and the other ranks connect to it.
+The function's `init_process_group()` then uses it.
 
-The last call's store is kept if its host is still there, because connecting is slow: torch makes
+The last attempt's store is kept if its host is still there, because connecting is slow: torch makes
 DNS lookups for each new connection, one connection after the other.
 """
 
@@ -17,15 +17,15 @@ from everstep.inprocess.connections import STORE_CONNECT_TIMEOUT_S
 from everstep.inprocess.restart_server import listen
 
 
-class CallStore:
+class AttemptStore:
     """This rank's end of the store. Only the main thread uses it."""
 
     def __init__(self) -> None:
         self.address: Address = ("", 0)
         self._store: TCPStore | None = None
         self._is_host = False
-        # How often `init_process_group` has used the store in this call. The count is the same
-        # on all ranks. restartable.py resets it before each call.
+        # How often `init_process_group` has used the store in this attempt. The count is the same
+        # on all ranks. restartable.py resets it before each attempt.
         self.uses = 0
 
     def host(self, own_host: str) -> None:
@@ -55,14 +55,14 @@ class CallStore:
         )
         self.address = address
 
-    def for_process_group(self, call_number: int) -> PrefixStore:
-        """Return the store for one `init_process_group` in the call with this number.
+    def for_process_group(self, attempt_number: int) -> PrefixStore:
+        """Return the store for one `init_process_group` in the attempt with this number.
 
         Each use gets keys of its own, because the function may make another group after
         `destroy_process_group`.
         """
         assert isinstance(self._store, TCPStore)
-        prefix = f"{call_number}/{self.uses}"
+        prefix = f"{attempt_number}/{self.uses}"
         self.uses += 1
         return PrefixStore(prefix, self._store)
 
