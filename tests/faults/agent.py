@@ -27,11 +27,11 @@ class StandInAgent:
         self.client = NodeClient(
             target, "", NodeSpec(node_id="stand-in", nonce=f"stand-in {os.getpid()}")
         )
-        self.client.on_fence = self._fence
+        self.client.on_fence = self._kill
         self.client.vouch = self._read_process_state
         self._pids: dict[str, int] = {}
         self.asked: list[tuple[str, str]] = []  # (worker, state that was answered)
-        self.fenced: list[str] = []
+        self.killed: list[str] = []
         self._changed = threading.Condition()
 
     def __enter__(self) -> "StandInAgent":
@@ -57,9 +57,9 @@ class StandInAgent:
         self.client.worker_ended(name_of(member), detail)
         return reported_at
 
-    def wait_fenced(self, timeout_s: float) -> bool:
+    def wait_killed(self, timeout_s: float) -> bool:
         with self._changed:
-            return self._changed.wait_for(lambda: bool(self.fenced), timeout_s)
+            return self._changed.wait_for(lambda: bool(self.killed), timeout_s)
 
     # ---- the link's thread
 
@@ -72,12 +72,12 @@ class StandInAgent:
         self.asked.append((worker, state))
         return state
 
-    def _fence(self, worker: str) -> None:
+    def _kill(self, worker: str) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._pids[worker], signal.SIGKILL)
-        self.client.worker_ended(worker, "SIGKILL (fenced)")
+        self.client.worker_ended(worker, "SIGKILL (evicted)")
         with self._changed:
-            self.fenced.append(worker)
+            self.killed.append(worker)
             self._changed.notify_all()
 
 

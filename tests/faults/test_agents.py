@@ -1,4 +1,4 @@
-"""What a node's agent knows of its workers, told to the lighthouse: ends, silence that is no death, and fences."""
+"""What a node's agent knows of its workers, told to the lighthouse: ends, silence that is no death, and kills."""
 
 import os
 import signal
@@ -106,8 +106,8 @@ def test_a_stopped_process_is_evicted_in_time_and_ended_by_its_agent() -> None:
         job.until_exited(victim)
         victim.process.join(10)
         assert victim.process.exitcode == -signal.SIGKILL
-        assert agent.wait_fenced(10)
-        assert agent.fenced == [name_of(victim)]
+        assert agent.wait_killed(10)
+        assert agent.killed == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
@@ -128,7 +128,7 @@ def test_a_process_that_was_evicted_while_its_agent_was_down_is_ended_when_the_a
         job.until(lambda: survivor.participants == 1, "the other continues without it", 10)
         with StandInAgent(job.address) as agent:
             agent.watch(victim)
-            assert agent.wait_fenced(10)
+            assert agent.wait_killed(10)
         job.until_exited(victim)
         job.stop([survivor])
 
@@ -187,8 +187,8 @@ def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.until_exited(victim)
-        assert agent.wait_fenced(10)
-        assert agent.fenced == [name_of(victim)]
+        assert agent.wait_killed(10)
+        assert agent.killed == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )
@@ -211,8 +211,8 @@ def test_a_process_that_stopped_while_there_was_no_lighthouse_is_ended_by_its_ag
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.start_lighthouse()
         job.until_exited(victim)
-        assert agent.wait_fenced(10)
-        assert agent.fenced == [name_of(victim)]
+        assert agent.wait_killed(10)
+        assert agent.killed == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others continue without it"
         )

@@ -189,13 +189,13 @@ def test_nodes_share_a_store_close_their_round_and_meet_again(nodes: list[NodeCl
 def test_a_worker_that_was_started_with_its_pid_is_called_by_its_token(
     nodes: list[NodeClient],
 ) -> None:
-    node, fenced = nodes[0], []
-    node.on_fence = fenced.append
+    node, killed = nodes[0], []
+    node.on_fence = killed.append
     node.worker_started("token", 42)
     node.on_message(Fence(worker_name("token", 42)))
     node.worker_ended("token", "SIGKILL")
     node.on_message(Fence(worker_name("token", 42)))
-    assert fenced == ["token", worker_name("token", 42)]
+    assert killed == ["token", worker_name("token", 42)]
 
 
 # ---- options

@@ -100,7 +100,7 @@ class Agent:
             case VouchFor(worker):
                 self._say([Vouched(worker, self._state_of(worker))])
             case Fence(worker):
-                self._fence(worker)
+                self._kill(worker)
 
     def _say(self, messages: list[FromNode]) -> None:
         for message in messages:
@@ -135,10 +135,10 @@ class Agent:
         is_stopped = self._world.now < party.frozen_until and self._world.now >= party.held_until
         return "T" if is_stopped else self._rng.choice("RSD")
 
-    def _fence(self, worker: str) -> None:
+    def _kill(self, worker: str) -> None:
         party = self._parties.get(worker)
         if party is not None and party.is_alive:
-            self._world.faults.done.append(f"kill by fence {worker}")
+            self._world.faults.done.append(f"kill by order {worker}")
             self._end(party)
 
     def _end(self, party: "Party") -> None:

@@ -85,7 +85,7 @@ class LossWatch:
                     for link in links:
                         self._check_refusal(link, member)
                 case SendToNodes(Fence(worker)):
-                    self._check_fence(worker)
+                    self._check_kill_order(worker)
                 case Persist(record):
                     self._check_record(record)
                     self._record = record
@@ -129,7 +129,7 @@ class LossWatch:
         if not any(self._carries_on(other, lineage) for other in others):
             raise Violation(f"I8 {process.name} must discard {lineage}, which nobody carries on")
 
-    def _check_fence(self, worker: str) -> None:
+    def _check_kill_order(self, worker: str) -> None:
         """A stopped process is ended for that: its agent answers, and it does not."""
         for process in self._world.living():
             if process.name == worker and self._world.now >= process.frozen_until:

@@ -804,7 +804,7 @@ class Agent:
         # behind (`on_fence`), to report on a worker's process (`vouch`), and to send the workers'
         # latest output (`show_logs`).
         rendezvous.on_fence = lambda worker: (
-            self._workers[group].fence(worker) if group in self._workers else None
+            self._workers[group].kill_worker(worker) if group in self._workers else None
         )
         rendezvous.on_cause = lambda worker, why: (
             self._workers[group].note_cause(worker, why) if group in self._workers else None

@@ -52,7 +52,7 @@ def test_a_stopped_process_is_found_no_later_than_by_silence_alone(ranks: int) -
         ]
         assert causes[0] == Cause.SILENT.value
         if world.proactive_recovery:  # else the others may wait for it until their collective fails
-            assert any(done.startswith("kill by fence") for done in world.faults.done)
+            assert any(done.startswith("kill by order") for done in world.faults.done)
 
 
 @pytest.mark.parametrize("fault", ["kill", "kill_unnoticed"])
@@ -105,7 +105,7 @@ def test_a_process_that_has_stopped_before_a_new_lighthouse_hears_of_it_is_ended
         }
         world = World(seed, groups=3, steps=6, agents=True, ranks=ranks, **conditions)  # type: ignore[arg-type]
         assert world.run().result == "ok"
-        return any(done.startswith("kill by fence g1") for done in world.faults.done)
+        return any(done.startswith("kill by order g1") for done in world.faults.done)
 
     for seed in range(8):
         assert is_ended(seed, LighthouseMachine)

@@ -168,7 +168,7 @@ def test_a_group_whose_link_is_down_is_not_evicted_from_a_job_that_all_others_le
         assert world.processes["g1"].replica.lineage is not None
 
 
-class WithoutAFence(LighthouseNode):
+class WritesWhenDeposed(LighthouseNode):
     keeps_its_disk = True
 
 
@@ -186,5 +186,5 @@ def test_a_lighthouse_that_leads_no_longer_decides_nothing() -> None:
         return [world.run() for world in worlds]
 
     assert [str(outcome) for outcome in outcomes(LighthouseNode) if not outcome.is_ok] == []
-    results = [outcome.result for outcome in outcomes(WithoutAFence)]
+    results = [outcome.result for outcome in outcomes(WritesWhenDeposed)]
     assert "has begun" in "".join(results), "two that write one journal are caught"

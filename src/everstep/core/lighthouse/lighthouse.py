@@ -38,8 +38,8 @@ from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.failures.fencing import fence_evicted
 from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
+from everstep.core.lighthouse.failures.kill_orders import kill_evicted
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
@@ -277,7 +277,7 @@ class LighthouseMachine:
         out += self._history_start.try_start(now)
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
-        out += fence_evicted(self._state, self._workers, self._incidents, now)
+        out += kill_evicted(self._state, self._workers, self._incidents, now)
         # If a failure ends the job, the line on that failure must not promise a restart.
         out += self._completion.check_failures(now)
         out += self._incidents.announce_failures(self._stats, now)

@@ -60,9 +60,9 @@ from everstep.monitor.page_reader import PageReader
 from everstep.monitor.reader import Monitor
 from everstep.monitor.steps_file import read_note, read_progress
 
-# The kill of a fenced worker is delayed by this time, in which the worker may begin to exit by
-# itself (see `GroupWorkers.fence`).
-FENCE_GRACE_S = 0.2
+# A kill that the lighthouse orders is delayed by this time, in which the worker may begin to exit
+# by itself (see `GroupWorkers.kill_worker`).
+KILL_DELAY_S = 0.2
 # The maximum number of workers whose output `output_tails` returns.
 LOGS_MAX = 16
 
@@ -101,8 +101,8 @@ class GroupWorkers:
     """The workers of one group on this node, for one attempt.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `fence`, `read_process_state` and `output_tails`. The node's `on_worker_exited` is called for
-    every worker, even for one that could not be started, unless `replaced` has ended it.
+    `kill_worker`, `read_process_state` and `output_tails`. The node's `on_worker_exited` is called
+    for every worker, even for one that could not be started, unless `replaced` has ended it.
 
     If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
     to print, flush and clean up, and gets no signal in that time.
@@ -263,23 +263,23 @@ class GroupWorkers:
         return [worker for worker in workers if not worker.process.is_reaped]
 
     def note_cause(self, name: str, why: str) -> None:
-        """Note why the named worker is about to be fenced."""
+        """Note why the named worker is about to be killed."""
         worker = self._workers.get(name)
         if worker is not None:
             worker.process.why_ended = why
 
-    def fence(self, name: str) -> None:
+    def kill_worker(self, name: str) -> None:
         """Kill the named worker, if it belongs to this attempt: the job has continued without it."""
         worker = self._workers.get(name)
         if worker is not None:
-            log.debug("worker fenced worker=%s: the others continued without it", name)
+            log.debug("killing worker=%s: the others continued without it", name)
             # The lighthouse has told the worker too, so the worker may be about to raise an
-            # exception. Give it a moment to write its error file. If `_kill_fenced` finds that
-            # file, it lets the worker clean up.
-            _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
+            # exception. Give it a moment to write its error file. If `_kill_unless_restarting`
+            # finds that file, it lets the worker clean up.
+            _call_later(KILL_DELAY_S, self._kill_unless_restarting, worker)
 
-    def _kill_fenced(self, worker: StartedWorker) -> None:
-        """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
+    def _kill_unless_restarting(self, worker: StartedWorker) -> None:
+        """Kill the worker, unless it runs an `es.restartable` function and restarts itself.
 
         A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
         """

@@ -51,14 +51,14 @@ def test_a_node_keeps_a_bounded_number_of_ends() -> None:
     assert said == [f"w{n}" for n in range(ENDED_KEPT_MAX, 2 * ENDED_KEPT_MAX)]
 
 
-def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_fences() -> None:
+def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_kill_orders() -> None:
     registry = WorkerRegistry()
     for n in range(KEPT_MAX + 10):
         registry.condemn([f"c{n}"], "h")
         assert registry.record_exit(f"w{n}", "SIGKILL")
     assert registry.why_ended(["w0"]) == ""
     assert registry.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"
-    assert registry.to_fence(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]
+    assert registry.marked_to_kill(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]
 
 
 def test_a_worker_whose_agent_is_back_on_another_link_outlives_the_end_of_the_first() -> None:

@@ -8,7 +8,7 @@ An agent starts the workers of its node, and helps the lighthouse to tell who ha
   decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
   agent does not answer either, the member is suspected for its silence.
 
-An agent also kills the workers that the job has continued without (fencing.py), and logs a line
+An agent also kills the workers that the job has continued without (kill_orders.py), and logs a line
 after each failure (incidents.py). worker_registry.py records which agent runs which worker.
 
 Agents speak of workers by name, and a name identifies one start of one process. A member's first
@@ -19,8 +19,8 @@ import msgspec
 
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.failures.fencing import fence_on_reconnect
 from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.failures.kill_orders import kill_on_reconnect
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
@@ -110,7 +110,7 @@ class Agents:
                 self._registry.runs(link, workers)
                 if message.end is not None:
                     self._registry.group_of[link] = message.end.group[:NAME_CHARS_MAX]
-                return fence_on_reconnect(self._state, self._registry, workers)
+                return kill_on_reconnect(self._state, self._registry, workers)
             case WorkerEnded():
                 return self._on_worker_ended(message, now)
             case Vouched(worker, process_state):

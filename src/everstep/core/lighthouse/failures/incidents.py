@@ -5,7 +5,7 @@ from two sides, in either order:
 
 - What happened: the group's agent reports the failure, with WorkersFailed (via agents.py). If the
   whole node has died, no agent is left to report, and this file makes the report itself.
-- How the others continued: that is known when a Grant evicts the group (via fencing.py).
+- How the others continued: that is known when a Grant evicts the group (via kill_orders.py).
   incident_lines.py adds how long they have paused.
 
 lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.

@@ -12,7 +12,7 @@ import msgspec
 
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.failures.fencing import spare
+from everstep.core.lighthouse.failures.kill_orders import spare
 from everstep.core.lighthouse.membership import leaving
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.lighthouse_state import JobState

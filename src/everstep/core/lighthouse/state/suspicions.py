@@ -141,7 +141,7 @@ class Suspicions:
         return causes
 
     def take_evicted(self) -> dict[MemberId, Cause]:
-        """Return the suspects that a Grant has evicted since the last call, for fencing.py."""
+        """Return the suspects that a Grant has evicted since the last call, for kill_orders.py."""
         evicted = self._evicted
         self._evicted = {}
         return evicted

@@ -1,7 +1,7 @@
 """Records which agent runs which worker, which workers have ended, and which must be killed.
 
 A worker is known by its name (`worker_name` in agents.py), and an agent by the number of its link.
-agents.py writes the agents' reports into the registry, and fencing.py the orders to kill.
+agents.py writes the agents' reports into the registry, and kill_orders.py the orders to kill.
 admission.py consults it when a process says Hello.
 """
 
@@ -117,7 +117,7 @@ class WorkerRegistry:
             del self._kill_at[worker]
         return overdue
 
-    def to_fence(self, workers: Iterable[str], history: str) -> list[str]:
+    def marked_to_kill(self, workers: Iterable[str], history: str) -> list[str]:
         """Return those of `workers` that `condemn` has marked to be killed in this history."""
         return [worker for worker in workers if self._to_kill.get(worker) == history]
 

@@ -1,11 +1,12 @@
 """Has agents kill the processes of a member that the others have continued without.
 
-That is called *fencing* (rule G7a of docs/internals/protocol.md). It ends a silent or stuck member, which may
-not end by itself. A stuck member first gets its grace period. If it says Hello meanwhile, it keeps
-that time itself. One that cannot, because a call holds the GIL, is killed from here.
+This is rule G7a of docs/internals/protocol.md. The order is the message `Fence`. It is meant for a
+silent or stuck member, which may not end by itself. A stuck member first gets its grace period. If
+it says Hello meanwhile, it keeps that time itself. One that cannot, because a call holds the GIL,
+is killed from here.
 
 A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
-`fence_evicted` at each tick. A disconnected agent gets its order when it reconnects.
+`kill_evicted` at each tick. A disconnected agent gets its order when it reconnects.
 """
 
 from collections.abc import Iterable
@@ -18,22 +19,26 @@ from everstep.core.rendezvous.node_messages import Fence, VouchFor
 from everstep.core.types import Cause, Log, MemberId
 
 # Members that are evicted for these causes are not killed. They end by themselves, or come back.
-NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
+NOT_KILLED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 # Agents spare a stuck worker for this much longer than it needs to end by itself.
 SPARING_MARGIN_S = 10.0
 
 
-def fence_evicted(
+def kill_evicted(
     state: JobState, registry: WorkerRegistry, incidents: Incidents, now: float
 ) -> list[Effect]:
     """Have agents kill the members that the last Grant evicted, now or after a grace period."""
     overdue = registry.take_overdue(now)
-    out = _fence(registry, registry.condemn(overdue, state.quorums.history)) if overdue else []
+    out = (
+        _send_kill_orders(registry, registry.condemn(overdue, state.quorums.history))
+        if overdue
+        else []
+    )
     for member, cause in state.suspicions.take_evicted().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
         registry.late_restarts.evicted.add(member.replica_id)
-        if cause in NOT_FENCED:
+        if cause in NOT_KILLED:
             continue
         workers = _workers_to_kill(state, registry, member)
         has_group_restarted = cause is Cause.SUPERSEDED
@@ -47,7 +52,7 @@ def fence_evicted(
             continue
         # The registry keeps the order to kill, in case an agent is not connected now.
         living_workers = registry.condemn(workers, state.quorums.history)
-        out += _fence(registry, living_workers)
+        out += _send_kill_orders(registry, living_workers)
     return out
 
 
@@ -70,7 +75,7 @@ def _workers_to_kill(state: JobState, registry: WorkerRegistry, member: MemberId
     ]
 
 
-def fence_on_reconnect(
+def kill_on_reconnect(
     state: JobState, registry: WorkerRegistry, workers: Iterable[str]
 ) -> list[Effect]:
     """Tell a reconnected agent to kill the workers that the job has continued without.
@@ -78,11 +83,11 @@ def fence_on_reconnect(
     The workers are spared if the members that continued have died since, because the job then
     needs the workers' state.
     """
-    condemned = registry.to_fence(workers, state.quorums.history)
+    condemned = registry.marked_to_kill(workers, state.quorums.history)
     if not condemned:
         return []
     job_needs_their_state = not state.quorums.ended and not state.has_holder()
-    return [] if job_needs_their_state else _fence(registry, condemned)
+    return [] if job_needs_their_state else _send_kill_orders(registry, condemned)
 
 
 def spare(registry: WorkerRegistry, workers: Iterable[str], seconds: float) -> list[Effect]:
@@ -94,13 +99,13 @@ def spare(registry: WorkerRegistry, workers: Iterable[str], seconds: float) -> l
     ]
 
 
-def _fence(registry: WorkerRegistry, workers: Iterable[str]) -> list[Effect]:
+def _send_kill_orders(registry: WorkerRegistry, workers: Iterable[str]) -> list[Effect]:
     out: list[Effect] = []
     for worker in workers:
         link = registry.agent_of.get(worker)
         if link is not None:
             out += [
                 SendToNodes(Fence(worker), (link,)),
-                Log("worker fenced", {"worker": worker}),
+                Log("killing evicted worker", {"worker": worker}),
             ]
     return out
