@@ -72,7 +72,7 @@ def run(minutes: float, every_s: float, size: int, seed: int, compute_s: float) 
         ]
         quiet, hurt = rate(lives, before), rate(lives, under)
         quiet_job, hurt_job = job_rate(lives, before), job_rate(lives, under)
-        returns = [g.commits[0]["at"] - g.started_at for g in groups.started[size:] if g.commits]
+        rejoins = [g.commits[0]["at"] - g.started_at for g in groups.started[size:] if g.commits]
         return {
             "minutes": minutes,
             "every_s": every_s,
@@ -87,7 +87,7 @@ def run(minutes: float, every_s: float, size: int, seed: int, compute_s: float) 
             "goodput": round(hurt / quiet, 4),
             "job_rate": [round(quiet_job, 4), round(hurt_job, 4)],
             "job": round(hurt_job / quiet_job, 4),
-            "rejoin_s": spread(returns),
+            "rejoin_s": spread(rejoins),
             "kill_cost_ms": costs(lives, 1.0 / quiet_job, under, sorted(died_at.values())),
         }
 

@@ -59,7 +59,7 @@ class Check:
 CHECKS = (
     Check(
         name="throughput",
-        claim="tokens a second of torch's DDP and of a converted script, and through a kill and the return",
+        claim="tokens a second of torch's DDP and of a converted script, and through a kill and the rejoin",
         limit_s=420,
         command=("bench/throughput.py",),
         smaller=("--size", "small", "--seconds", "5"),

@@ -18,8 +18,8 @@ the candidates take turns.
                  less the joiner's transfer; the slower survivor's (workers/join_pause.py)
     first step   seconds from a process's start to the first step that it contributed to, with 1 MB of state, less those
                  of one that imports torch and ends (workers/first_step.py)
-    returns      the others' longest step while a group returns, in usual ones, for states whose transfer takes so many
-                 steps: catching up, with join="wait", and in torchft (workers/return_cost.py)
+    returns      the others' longest step while a group rejoins, in usual ones, for states whose transfer takes so many
+                 steps: catching up, with join="wait", and in torchft (workers/rejoin_cost.py)
 
 `--series N` measures nothing but one, one again and --donors, N times each, shuffled, and compares the means.
 
@@ -51,7 +51,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).parent))
 
 from rivals.rival_transfer import NAMES as RIVALS
-from workers import first_step, return_cost
+from workers import first_step, rejoin_cost
 from workers.group_transfer import GroupDonor, GroupJoiner
 from workers.join_pause import pauses
 
@@ -454,14 +454,14 @@ def main() -> None:
         result |= measure(options)
     if options.transfers:
         ways = ["run_along", "wait", *filter(None, [options.rival])]
-        result["returns"] = return_cost.measure(ways, options.transfers)
+        result["returns"] = rejoin_cost.measure(ways, options.transfers)
     if options.json:
         print(json.dumps(result))
         return
     if not options.only:
         tell(result, options)
     if options.transfers:
-        return_cost.tell(result["returns"])
+        rejoin_cost.tell(result["returns"])
 
 
 if __name__ == "__main__":

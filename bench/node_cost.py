@@ -9,7 +9,7 @@ The model has layers of 4 MiB, and trains with fused AdamW. Each row is a job of
     late       what a rank receives between its last gradient and the update, and how long that takes
     copy       how long one plain copy of a rank's slice takes, while all other ranks make one too
     saved      the host memory that all ranks together need for a checkpoint, in sizes of the state
-    fetched    what a group sends to one that returns, in sizes of the state
+    fetched    what a group sends to one that rejoins, in sizes of the state
 
 Only the case `overlap` has `late` and `copy`. Its backward pass sleeps, as if a GPU computed.
 steady_state.py and sharded.py measure the time of a whole step.
@@ -225,7 +225,7 @@ def make_step(model: Any, optimizer: Any) -> Any:
     return optimizer.step()
 
 
-def count_return(setup: Setup, net: nn.Module, adamw: Any) -> dict[str, Any]:
+def count_rejoin(setup: Setup, net: nn.Module, adamw: Any) -> dict[str, Any]:
     """Let the second group join once the first has a state, and return what the first has served."""
     is_donor = dist.get_rank() < setup.ranks
     sent = count_served() if is_donor else []
@@ -253,7 +253,7 @@ def measure_rank(setup: Setup, number: int) -> dict[str, Any]:
     torch.manual_seed(number)
     adamw = torch.optim.AdamW(net.parameters(), lr=1e-4, fused=True)
     if setup.case.join:
-        return count_return(setup, net, adamw)
+        return count_rejoin(setup, net, adamw)
     late = watch_late(setup, net, adamw) if setup.case.sleeps else []
     with contextlib.ExitStack() as stack:
         model, optimizer = wrap(setup, net, adamw, stack)

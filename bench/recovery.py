@@ -83,9 +83,9 @@ def kill_one(groups: Groups, point: str) -> dict[str, float]:
         fault_at = next(r["at"] for r in victim.reports if r["event"] == "died")
     groups.until_survivors_continue()
     times = groups.times_after(fault_at)
-    returned = groups.bring_back(victim)
-    groups.job.until(lambda: bool(returned.commits), "it comes back")
-    return times | {"rejoin_s": returned.commits[0]["at"] - returned.started_at}
+    rejoined = groups.bring_back(victim)
+    groups.job.until(lambda: bool(rejoined.commits), "it comes back")
+    return times | {"rejoin_s": rejoined.commits[0]["at"] - rejoined.started_at}
 
 
 def main() -> None:

@@ -153,8 +153,8 @@ def measure(steps: Steps, seconds: float) -> dict[str, float]:
     after = [step for step in new if killed_at < step.at <= window_ends_at]
     next_step = next(filter(is_without_victim, new))
     # Under torchrun all workers return together, so the two pauses are one.
-    at_return = next(step for step in new if step.step >= back.step and step.at > killed_at)
-    before_return = new[new.index(at_return) - 1]
+    at_rejoin = next(step for step in new if step.step >= back.step and step.at > killed_at)
+    before_rejoin = new[new.index(at_rejoin) - 1]
     of_first_worker = [step.step for step in steps.received if step.worker == 0]
     return {
         "tokens_per_s": tokens_per_s,
@@ -162,7 +162,7 @@ def measure(steps: Steps, seconds: float) -> dict[str, float]:
             sum(step.tokens for step in after) / (window_ends_at - killed_at)
         ),
         "next_step_after_s": round(next_step.at - killed_at, 3),
-        "pause_of_return_s": round(at_return.at - before_return.at, 3),
+        "pause_of_return_s": round(at_rejoin.at - before_rejoin.at, 3),
         "whole_after_s": round(back.at - killed_at, 3),
         "steps_made_again": len(of_first_worker) - len(set(of_first_worker)),
     }

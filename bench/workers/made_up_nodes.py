@@ -152,7 +152,7 @@ class Fleet:
             node.quorum_id = (await node.receive(Grant)).quorum_id
             await node.receive(Incident, "node")
 
-    async def return_node(self) -> None:
+    async def rejoin_node(self) -> None:
         joiner = Node(len(self.nodes), self._ranks)
         await joiner.join(self._session, self._lighthouse, len(self.nodes) + 1)
         for node in self.nodes:
@@ -202,7 +202,7 @@ async def run(
     rows = []
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         fleet = Fleet(session, address, size, len(stores))
-        events = {"start": fleet.start, "failure": fleet.lose_node, "return": fleet.return_node}
+        events = {"start": fleet.start, "failure": fleet.lose_node, "return": fleet.rejoin_node}
         for seq, (name, happen) in enumerate(events.items()):
             bytes_before = fleet.link_bytes()
             lighthouse_before_s = processor_s(pid)

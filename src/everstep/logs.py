@@ -109,7 +109,7 @@ def write_line(level: int, text: str, fd: int = STDERR_FD) -> None:
 
 
 def announce(log: logging.Logger | JobLog, text: str, *values: object) -> None:
-    """Log good news that every user should see, such as the return of a group.
+    """Log good news that every user should see, such as that a group has rejoined.
 
     The level is INFO, but Python's default level, WARNING, does not hide the line. A level that the
     script has given to the logger `everstep` does.

@@ -29,7 +29,7 @@ def test_groups_that_keep_arriving_are_waited_for():
     assert end_of_wait(lambda now: min(GROUPS, 1 + now // 7)) is None
 
 
-def test_a_group_that_dies_late_in_the_setup_gets_a_minute_to_return():
+def test_a_group_that_dies_late_in_the_setup_gets_a_minute_to_rejoin():
     def here_at(now):
         return GROUPS if 30 <= now < 3600 else GROUPS - 1
 

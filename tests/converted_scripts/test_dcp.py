@@ -25,7 +25,7 @@ def say(event, **fields):
 """
 RESUMES = """
 victim, place = int(sys.argv[1]), sys.argv[2]
-has_returned = Path("died").exists()
+has_rejoined = Path("died").exists()
 
 
 def die_at(here):
@@ -40,7 +40,7 @@ class Writer(dcp.FileSystemWriter):
         super().finish(metadata, results)
 
 
-if has_returned:
+if has_rejoined:
     dcp.load(net.state_dict(), checkpoint_id="epoch-0")
     say("loaded", bias=net.bias.tolist())
 for epoch in manager.epochs(100_000):

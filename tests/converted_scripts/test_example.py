@@ -64,11 +64,11 @@ is_back = Path("killed").exists()
 
 def after_step(*_):
     if is_back:
-        Path("returned").touch()
+        Path("rejoined").touch()
     elif os.environ["RANK"] == "1":
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    elif not Path("returned").exists():
+    elif not Path("rejoined").exists():
         time.sleep(0.5)
 
 register_optimizer_step_post_hook(after_step)
@@ -82,6 +82,6 @@ def test_the_port_survives_a_kill_without_the_code_of_features_that_it_does_not_
 ):
     (tmp_path / "train.py").write_text(WITHOUT_FEATURES)
     log = start("train.py", "--epochs=4").wait().log
-    assert (tmp_path / "returned").exists()
+    assert (tmp_path / "rejoined").exists()
     assert "0 steps lost" in log
     assert "ImportError" not in log

@@ -1,4 +1,4 @@
-"""A script with its own sampler, rank 0 and checkpoints goes through kills and returns."""
+"""A script with its own sampler, rank 0 and checkpoints goes through kills and rejoins."""
 
 import os
 import re
@@ -25,7 +25,7 @@ soak = pytest.mark.soak
         pytest.param("steps", 2, 1, 1, marks=soak),
     ],
 )
-def test_a_killed_group_returns_with_its_ranks_at_the_top_of_the_loop(
+def test_a_killed_group_rejoins_with_its_ranks_at_the_top_of_the_loop(
     start, tmp_path, loop, groups, ranks, victim
 ):
     command = (SCRIPT, tmp_path, f"--loop={loop}", f"--dies={victim}@2", "--until-back")
@@ -34,7 +34,7 @@ def test_a_killed_group_returns_with_its_ranks_at_the_top_of_the_loop(
     job.weights(size)
     survivors = [rank for rank in range(size) if rank // ranks != victim // ranks]
 
-    # The group that returns is given what it got at the job's start, even by its own broadcast.
+    # The group that rejoins is given what it got at the job's start, even by its own broadcast.
     setups = job.said("setup")
     assert len(setups) == size + ranks
     assert len({it["name"] for it in setups}) == 1
@@ -118,7 +118,7 @@ def test_a_group_that_has_waited_for_a_job_that_died_starts_again(start, tmp_pat
 
 
 @soak
-def test_a_group_that_was_left_behind_saves_nothing_and_returns_as_a_new_process(start, tmp_path):
+def test_a_group_that_was_left_behind_saves_nothing_and_rejoins_as_a_new_process(start, tmp_path):
     job = start(SCRIPT, tmp_path, "--batches=300", "--until-back")
     wait_until(lambda: job.said("iteration", rank=0), DEADLINE_S)
     pid = job.said("setup", rank=0)[0]["pid"]
@@ -143,7 +143,7 @@ def test_the_user_is_notified_when_rank_0_stays_down_and_nothing_saves(start, tm
 
 
 @pytest.mark.extra
-def test_a_model_that_inductor_compiles_goes_through_a_kill_and_a_return(start, tmp_path):
+def test_a_model_that_inductor_compiles_goes_through_a_kill_and_a_rejoin(start, tmp_path):
     job = start(SCRIPT, tmp_path, "--compile", "--dies=1@5", "--until-back")
     job.wait(deadline_s=4 * DEADLINE_S).weights(2)
     assert len(job.said("setup")) == 3

@@ -40,7 +40,7 @@ class Dying:
             die()
 
 
-has_returned = Path("died").exists()
+has_rejoined = Path("died").exists()
 if Path("last.pt").exists():
     net.load_state_dict(torch.load("last.pt"))
 for epoch in manager.epochs(10**9):

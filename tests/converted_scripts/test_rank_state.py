@@ -68,7 +68,7 @@ RECORDS = {
     ("kind", "ranks"),
     [("dict", 1), *(pytest.param(it, 1 + n % 2, marks=soak) for n, it in enumerate(RECORDS, 1))],
 )
-def test_rank_0_keeps_its_best_score_although_another_rank_has_returned_before(
+def test_rank_0_keeps_its_best_score_although_another_rank_has_rejoined_before(
     start, tmp_path, kind, ranks
 ):
     each_step = """

@@ -58,7 +58,7 @@ def test_a_closed_link_has_a_grace_and_coming_back_ends_it() -> None:
     assert suspected(watch, 1.52) == [(A, Cause.LINK_CLOSED)]
 
 
-def test_a_word_under_way_when_the_link_closed_is_no_return() -> None:
+def test_a_word_under_way_when_the_link_closed_is_no_reconnect() -> None:
     watch = detector()
     watch.watch(A, 0.0)
     watch.link_closed(A, "reset", 1.0)

@@ -124,7 +124,7 @@ def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, r
         ),
     ],
 )
-def test_through_a_kill_and_a_return_they_end_as_a_replay_of_the_committed_batches(
+def test_through_a_kill_and_a_rejoin_they_end_as_a_replay_of_the_committed_batches(
     tmp_path, groups, ranks, victim
 ):
     on = Processes(ranks=ranks)
@@ -139,6 +139,6 @@ def test_through_a_kill_and_a_return_they_end_as_a_replay_of_the_committed_batch
     ]
     assert {len(main) for main in mains} == {1}
     replayed = replay(EVERYTHING, torch.load(tmp_path / "initial.pt"), steps)
-    # The replay has the main rank's BatchNorm statistics, and a returned group is not the main one.
+    # The replay has the main rank's BatchNorm statistics, and a rejoined group is not the main one.
     main_group = int(mains[-1][0].partition("-")[0])
     torch.testing.assert_close(states[main_group * ranks], replayed, rtol=1e-3, atol=1e-4)

@@ -43,7 +43,7 @@ def start_on(spawn, hosts, node, folder):
     return spawn(["-c", EXEC, *inside, "sh", "-c", shell], env=environment)
 
 
-def test_the_others_train_on_when_a_node_loses_its_power_and_it_returns_as_its_group(
+def test_the_others_train_on_when_a_node_loses_its_power_and_it_rejoins_as_its_group(
     spawn, tmp_path
 ):
     script(tmp_path, TRAIN, "train.py")

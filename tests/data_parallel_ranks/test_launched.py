@@ -36,7 +36,7 @@ def nodes(port, count):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("option", [(), ("--replica-groups", "auto")])
-def test_nodes_train_one_model_and_one_that_is_pulled_out_returns_by_the_same_command(
+def test_nodes_train_one_model_and_one_that_is_pulled_out_rejoins_by_the_same_command(
     spawn, tmp_path, option
 ):
     with reserved_port() as port:

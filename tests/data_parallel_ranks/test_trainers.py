@@ -45,7 +45,7 @@ def test_a_world_of_a_trainer_starts_again_as_replica_groups(spawn, tmp_path, ki
     assert_one_model(tmp_path, workers=2)
 
 
-def test_groups_of_several_ranks_train_one_model_through_a_kill_and_a_return(spawn, tmp_path, kind):
+def test_groups_of_several_ranks_train_one_model_through_a_kill_and_a_rejoin(spawn, tmp_path, kind):
     options = ("--replica-groups=2", "--nproc-per-node=2", "--max-restarts=auto")
     agent = start_agent(
         spawn, tmp_path, *options, *PROGRAM, kind, str(tmp_path), "1-1", DEVICES="2"

@@ -135,7 +135,7 @@ def main(kind, folder, victim=""):
     name = f"{os.environ.get('REPLICA_GROUP_ID', '0')}-{os.environ['RANK']}"
     torch.seed()
     net = Recorded(Path(folder), name, is_victim=name == victim)
-    # The job waits for the victim's return, however long a trainer takes to import.
+    # The job waits for the victim's rejoin, however long a trainer takes to import.
     manager = {"min_replicas": int(os.environ["NUM_REPLICA_GROUPS"])} if victim else {}
     is_main = globals()[f"with_{kind}"](net, Path(folder), **manager)
     torch.save((net.state_dict(), is_main), Path(folder, f"final-{name}.pt"))

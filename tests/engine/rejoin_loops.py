@@ -4,11 +4,11 @@ import torch
 
 from tests.kit.groups import Crash
 from tests.kit.loop import make_step
-from tests.loops.returns import wait_for_joiner
+from tests.loops.rejoins import wait_for_joiner
 
 X = torch.ones(2, 4)
 DIES_AT = 3
-# So many steps the groups make together after the return, and so many one makes alone after that.
+# So many steps the groups make together after the rejoin, and so many one makes alone after that.
 TOGETHER = 3
 ALONE = 3
 ENDLESS = range(100_000)

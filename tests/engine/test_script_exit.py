@@ -38,7 +38,7 @@ threading.Event().wait()
 """
 
 
-def does_returned_group_train_on(older, lighthouse):
+def does_rejoined_group_train_on(older, lighthouse):
     older.expect_line(lambda line: "started" in line, PATIENCE_S)
     place = {"lighthouse": lighthouse.url, "job_id": "job", "replica_groups": 2}
     with pytest.raises(Crash), es.Manager(replica_group_id=1, **place) as manager:
@@ -64,11 +64,11 @@ def does_returned_group_train_on(older, lighthouse):
     ],
 )
 @pytest.mark.cold
-def test_only_a_clean_exit_ends_a_returned_group(script_end, is_clean, spawn, tmp_path, lighthouse):
+def test_only_a_clean_exit_ends_a_rejoined_group(script_end, is_clean, spawn, tmp_path, lighthouse):
     path = script(tmp_path, OLDER_GROUP + script_end)
     options = ("--lighthouse", lighthouse.url, "--rdzv-id=node", "--no-standby", "--max-restarts=0")
     older = start_agent(spawn, tmp_path, *options, path, lighthouse.url)
-    assert does_returned_group_train_on(older, lighthouse) != is_clean
+    assert does_rejoined_group_train_on(older, lighthouse) != is_clean
 
 
 ASKS_FOR_REQUEUE = """
@@ -102,5 +102,5 @@ def test_without_the_launcher_no_exit_is_taken_for_clean_and_the_log_says_so(
 ):
     path = script(tmp_path, OLDER_GROUP + "sys.exit(1)")
     older = spawn([path, lighthouse.url], env={"PYTHONPATH": str(ROOT)})
-    assert does_returned_group_train_on(older, lighthouse)
+    assert does_rejoined_group_train_on(older, lighthouse)
     assert "it is not known whether its training has finished" in stderr_of(older)

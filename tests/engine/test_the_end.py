@@ -1,4 +1,4 @@
-"""A group that has returned, and counts its steps by itself, ends when the older ones do."""
+"""A group that has rejoined, and counts its steps by itself, ends when the older ones do."""
 
 import contextlib
 import threading
@@ -18,7 +18,7 @@ from tests.engine.rejoin_loops import (
 )
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import make_step, wrap
-from tests.loops.returns import wait_for_joiner
+from tests.loops.rejoins import wait_for_joiner
 from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import saved
 
@@ -100,8 +100,8 @@ def test_so_do_all_its_ranks(join, tmp_path):
 
 
 def test_it_does_not_wait_for_min_replicas(tmp_path):
-    stayed, returned = run_groups(2, counts_by_itself, 1, tmp_path, min_replicas=2)
-    assert returned[0] == stayed[0]
+    stayed, rejoined = run_groups(2, counts_by_itself, 1, tmp_path, min_replicas=2)
+    assert rejoined[0] == stayed[0]
 
 
 def shut_down(manager, *_):
@@ -159,7 +159,7 @@ def test_a_group_that_was_added_on_purpose_trains_on():
     assert alone == [last_step + 1, last_step + 2, last_step + 3]
 
 
-def test_after_a_return_a_second_with_block_trains_again(tmp_path):
+def test_after_a_rejoin_a_second_with_block_trains_again(tmp_path):
     def script(manager, group):
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
         dies = group == 1 and is_first_life(tmp_path, group)

@@ -44,9 +44,9 @@ def test_every_proxy_leads_to_the_lighthouse_before_and_after_its_agent_has_ende
         # A command that names only the dead node finds the others by this machine's memory.
         named = {"lighthouse": agents.endpoint, "job_id": "job"}
         wait_until(lambda: {second.url, third.url} & {*subscribe.target(**named).urls}, DEADLINE_S)
-        returned = agents.start()
-        assert returned.is_at_endpoint
-        agents.until_voters(returned, [returned, second, third])
+        rejoined = agents.start()
+        assert rejoined.is_at_endpoint
+        agents.until_voters(rejoined, [rejoined, second, third])
         assert len(local_lighthouses.running("job")) == 1
 
 

@@ -161,7 +161,7 @@ def test_the_worker_with_other_weights_is_named_whoever_steps_first(run, ahead_s
     assert run.result.curve[-1].step == 8
 
 
-def test_a_returned_worker_that_counts_with_wrong_weights_is_no_return_to_step_0(run):
+def test_a_rejoined_worker_that_counts_with_wrong_weights_is_no_return_to_step_0(run):
     run.fail("node", "c")
     run.step("w0", "odd", "c", contributors=3)
     run.train(6, 7, "ab")

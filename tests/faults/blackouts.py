@@ -2,7 +2,7 @@
 
     python -m tests.faults.blackouts FOLDER --seconds 3600 --seed 1
 
-The first fault is always a group that dies and returns. After that the seed draws them. In a
+The first fault is always a group that dies and rejoins. After that the seed draws them. In a
 blackout the lighthouse dies with some groups, others are heard only later, and the journal is
 whole, touched, old, gone or damaged. An operator chooses when the job names conflicting states.
 
@@ -53,11 +53,11 @@ class Blackouts:
         for group in range(GROUPS):
             self._start(group)
         self._heal(holders=[])
-        fault = self._return
+        fault = self._rejoin
         while time.monotonic() < until:
             self._copies.append(self._journal.read_bytes())
             self._survive(fault)
-            fault = self._rng.choice([self._blackout] * 4 + [self._return, self._stop])
+            fault = self._rng.choice([self._blackout] * 4 + [self._rejoin, self._stop])
         self._job.stop()
         assert_same_bits(self._job.all)
 
@@ -74,11 +74,11 @@ class Blackouts:
 
     # ---- faults
 
-    def _return(self) -> str:
+    def _rejoin(self) -> str:
         group = self._rng.randrange(GROUPS)
         self._job.kill_group(group)
         self._start(group)
-        self.counts["returns"] += 1
+        self.counts["rejoins"] += 1
         return f"group {group} dies"
 
     def _stop(self) -> str:

@@ -37,7 +37,7 @@ KINDS = {
 HEALTHY_AFTER_S = 0.5  # of commits without an interruption by us
 STEPS_MIN = 15  # of a process before it is hurt: one that always dies earlier is in a crash loop
 STOP_S = (0.05, 2.0)
-RETURN_S = (0.05, 1.5)
+REJOIN_S = (0.05, 1.5)
 OUTAGE_S = (0.0, 1.5)
 # a lighthouse, until it is killed: who finds none calls again within 2 s, and times out after a
 # minute
@@ -87,7 +87,7 @@ class Rain(Job):
         self._faults = HistoryFile(folder / "faults.jsonl")
         (folder / "histories").mkdir()
         self._standing: dict[int, Standing] = {}
-        self._returns: dict[int, float] = {}  # when an absent group is started again
+        self._rejoins: dict[int, float] = {}  # when an absent group is started again
         self._lighthouse: subprocess.Popen[str] | None = None
         self._lighthouse_back_at: float | None = None
         self._is_serving = False
@@ -139,7 +139,7 @@ class Rain(Job):
     # ---- groups
 
     def _launch(self, group: int) -> None:
-        self._returns.pop(group, None)
+        self._rejoins.pop(group, None)
         number = len(self.all)
         running = self.start(
             group,
@@ -163,7 +163,7 @@ class Rain(Job):
                     self._step, self._step_at = standing.running.step, now
         for group in [
             group
-            for group, at in self._returns.items()
+            for group, at in self._rejoins.items()
             if now >= at and group not in self._standing
         ]:
             self._launch(group)
@@ -181,7 +181,7 @@ class Rain(Job):
             raise AssertionError(
                 f"group {group} ended by itself: {standing.running.error}\n{self.describe()}"
             )
-        self._returns.setdefault(group, now + self._random.uniform(*RETURN_S))
+        self._rejoins.setdefault(group, now + self._random.uniform(*REJOIN_S))
 
     def _look_at_lighthouse(self, now: float) -> None:
         if self._lighthouse is None:
@@ -321,7 +321,7 @@ class Rain(Job):
         self.stop(last)
 
     def _is_whole(self) -> bool:
-        is_complete = len(self._standing) >= self.groups and not self._returns
+        is_complete = len(self._standing) >= self.groups and not self._rejoins
         return (
             self._lighthouse is not None
             and is_complete

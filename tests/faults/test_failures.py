@@ -157,23 +157,23 @@ def test_an_open_section_or_a_first_step_may_take_its_time(plan: dict[str, objec
 
 
 @pytest.mark.soak
-def test_the_others_continue_while_a_group_that_returns_compiles_its_first_forward_pass() -> None:
+def test_the_others_continue_while_a_group_that_rejoins_compiles_its_first_forward_pass() -> None:
     with Job(2) as job:
         job.start_all()
         survivor = job.running[0]
         job.until_steps([survivor], 20)
         job.running[1].process.kill()
         job.until_exited(job.running[1])
-        returned = job.start(1, holds_first_pass=True)
-        job.until(lambda: returned.is_holding, "it has joined, and compiles")
+        rejoined = job.start(1, holds_first_pass=True)
+        job.until(lambda: rejoined.is_holding, "it has joined, and compiles")
         job.until_steps([survivor], survivor.step + 50)
-        returned.pipe.send("go")
+        rejoined.pipe.send("go")
         job.until(
-            lambda: survivor.participants == 2 == returned.participants, "they train together"
+            lambda: survivor.participants == 2 == rejoined.participants, "they train together"
         )
         job.stop()
         assert_nothing_lost([survivor])
-        assert_same_bits([survivor, returned])
+        assert_same_bits([survivor, rejoined])
 
 
 def test_sigterm_lets_a_group_leave_at_a_step_boundary_and_no_step_fails() -> None:

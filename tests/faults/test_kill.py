@@ -108,16 +108,16 @@ def test_a_killed_group_comes_back_twice_with_its_peers_state() -> None:
         everyone = [*survivors]
         job.until_exited(job.running[1])
         for seed in (98, 99):
-            returned = job.start(1, seed=seed)
-            everyone.append(returned)
+            rejoined = job.start(1, seed=seed)
+            everyone.append(rejoined)
             job.until(
                 lambda: job.running[1].step > 0 and job.running[1].participants == 3,
                 "it trains with the others",
             )
-            assert any(line.startswith("recovered") for line in returned.logs)
+            assert any(line.startswith("recovered") for line in rejoined.logs)
             if seed == 98:
-                returned.process.kill()
-                job.until_exited(returned)
+                rejoined.process.kill()
+                job.until_exited(rejoined)
         job.stop()
         assert_nothing_lost(survivors)
         assert_same_bits(everyone)

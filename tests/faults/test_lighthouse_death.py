@@ -87,7 +87,7 @@ def test_a_failure_during_the_outage_is_resolved_when_the_lighthouse_is_back(
         job.start_lighthouse()
         job.until(lambda: all(m.participants == 2 for m in survivors), "the others continue")
         took_s = time.monotonic() - back_at
-        assert took_s < 20.0, "return_timeout_s and one retry of each link"
+        assert took_s < 20.0, "reconnect_timeout_s and one retry of each link"
         job.start(1)
         job.until(lambda: all(m.participants == 3 for m in job.living()), "it comes back")
         job.stop()
@@ -215,7 +215,7 @@ def test_a_journal_that_cannot_be_written_holds_the_round_back_until_it_can(
 
 @pytest.mark.soak
 @pytest.mark.parametrize("journal", ["whole", "touched", "gone"])
-def test_the_only_holder_is_heard_late_after_a_return_and_the_trained_weights_stay(
+def test_the_only_holder_is_heard_late_after_a_rejoin_and_the_trained_weights_stay(
     spawn: Spawner, tmp_path: Path, journal: str
 ) -> None:
     """Without a journal a new history begins first, and the operator keeps the trained state."""

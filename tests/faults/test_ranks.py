@@ -204,7 +204,7 @@ def test_a_notice_frees_followers_from_a_reduction_that_would_never_end() -> Non
 
 
 @pytest.mark.soak
-def test_a_stopped_follower_gets_its_group_evicted_and_it_returns_with_its_peers_state() -> None:
+def test_a_stopped_follower_gets_its_group_evicted_and_it_rejoins_with_its_peers_state() -> None:
     with Job(3, ranks=2, heartbeat_timeout_s=1.0) as job:
         job.start_teams()
         members, survivors = job.everyone(), job.everyone(1)

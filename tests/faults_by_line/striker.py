@@ -52,7 +52,7 @@ def main():
     loop_lines = [n for n, text in enumerate(lines, 1) if " in manager." in text]
     has_struck_before = STRUCK.exists()
 
-    def wait_for_return():
+    def wait_for_rejoin():
         """Make the steps long, so that a group that was struck is back before the job's end."""
         if "LONG_STEPS" not in os.environ or not STRUCK.exists():
             return
@@ -70,7 +70,7 @@ def main():
         if is_at_fault and (visits[line] == int(fault[3]) or STRUCK.exists()):
             strike(fault[0])
         if line in loop_lines:
-            wait_for_return()
+            wait_for_rejoin()
         return on_line
 
     def on_call(frame, *_):

@@ -79,7 +79,7 @@ class Return:
         self._dies_at = dies_at
         self._is_ready_at = is_ready_at
         self._has_died = False
-        self._may_return = threading.Event()
+        self._may_rejoin = threading.Event()
         self.points = 0
         self.are_exact = set()
         self.has_step_aborted = False
@@ -94,21 +94,21 @@ class Return:
                 self._has_died = True
                 raise Crash
 
-        def await_return():
+        def await_rejoin():
             self.points = next(points)
             is_due = self._has_died and self.points >= self._is_ready_at
-            if is_due and len(replica.quorum.members) == 1 and not self._may_return.is_set():
-                self._may_return.set()
+            if is_due and len(replica.quorum.members) == 1 and not self._may_rejoin.is_set():
+                self._may_rejoin.set()
                 wait_until(lambda: replica.does_proposal_await_boundary, DEADLINE_S)
 
         if self._has_died:
-            assert self._may_return.wait(DEADLINE_S)
-        script = Script(manager, self._habits, group, die if group else await_return)
+            assert self._may_rejoin.wait(DEADLINE_S)
+        script = Script(manager, self._habits, group, die if group else await_rejoin)
         try:
             script.train()
         finally:
             if group == 0:
-                self._may_return.set()
+                self._may_rejoin.set()
         if self._habits.loop == "exact":
             self.are_exact.add(script.sampler.is_exact)
         if group == 0:
@@ -117,14 +117,14 @@ class Return:
 
 
 @pytest.mark.parametrize("seed", seeds(quick=1, soak=40))
-def test_a_group_that_returns_has_each_update_once(seed):
+def test_a_group_that_rejoins_has_each_update_once(seed):
     habits = Habits.of(seed)
     choose = random.Random(seed)
     undisturbed = Return(habits)
     dies_at, is_ready_at = sorted(choose.sample(range(1, undisturbed.points * 2 // 3), 2))
     job = Return(habits, dies_at, is_ready_at, join=choose.choice(("wait", "run_along")))
-    survivor, *returned = job.results
-    assert returned in ([survivor], []), (habits, dies_at, is_ready_at)
+    survivor, *rejoined = job.results
+    assert rejoined in ([survivor], []), (habits, dies_at, is_ready_at)
     expected = undisturbed.results[0]
     if habits.loop == "exact":
         assert undisturbed.are_exact == {True}

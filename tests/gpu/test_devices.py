@@ -22,7 +22,7 @@ from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average
 from tests.kit.groups import Processes
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 __all__ = ["start"]
 
@@ -119,7 +119,7 @@ def train_with_functions(run):
 
 @pytest.mark.parametrize("join", ["wait", "run_along"])
 def test_state_that_functions_load_stays_on_the_gpu_in_the_native_loop(join):
-    member, joiner = with_a_return(train_with_functions, on=Processes(), join=join, backend="nccl")
+    member, joiner = with_a_rejoin(train_with_functions, on=Processes(), join=join, backend="nccl")
     torch.testing.assert_close(joiner.seen, member.seen, rtol=0, atol=0)
 
 

@@ -77,7 +77,7 @@ def test_a_kill_costs_no_step_though_torchs_cache_holds_all_free_memory(spawn, t
         job.until_logged("NCCL could not connect")
 
 
-def test_a_group_whose_gpu_fails_ends_and_returns_as_a_new_process(spawn, tmp_path):
+def test_a_group_whose_gpu_fails_ends_and_rejoins_as_a_new_process(spawn, tmp_path):
     with Job(spawn, tmp_path, "plain", groups=2) as job:
         job.until_whole()
         job.doom(group=1, rank=0, order="fail-gpu")

@@ -58,15 +58,15 @@ def test_sharded_groups_save_when_they_are_stopped_and_fewer_continue_to_the_bes
     assert final == pytest.approx(min(losses))
 
 
-def test_a_sharded_group_returns_while_the_other_trains_and_deletes_checkpoints(
+def test_a_sharded_group_rejoins_while_the_other_trains_and_deletes_checkpoints(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     settings = FSDP | {"shards": 4, "max_steps": 10_000, "save_steps": 3, "save_total_limit": 1}
     settings |= {"eval_strategy": "steps", "eval_steps": 2, "min_replicas": 1}
-    run_groups(spawn, tmp_path, victim="1-0", dies_at=5, steps_after_return=12, **settings)
-    _, returned_at = told(tmp_path, "began", "1-0")
-    assert returned_at > 5
-    assert told(tmp_path, "ended") == [returned_at + 12] * 4
+    run_groups(spawn, tmp_path, victim="1-0", dies_at=5, steps_after_rejoin=12, **settings)
+    _, rejoined_at = told(tmp_path, "began", "1-0")
+    assert rejoined_at > 5
+    assert told(tmp_path, "ended") == [rejoined_at + 12] * 4
     assert told(tmp_path, "loaded") == []
     # Each group makes the last evaluation by itself, after the training.
     assert told(tmp_path, "loss", "0-0")[-1] == told(tmp_path, "loss", "1-0")[-1]

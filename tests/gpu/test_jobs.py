@@ -42,7 +42,7 @@ def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_pa
 
 
 @pytest.mark.parametrize(("model", "ranks"), [("buffers", 1), ("buffers", 2), ("fsdp", 2)])
-def test_a_group_that_returns_catches_up(
+def test_a_group_that_rejoins_catches_up(
     spawn: Spawner, tmp_path: Path, model: str, ranks: int
 ) -> None:
     with Job(spawn, tmp_path, model, groups=2, ranks=ranks, EVERSTEP_JOIN="run_along") as job:
@@ -53,7 +53,7 @@ def test_a_group_that_returns_catches_up(
 
 
 @pytest.mark.parametrize("join", ["wait", "run_along"])
-def test_a_kill_and_the_return_of_a_cold_group_cost_two_communicators(spawn, tmp_path, join):
+def test_a_kill_and_the_rejoin_of_a_cold_group_cost_two_communicators(spawn, tmp_path, join):
     with Job(spawn, tmp_path, "plain", groups=3, COLD_S="3", EVERSTEP_JOIN=join) as job:
         job.until_whole()
         job.kill(group=2)
@@ -62,7 +62,7 @@ def test_a_kill_and_the_return_of_a_cold_group_cost_two_communicators(spawn, tmp
     assert made[-1] - made[0] == 2
 
 
-def test_a_compiled_model_trains_through_a_kill_and_the_return(spawn, tmp_path):
+def test_a_compiled_model_trains_through_a_kill_and_the_rejoin(spawn, tmp_path):
     with Job(spawn, tmp_path, "compiled", groups=2) as job:
         job.until_whole()
         job.kill(group=1)
@@ -72,7 +72,7 @@ def test_a_compiled_model_trains_through_a_kill_and_the_return(spawn, tmp_path):
 
 
 @pytest.mark.parametrize("model", ["plain", "fsdp"])
-def test_groups_of_two_ranks_train_through_the_death_and_the_return_of_each(
+def test_groups_of_two_ranks_train_through_the_death_and_the_rejoin_of_each(
     spawn: Spawner, tmp_path: Path, model: str
 ) -> None:
     with Job(spawn, tmp_path, model, groups=2, ranks=2) as job:

@@ -13,11 +13,11 @@ from everstep.recovery.layout import flatten
 from everstep.recovery.relay import RelayedArrival
 from everstep.recovery.staging import UPLOADS_MAX
 from everstep.recovery.transports import transport_for
-from tests.engine.joining.returning_copies import train
+from tests.engine.joining.rejoining_copies import train
 from tests.gpu import EMULATED
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 from tests.recovery.wires import Running, fetching, serving
 
 pytestmark = EMULATED
@@ -138,7 +138,7 @@ def test_a_few_chunks_of_pinned_memory_are_enough_while_the_gpu_is_busy() -> Non
 def test_ranks_that_fetch_slices_need_no_more_of_their_gpus_than_those_that_train(
     join: str, states_max: float
 ) -> None:
-    lives = with_a_return(train, "cuda", on=Processes(ranks=2), join=join, backend="nccl")
+    lives = with_a_rejoin(train, "cuda", on=Processes(ranks=2), join=join, backend="nccl")
     member, _, *joiners = seen = [life.seen for life in lives]
     assert_same_weights([each.weights for each in seen])
     assert sum(joiner.fetched_states for joiner in joiners) <= states_max

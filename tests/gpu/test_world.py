@@ -20,7 +20,7 @@ def test_each_form_of_collective_gives_torchs_result_or_an_error(start, monkeypa
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_rank_0_dies_and_returns_in_a_script_that_chooses_its_gpu_late(start, tmp_path, ranks):
+def test_rank_0_dies_and_rejoins_in_a_script_that_chooses_its_gpu_late(start, tmp_path, ranks):
     command = ("--job-ranks", "--no-standby", SCRIPT, tmp_path, "--dies=0@1", "--until-back")
     job = start(*command, ranks=ranks).wait()
     size = 2 * ranks

@@ -104,7 +104,7 @@ def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     return start_agent(spawn, folder, *options, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
 
 
-def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed_run(
+def test_a_group_is_killed_and_rejoins_and_both_reach_the_loss_of_an_undisturbed_run(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     """The job is stopped between its epochs, too, and resumes from the checkpoint."""
@@ -119,7 +119,7 @@ def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed
     assert one == other
     assert [line["count"] for line in one] == [37, 37]
     saves = [line["saved"] for own in told(tmp_path, "saved") for line in own if line["writes"]]
-    # Group 1 writes the first, since a group that has returned is not the main one.
+    # Group 1 writes the first, since a group that has rejoined is not the main one.
     assert sorted(saves) == [STEPS // 2, STEPS]
     assert len([*tmp_path.glob("checkpoints/checkpoint_*/everstep.json")]) == 2
     undisturbed = start(spawn, tmp_path / "calm", weights=0)
@@ -193,7 +193,7 @@ for epoch in loader.epochs(1):
 """
 
 
-def test_without_end_training_a_returned_group_ends_with_the_job_and_overwrites_nothing(
+def test_without_end_training_a_rejoined_group_ends_with_the_job_and_overwrites_nothing(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     path = script(tmp_path, COUNTS_BY_ITSELF)

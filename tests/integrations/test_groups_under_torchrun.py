@@ -166,12 +166,12 @@ def test_a_group_over_two_nodes_trains_through_the_kill_of_a_rank_that_torchrun_
         lambda: all(r.participants == 2 and r.step >= 5 for r in ranks),
         "the two groups train together",
     )
-    stayers, returners = ranks[:2], ranks[2:]
-    starts = [len(rank.pids) for rank in returners]
-    os.kill(returners[victim].pids[-1], signal.SIGKILL)
+    stayers, rejoining_ranks = ranks[:2], ranks[2:]
+    starts = [len(rank.pids) for rank in rejoining_ranks]
+    os.kill(rejoining_ranks[victim].pids[-1], signal.SIGKILL)
     cluster.until(lambda: all(r.participants == 1 for r in stayers), "the other group continues")
     cluster.until(
-        lambda: all(len(r.pids) > n for r, n in zip(returners, starts, strict=True)),
+        lambda: all(len(r.pids) > n for r, n in zip(rejoining_ranks, starts, strict=True)),
         "both ranks start again",
     )
     cluster.until(lambda: all(r.participants == 2 for r in ranks), "the group is back")

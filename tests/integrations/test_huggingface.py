@@ -116,7 +116,7 @@ def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     )
 
 
-def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed_run(
+def test_a_group_is_killed_and_rejoins_and_both_reach_the_loss_of_an_undisturbed_run(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     settings = {

@@ -155,7 +155,7 @@ class Returning(Watched):
         last = Path(self.config.dump_folder, "last step")
         return continues and not (last.exists() and self.step >= int(last.read_text()))
 
-def returning():
+def rejoining():
     config = tiny()
     config.training.steps = config.dataloader.epochs = 10_000
     return Returning.Config(**{it.name: getattr(config, it.name) for it in fields(config)})
@@ -241,8 +241,8 @@ def test_groups_train_one_model_through_a_kill_and_a_stop_and_each_sample_counts
     assert agent.wait(DEADLINE_S) == 92, agent.output()
     again = start(spawn, tmp_path)
     assert again.wait(DEADLINE_S) == 0, again.output()
-    first, returned, second = [line["began"] for line in told(tmp_path, "began")[1]]
-    assert (first, returned) == (0, 25)
+    first, rejoined, second = [line["began"] for line in told(tmp_path, "began")[1]]
+    assert (first, rejoined) == (0, 25)
     assert 60 < second < STEPS
     drawn = assert_trained_alike(tmp_path)
     # its part of the data is the dead one's for a step more
@@ -291,22 +291,22 @@ def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_group_that_returns_catches_up_while_the_other_trains_on(
+def test_a_group_that_rejoins_catches_up_while_the_other_trains_on(
     spawn: Spawner, tmp_path: Path, ranks: int
 ) -> None:
     options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--max-restarts", "1"]
-    options += [script(tmp_path, TRAIN + UNTIL_IT_IS_BACK), *OURS[:-1], "script.returning"]
+    options += [script(tmp_path, TRAIN + UNTIL_IT_IS_BACK), *OURS[:-1], "script.rejoining"]
     options += ["--dump-folder", str(tmp_path), "--dies-at", "5"]
     options += ["--parallelism.spmd-backend", "partial_dtensor"] if ranks > 1 else []
     agent = start_agent(spawn, tmp_path, *options, OMP_NUM_THREADS="1", EVERSTEP_JOIN=None)
     assert agent.wait(2 * DEADLINE_S) == 0, agent.output()
-    stayed, returned = told(tmp_path, "step")
+    stayed, rejoined = told(tmp_path, "step")
     last_step = int((tmp_path / "last step").read_text())
-    assert stayed[-1]["step"] == returned[-1]["step"] == last_step
-    assert not all(line["counts"] for line in returned)
+    assert stayed[-1]["step"] == rejoined[-1]["step"] == last_step
+    assert not all(line["counts"] for line in rejoined)
     after = {(it["step"], it["shard"]): (it["digest"], it["lr"]) for it in stayed}
     assert len(after) == last_step * ranks
-    for line in returned:
+    for line in rejoined:
         if line["counts"]:
             assert (line["digest"], line["lr"]) == after[line["step"], line["shard"]]
 

@@ -74,7 +74,7 @@ def test_groups_train_one_model_and_one_average_through_two_kills_and_a_stop(spa
     assert saved == {f"step-{step}" for step in (10, stop, 20, 30)}
     steps = told(tmp_path, "step")
     assert steps[0][-1]["loss"] < steps[0][0]["loss"] - 1
-    # In the step after its return, a group's batches do not count.
+    # In the step after its rejoin, a group's batches do not count.
     counted = [it for own in steps for it in own if it["step"] not in (6, 13)]
     batches = [batch for it in counted for batch in it["batches"]]
     assert len(set(batches)) == len(batches) == 4 * 28

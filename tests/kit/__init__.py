@@ -1,7 +1,7 @@
 """What tests of training are written with: a loop (loop.py), and three ways to start groups.
 
 - `run_groups` (groups.py) runs a function in each group, and returns the results. Take it unless
-  the test needs one of the others. returns.py builds a death and a return on it.
+  the test needs one of the others. rejoins.py builds a death and a rejoin on it.
 - `Job` (job.py) lets a test strike from outside at a chosen moment, and follow each step of each
   process. The processes run the scripts in worker/. outage.py lets its lighthouse die too.
 - `start_agent` (agents.py) starts `everstep run`, for tests of the launcher and of whole scripts.

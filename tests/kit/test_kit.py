@@ -20,7 +20,7 @@ def crashes_once(manager, group, marker):
 
 
 @PLACES
-def test_a_group_that_crashes_returns_with_the_weights_of_the_other(tmp_path, on):
+def test_a_group_that_crashes_rejoins_with_the_weights_of_the_other(tmp_path, on):
     states = run_groups(2, crashes_once, tmp_path / "crashed", on=on, min_replicas=2)
     assert (tmp_path / "crashed").exists()
     assert len(states) == 2

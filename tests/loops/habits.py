@@ -182,7 +182,7 @@ def a_layer_begins_anew(strategy: Strategy) -> None:
 
 @loop
 def gradients_are_zeroed_before_the_iteration_ends(strategy: Strategy) -> None:
-    """And once before the loop: what follows the step changes state that a group which returns must have, too."""
+    """And once before the loop: what follows the step changes state that a group which rejoins must have, too."""
     module = net()
     model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     average = strategy.register("average", torch.optim.swa_utils.AveragedModel(module))
@@ -210,5 +210,5 @@ def a_copied_optimizer(strategy: Strategy) -> None:
         its_optimizer.zero_grad()
         copied(torch.ones(2, 4)).square().mean().backward()
         its_optimizer.step()
-    # Only the last copy is kept, since a group that has returned lacks the earlier ones.
+    # Only the last copy is kept, since a group that has rejoined lacks the earlier ones.
     strategy.keep(copied)

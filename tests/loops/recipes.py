@@ -365,7 +365,7 @@ def layers_added_later(strategy: Strategy) -> None:
 
 @loop
 def layers_thawed_one_by_one(strategy: Strategy) -> None:
-    """When a step is reached: a group that returns later never passes that line."""
+    """When a step is reached: a group that rejoins later never passes that line."""
     module = nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 6), nn.Linear(6, 3))
     model, optimizer = (
         strategy.wrap(module, find_unused_parameters=True),

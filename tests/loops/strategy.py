@@ -36,7 +36,7 @@ class Strategy:
         return thing
 
     def register(self, name: str, thing: Any) -> Any:
-        """State of the script's own, which a group that returns recovers."""
+        """State of the script's own, which a group that rejoins recovers."""
         return thing
 
     @property
@@ -55,7 +55,7 @@ class Strategy:
 
     @property
     def step(self) -> int:
-        """Committed steps; a group that returns continues where the others are."""
+        """Committed steps; a group that rejoins continues where the others are."""
         return self._number
 
     @property

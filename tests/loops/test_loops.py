@@ -39,7 +39,7 @@ OUT_OF_STEP = (
     "truncated_backpropagation_through_time",
     "the_first_process_stops_all",
 )
-IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and return here are threads
+IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and rejoin here are threads
 # before its first reduction nobody knows that some follow a step
 LEARNED_AT = {"means_for_the_log": 5}
 
@@ -62,7 +62,7 @@ def test_the_manuals_table_names_only_loops_that_are_there():
     assert {name for row in ROWS for name in row.loops.split()} <= LOOPS.keys()
 
 
-def returned(loop: str, dies_at: int) -> None:
+def rejoined(loop: str, dies_at: int) -> None:
     """Group 1 ends at this point of its loop, as by a crash, and is started again; both train on."""
     lives = [0, 0]
 
@@ -83,13 +83,13 @@ def returned(loop: str, dies_at: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("loop", RESTARTED)
-def test_a_group_that_returns_trains_on_with_the_same_weights(loop: str) -> None:
-    returned(loop, dies_at=5)
+def test_a_group_that_rejoins_trains_on_with_the_same_weights(loop: str) -> None:
+    rejoined(loop, dies_at=5)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("loop", [loop for loop in LOOPS if loop not in OUT_OF_STEP + IN_PROCESSES])
-def test_a_group_that_dies_anywhere_returns(loop: str) -> None:
+def test_a_group_that_dies_anywhere_rejoins(loop: str) -> None:
     """`dies_at`: so many forward passes and steps of optimizers it has made."""
     for dies_at in range(LEARNED_AT.get(loop, 1), 10):
-        returned(loop, dies_at)
+        rejoined(loop, dies_at)

@@ -95,7 +95,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     parser.add_argument(
         "--minutes", action="store_true", help="steps take up to 5 minutes, and transfers up to 30"
     )
-    parser.add_argument("--catch-up", action="store_true", help="groups that return catch up")
+    parser.add_argument("--catch-up", action="store_true", help="groups that rejoin catch up")
     parser.add_argument(
         "--gpus", action="store_true", help="an abort may spoil the reductions of other members"
     )

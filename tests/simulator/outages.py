@@ -1,4 +1,4 @@
-"""Schedules in which the lighthouse's machine fails, after groups have joined, died and returned.
+"""Schedules in which the lighthouse's machine fails, after groups have joined, died and rejoined.
 
 The lighthouse comes back on a journal that is whole, old, one record behind, gone or damaged. The
 groups die with it, or are heard before or long after it has begun to decide.

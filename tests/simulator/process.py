@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from everstep.core.member.moves import Build, Compare, Recover, Reduce, Return, Vote
+from everstep.core.member.moves import Build, Compare, Recover, Reduce, Rejoin, Vote
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.member.replica_events import Returned
+from everstep.core.member.replica_events import ReadyToRejoin
 from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import Quorum
@@ -65,9 +65,9 @@ class Process(Trainer):
                 self._compare(quorum)
             case Vote(quorum, must_be_no):
                 self._vote(quorum, must_be_no)
-            case Return():
+            case Rejoin():
                 self._mark(Activity.WAITING)
-                self._report(Returned())
+                self._report(ReadyToRejoin())
             case _:
                 self._mark(Activity.WAITING)
 

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from everstep.core.member.attempts import AttemptId, Beginning, Outcome
-from everstep.core.member.moves import Apply, Build, Compare, Move, Recover, Reduce, Return, Vote
-from everstep.core.member.replica_events import Applied, Leave, Returned, StateRecovered
+from everstep.core.member.moves import Apply, Build, Compare, Move, Recover, Reduce, Rejoin, Vote
+from everstep.core.member.replica_events import Applied, Leave, ReadyToRejoin, StateRecovered
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage, Quorum
 from tests.simulator.checkers import Violation, Weights
@@ -241,9 +241,9 @@ class RankParty(GroupRank):
                 self._compare(quorum)
             case Vote(quorum, must_be_no):
                 return self._vote(quorum, must_be_no)
-            case Return():
+            case Rejoin():
                 self._mark(Activity.WAITING)
-                self._say(Returned())
+                self._say(ReadyToRejoin())
                 return True
             case _:
                 self._mark(Activity.WAITING)

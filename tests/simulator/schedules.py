@@ -205,72 +205,72 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
 
 # ---- live state is served: g0 comes back, without state, and reads that of the others
 
-_G0_RETURNS = at("VoteEnded", "kill", by="g0", nth=3, seconds=0.0)
+_G0_REJOINS = at("VoteEnded", "kill", by="g0", nth=3, seconds=0.0)
 
 
 def _in_the_middle(fault: str, victim: str = "self", **more: float) -> Trigger:
     return at("Landed", fault, victim, by="g0", nth=2, **more)
 
 
-ONE_DONOR_DIES = (_G0_RETURNS, _in_the_middle("kill", "g1"))
+ONE_DONOR_DIES = (_G0_REJOINS, _in_the_middle("kill", "g1"))
 ALL_DONORS_DIE = (*ONE_DONOR_DIES, _in_the_middle("kill", "g2"))
 # A rank of g0 has let go of those that served it the state, who continue;
 # the other has yet to let go of those that served it.
-DIES_AS_IT_LETS_GO = (_G0_RETURNS, at("Apply", "kill", by="g0"))
-MISSED_ROUND = (_G0_RETURNS, _in_the_middle("link", after_s=0.3, seconds=8.0))
+DIES_AS_IT_LETS_GO = (_G0_REJOINS, at("Apply", "kill", by="g0"))
+MISSED_ROUND = (_G0_REJOINS, _in_the_middle("link", after_s=0.3, seconds=8.0))
 OFFERS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
-    "nothing happens": (3, (_G0_RETURNS,)),
+    "nothing happens": (3, (_G0_REJOINS,)),
     "one donor dies": (3, ONE_DONOR_DIES),
     "all donors but one die": (4, ALL_DONORS_DIE),
     "all donors die": (3, ALL_DONORS_DIE),
     "the only donor dies": (2, ONE_DONOR_DIES),
-    "a donor dies as it serves": (3, (_G0_RETURNS, at("Served", "kill", by="g1"))),
-    "a donor's death is not noticed": (3, (_G0_RETURNS, _in_the_middle("kill_unnoticed", "g1"))),
-    "the joiner dies": (3, (_G0_RETURNS, _in_the_middle("kill"))),
-    "the joiner dies when it has everything": (3, (_G0_RETURNS, at("Fetched", "kill", by="g0"))),
-    "the joiner's death is not noticed": (3, (_G0_RETURNS, _in_the_middle("kill_unnoticed"))),
+    "a donor dies as it serves": (3, (_G0_REJOINS, at("Served", "kill", by="g1"))),
+    "a donor's death is not noticed": (3, (_G0_REJOINS, _in_the_middle("kill_unnoticed", "g1"))),
+    "the joiner dies": (3, (_G0_REJOINS, _in_the_middle("kill"))),
+    "the joiner dies when it has everything": (3, (_G0_REJOINS, at("Fetched", "kill", by="g0"))),
+    "the joiner's death is not noticed": (3, (_G0_REJOINS, _in_the_middle("kill_unnoticed"))),
     "the joiner hears nothing of a round": (3, MISSED_ROUND),
     "the joiner hears nothing for a while": (
         3,
         (*ONE_DONOR_DIES, _in_the_middle("stall_down", seconds=8.0)),
     ),
-    "the joiner's link is lost": (3, (_G0_RETURNS, _in_the_middle("link", seconds=1.0))),
-    "the joiner stalls": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=1.0))),
-    "the joiner stalls for too long": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=6.0))),
-    "the joiner is late": (3, (_G0_RETURNS, at("Recover", "stop", by="g0", seconds=1.0))),
-    "the joiner's transfer fails": (3, (_G0_RETURNS, _in_the_middle("error"))),
-    "a donor stalls": (3, (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=1.0))),
+    "the joiner's link is lost": (3, (_G0_REJOINS, _in_the_middle("link", seconds=1.0))),
+    "the joiner stalls": (3, (_G0_REJOINS, _in_the_middle("stop", seconds=1.0))),
+    "the joiner stalls for too long": (3, (_G0_REJOINS, _in_the_middle("stop", seconds=6.0))),
+    "the joiner is late": (3, (_G0_REJOINS, at("Recover", "stop", by="g0", seconds=1.0))),
+    "the joiner's transfer fails": (3, (_G0_REJOINS, _in_the_middle("error"))),
+    "a donor stalls": (3, (_G0_REJOINS, _in_the_middle("stop", "g1", seconds=1.0))),
     "a donor stalls for too long": (
         3,
-        (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=6.0)),
+        (_G0_REJOINS, _in_the_middle("stop", "g1", seconds=6.0)),
     ),
-    "a donor is evicted": (3, (_G0_RETURNS, _in_the_middle("stall", "g1", seconds=6.0))),
-    "a donor is asked to leave": (3, (_G0_RETURNS, at("Served", "drain", by="g1"))),
+    "a donor is evicted": (3, (_G0_REJOINS, _in_the_middle("stall", "g1", seconds=6.0))),
+    "a donor is asked to leave": (3, (_G0_REJOINS, at("Served", "drain", by="g1"))),
     "a donor is asked to leave, and evicted": (
         4,
-        (_G0_RETURNS, at("Served", "drain", by="g1"), _in_the_middle("link", "g1", seconds=1.0)),
+        (_G0_REJOINS, at("Served", "drain", by="g1"), _in_the_middle("link", "g1", seconds=1.0)),
     ),
     "the joiner is asked to leave, and evicted": (
         3,
-        (_G0_RETURNS, at("Recover", "drain", by="g0"), _in_the_middle("link", seconds=1.0)),
+        (_G0_REJOINS, at("Recover", "drain", by="g0"), _in_the_middle("link", seconds=1.0)),
     ),
-    "a donor leaves": (3, (_G0_RETURNS, at("Served", "leave", by="g1"))),
-    "the joiner is asked to leave": (3, (_G0_RETURNS, _in_the_middle("drain"))),
+    "a donor leaves": (3, (_G0_REJOINS, at("Served", "leave", by="g1"))),
+    "the joiner is asked to leave": (3, (_G0_REJOINS, _in_the_middle("drain"))),
     "the barrier fails for a donor": (
         3,
-        (_G0_RETURNS, at("Served", "error", by="g1", after_s=0.1)),
+        (_G0_REJOINS, at("Served", "error", by="g1", after_s=0.1)),
     ),
-    "the barrier fails for the joiner": (3, (_G0_RETURNS, at("Fetched", "error", by="g0"))),
-    "another one joins": (3, (_G0_RETURNS, _in_the_middle("join"))),
+    "the barrier fails for the joiner": (3, (_G0_REJOINS, at("Fetched", "error", by="g0"))),
+    "another one joins": (3, (_G0_REJOINS, _in_the_middle("join"))),
     "two join, and one dies": (
         3,
-        (_G0_RETURNS, at("VoteEnded", "join", nth=8), _in_the_middle("kill")),
+        (_G0_REJOINS, at("VoteEnded", "join", nth=8), _in_the_middle("kill")),
     ),
     "it joins during a failure": (
         3,
         (at("VoteCast", "error", nth=5), at("Notice", "join"), at("Served", "error")),
     ),
-    "the lighthouse dies": (3, (_G0_RETURNS, _in_the_middle("lighthouse", seconds=0.5))),
+    "the lighthouse dies": (3, (_G0_REJOINS, _in_the_middle("lighthouse", seconds=0.5))),
     "the lighthouse and a donor die": (
         3,
         (*ONE_DONOR_DIES, _in_the_middle("lighthouse", seconds=0.5)),

@@ -60,7 +60,7 @@ def error_max(should_quantize):
 
 def through_a_kill(run, should_quantize, delay, dies_after, device="cpu"):
     """Group 1 begins to send after its inner step 2, and the second half of 8 bits after step 3."""
-    is_victim = run.group == 1 and not run.has_returned
+    is_victim = run.group == 1 and not run.has_rejoined
     known = KnownChanges(
         run.manager,
         run.group,

@@ -1,4 +1,4 @@
-"""Groups that train alone between averages: as the papers' equations say, and through a kill and a return."""
+"""Groups that train alone between averages: as the papers' equations say, and through a kill and a rejoin."""
 
 import pytest
 import torch
@@ -41,7 +41,7 @@ def test_it_begins_with_the_weights_that_the_script_loads_after_it_has_made_it()
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
-def test_groups_learn_what_one_process_computes_and_one_that_returns_agrees_again(
+def test_groups_learn_what_one_process_computes_and_one_that_rejoins_agrees_again(
     kind: str,
 ) -> None:
     with Job(2) as job:
@@ -59,9 +59,9 @@ def test_groups_learn_what_one_process_computes_and_one_that_returns_agrees_agai
         survivor, victim = first
         victim.process.kill()
         job.until_exited(victim)
-        returned = job.start(1, loop=kind)
-        job.until(lambda: returned.participants == 2, "they average together again")
-        job.stop([survivor, returned])
+        rejoined = job.start(1, loop=kind)
+        job.until(lambda: rejoined.participants == 2, "they average together again")
+        job.stop([survivor, rejoined])
         assert_nothing_lost([survivor])
         assert_same_bits(job.all)
 

@@ -9,7 +9,7 @@ from everstep.engine.reductions import eight_bits
 from everstep.train.diloco_fragment import SLICE_BYTES
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 from tests.support.traffic import from_outside, received_by_connection
 from tests.train.known_changes import KnownChanges, error_max, through_a_kill
 
@@ -132,6 +132,6 @@ def test_groups_of_which_only_one_sends_8_bits_are_told_so():
 def test_a_kill_within_an_average_loses_no_step(ranks, should_quantize, delay, dies_after):
     on = Processes(ranks=ranks)
     arguments = (should_quantize, delay, dies_after)
-    lives = with_a_return(through_a_kill, *arguments, groups=3, on=on, join=None)
+    lives = with_a_rejoin(through_a_kill, *arguments, groups=3, on=on, join=None)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])

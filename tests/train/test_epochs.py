@@ -1,4 +1,4 @@
-"""Epochs and validation: what happens around the steps, once for each epoch, whoever dies or returns."""
+"""Epochs and validation: what happens around the steps, once for each epoch, whoever dies or rejoins."""
 
 import json
 import threading
@@ -290,9 +290,9 @@ def test_a_death_in_a_shared_validation_changes_no_result_and_repeats_no_epoch(
     }
     assert epochs["0", "0"] == epochs["2", "0"] == list(range(last + 1))
     assert epochs["1", "0"] == [0]
-    returned = epochs["1", "1"]
-    assert returned == list(range(returned[0], last + 1))
-    assert returned[0] >= 2, "the epochs before its return are done"
+    rejoined = epochs["1", "1"]
+    assert rejoined == list(range(rejoined[0], last + 1))
+    assert rejoined[0] >= 2, "the epochs before its rejoin are done"
     assert "evaluating the share of group 1" in stderr_of(agent)
     for epoch in range(last + 1):
         found = [line for line in lines if line["epoch"] == epoch]

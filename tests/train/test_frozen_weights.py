@@ -10,7 +10,7 @@ import everstep as es
 from everstep.errors import ConfigError
 from tests.kit.groups import run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import said, with_a_return
+from tests.kit.rejoins import said, with_a_rejoin
 
 WIDTH = 64
 JOINS = ["run_along", pytest.param("wait", marks=pytest.mark.soak)]
@@ -67,8 +67,8 @@ def with_head(layer):
     ],
     ids=["equal", "other scales", "other scales and a loader"],
 )
-def test_a_layer_that_saves_its_scales_comes_through_a_return(make_layer, join):
-    lives = with_a_return(train, lambda run: with_head(make_layer(run)), join=join)
+def test_a_layer_that_saves_its_scales_comes_through_a_rejoin(make_layer, join):
+    lives = with_a_rejoin(train, lambda run: with_head(make_layer(run)), join=join)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 
@@ -98,10 +98,10 @@ class Adapted(torch.nn.Module):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("join", ["run_along", "wait"])
-def test_a_return_costs_the_same_however_many_small_frozen_weights_there_are(join, caplog):
+def test_a_rejoin_costs_the_same_however_many_small_frozen_weights_there_are(join, caplog):
     caplog.set_level(logging.DEBUG, "everstep")
     layers = 1000
-    with_a_return(train, lambda _: torch.nn.Sequential(*map(Adapted, range(layers))), join=join)
+    with_a_rejoin(train, lambda _: torch.nn.Sequential(*map(Adapted, range(layers))), join=join)
     sent = [int(re.search(r"sent=(\d+)", line)[1]) for line in said(caplog, "sent=", logging.DEBUG)]
     frozen_bytes = layers * WIDTH * WIDTH * 4
     # A chunk of up to 4 MiB may have both the last trained tensor and the first frozen ones.
@@ -128,9 +128,9 @@ def quantized_by_bitsandbytes(kind):
 @pytest.mark.extra
 @pytest.mark.parametrize("join", ["run_along", "wait"])
 @pytest.mark.parametrize("kind", ["4-bit", "nested", "8-bit"])
-def test_the_layers_of_bitsandbytes_come_through_a_return(kind, join):
+def test_the_layers_of_bitsandbytes_come_through_a_rejoin(kind, join):
     quantized_by_bitsandbytes(kind)
-    lives = with_a_return(train, lambda _: quantized_by_bitsandbytes(kind), join=join)
+    lives = with_a_rejoin(train, lambda _: quantized_by_bitsandbytes(kind), join=join)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 

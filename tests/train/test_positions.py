@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import everstep as es
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 
 SAMPLES = range(12)
 

@@ -12,7 +12,7 @@ not serve (torch 2.14 and 2.16):
 - `shrink_group` is a collective on the old communicator, which every survivor must still have. But
   a member aborts that as soon as it notices a failure, before anybody knows who survives, and
   perhaps while it is cut off. The call also takes no timeout, in case a second member dies, and it
-  cannot add a member that returns.
+  cannot add a member that rejoins.
 - The experimental `reconfigure` tears the communicator down and bootstraps a fresh one, as we do.
 
 This has run on emulated GPUs only (docs/guides/gpu.md).

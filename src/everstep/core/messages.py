@@ -257,7 +257,7 @@ class LoopProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     uncounted_steps: int = 0
     # The job has resumed within an epoch, and has yet to compute this many steps again.
     steps_to_replay: int = 0
-    # If a group that returns should read its loader forward before it joins: which call of
+    # If a group that rejoins should read its loader forward before it joins: which call of
     # `manager.enumerate()` in this epoch has that loader, counted from 1.
     slow_call: int = 0
     # The script has resumed by itself at this epoch, and each earlier one counts as one step.
@@ -635,7 +635,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0
-    # These groups have failed. One that joins again counts as returned (`Member.has_returned`).
+    # These groups have failed. One that joins again counts as rejoined (`Member.has_rejoined`).
     failed: tuple[str, ...] = ()
     # The size of the largest quorum of `history`, or 0 if the record does not know all of them.
     most_groups: int = 0

@@ -157,7 +157,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     recovery: str = ""
     # The member has failed earlier in this history, and has rejoined
     # (core/lighthouse/state/ending.py).
-    has_returned: bool = False
+    has_rejoined: bool = msgspec.field(default=False, name="has_returned")
     # In a proposal that adds this member: it may be admitted only at the start of an epoch (T4f).
     waits_for_epoch: bool = False
 
@@ -399,7 +399,7 @@ def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
 
     def sort_key(member: Member) -> tuple[object, ...]:
         name = member.id.replica_id
-        rejoin_order = member.id.incarnation if member.has_returned else 0
+        rejoin_order = member.id.incarnation if member.has_rejoined else 0
         return rejoin_order, natural_key(name), name, member.id.incarnation
 
     return tuple(sorted(members, key=sort_key))

@@ -71,7 +71,7 @@ class Absence:
     def has_rank_zero_missed_last_step(self) -> bool:
         participant = self._engine.participant
         if self._ranks.group_number == 0:
-            # This group may have returned only after the last iteration.
+            # This group may have rejoined only after the last iteration.
             return participant.commits == 0
         session = participant.session
         has_left_since = 0 not in session.recovery.group_numbers

@@ -275,7 +275,7 @@ class AfterLoop(Listener):
             self._copy_final_state_if_needed(has_all_loops=True)
         if self.rerun is Rerun.NO:
             self.final_state.keep_own_parts()
-        # A group may have returned only after the last iteration.
+        # A group may have rejoined only after the last iteration.
         has_missed_it = not self._has_iterated and self._role is None and self._has_job_trained()
         self._note_end(owes_iteration=has_missed_it)
 

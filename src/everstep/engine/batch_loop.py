@@ -3,7 +3,7 @@
 It reports a batch only after fetching it. So a script that enters there makes at least one
 iteration, and its lines after the loop find the variables that they expect.
 
-A group that returns must bring its loader to the job's batch. Where that is quick, it joins first,
+A group that rejoins must bring its loader to the job's batch. Where that is quick, it joins first,
 and the others wait. Otherwise it prepares before it joins: it tries the loader's state, or reads
 forward while the others train. The loop's body never runs for a batch that the job has passed. A
 group that does not reach the job's batch restarts, and waits for the next epoch (mid_epoch.py).

@@ -263,7 +263,7 @@ class Engine:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
         `has_finished` tells the lighthouse that the training is complete. The lighthouse needs that
-        to stop returned groups. Their scripts may count steps from 0 again, and would train past
+        to stop rejoined groups. Their scripts may count steps from 0 again, and would train past
         the job's end (core/lighthouse/state/ending.py).
         """
         if not self.participant.is_running:
@@ -304,8 +304,8 @@ class Engine:
             session.recovery.close()
             runtime.has_finished = has_finished
             try:
-                if has_finished and session.stepper.has_returned_members:
-                    # Write the checkpoint before leaving, because the returned groups end once this
+                if has_finished and session.stepper.has_rejoined_members:
+                    # Write the checkpoint before leaving, because the rejoined groups end once this
                     # group has left. If this group dies while it writes, they still hold the state.
                     checkpoint.write_before_leaving()
             finally:

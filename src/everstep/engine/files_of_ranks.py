@@ -1,6 +1,6 @@
 """Explains a FileNotFoundError in a script whose ranks each write a file of their own.
 
-A rank that is down writes nothing. Its file is then missing when it returns and resumes, or when
+A rank that is down writes nothing. Its file is then missing when it rejoins and resumes, or when
 another rank merges all files after a barrier.
 """
 
@@ -34,7 +34,7 @@ def explain_missing_file(engine: Engine) -> None:
     ranks = engine.participant.numbers.job_ranks()
     group_size = engine.participant.ranks_per_group
     everyone = range(ranks.world_size)
-    # Before its loop, a group that returns knows only of its own absence.
+    # Before its loop, a group that rejoins knows only of its own absence.
     down: Container[int] = [ranks.rank]
     if engine.participant.has_ever_begun:
         present = session.recovery.group_numbers

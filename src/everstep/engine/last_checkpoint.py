@@ -47,10 +47,10 @@ class LastCheckpoint:
 
         The purpose is that the training state survives if the writer dies while it writes.
 
-        This is used when another group has returned, whose loop may have steps left at the job's
-        end. The returned group waits in its next step until the older groups have left, and then
+        This is used when another group has rejoined, whose loop may have steps left at the job's
+        end. The rejoined group waits in its next step until the older groups have left, and then
         ends too (core/lighthouse/state/ending.py). So while the writer is still a member, the
-        returned group stays alive with a copy of the training state.
+        rejoined group stays alive with a copy of the training state.
         """
         # The quorum may still change, so the ranks of one group could each choose a different
         # writer now. A group of several ranks therefore keeps the writer of the most recent step.

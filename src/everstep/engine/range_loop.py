@@ -44,10 +44,10 @@ _REPEATS_LINES = (
     "the job's current weights. A model that it saves there overwrites that of the earlier stage. "
     "Save it in the last iteration of its loop, or only if the file does not exist"
 )
-_RETURNS_AT_EPOCH = (
+_REJOINS_AT_EPOCH = (
     f"a group can rejoin only at the start of the next epoch. To rejoin at any step, {_THE_LINE}"
 )
-_NEVER_RETURNS = (
+_NEVER_REJOINS = (
     "this is the last epoch, so a group that is down will not train again. To let it rejoin at "
     f"any step, {_THE_LINE}"
 )
@@ -408,7 +408,7 @@ class RangeLoop(Listener):
         has_lost_group = result.participants < self._groups
         self._groups = result.participants
         if self.unit is Unit.EPOCH and has_lost_group and not self._enumerates:
-            self._explain_return()
+            self._explain_rejoin()
         if self.world is not None:
             self.world.step_committed()
 
@@ -418,12 +418,12 @@ class RangeLoop(Listener):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.progress.load_state(state, self._participant.known_step())
 
-    def _explain_return(self) -> None:
+    def _explain_rejoin(self) -> None:
         participant = self._participant
         is_stopping = participant.session.runtime.view().is_departing
         if participant.is_first_rank_present() and not is_stopping:
             is_last = self.number + 1 == self._stop
-            self._warn_once(_NEVER_RETURNS if is_last else _RETURNS_AT_EPOCH)
+            self._warn_once(_NEVER_REJOINS if is_last else _REJOINS_AT_EPOCH)
 
     def _show_progress(self) -> None:
         machine = self._machine

@@ -49,7 +49,7 @@ class RankState(Listener):
         return torch.stack([is_marked, ranks.to(torch.int32)])
 
     def setup_ends(self, names: torch.Tensor, *, is_rerun: bool) -> None:
-        """`names` is that minimum. A group that returns gets the one of the job's start."""
+        """`names` is that minimum. A group that rejoins gets the one of the job's start."""
         participant = self._engine.participant
         for name in self._names():
             is_marked, ranks = names[:, _slots_of(name)]

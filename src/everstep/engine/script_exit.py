@@ -1,6 +1,6 @@
 """Ends a Manager that has no `with` block, when its process exits.
 
-A clean exit counts as the end of the training, which also ends the groups that have returned
+A clean exit counts as the end of the training, which also ends the groups that have rejoined
 (core/lighthouse/state/ending.py). So it needs proof, and only `everstep run` can give that.
 """
 
@@ -51,7 +51,7 @@ def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
     # The script's end says nothing of a training on another thread, which may have failed.
     is_known = SCRIPT_END.is_known and is_on_main_thread
     may_be_early = was_asked_to_end(engine)
-    may_leave_returned_behind = session.stepper.has_returned_members and not may_be_early
-    if not is_known and may_leave_returned_behind and engine.participant.is_main():
+    may_leave_rejoined_behind = session.stepper.has_rejoined_members and not may_be_early
+    if not is_known and may_leave_rejoined_behind and engine.participant.is_main():
         session.runtime.log.warning(_END_UNKNOWN)
     engine.end(None, has_finished=is_known and not may_be_early)

@@ -191,7 +191,7 @@ class _ReplicaGroup(Accelerated):
             self.init_trackers,
             self.end_training,
         )
-        # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A returned
+        # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A rejoined
         # group then waits in one more step, while an older one saves the final model.
         engine_of(manager).declare(Trait.MAY_BREAK)
         accelerator.register_load_state_pre_hook(self._load_position)

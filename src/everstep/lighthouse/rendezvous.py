@@ -357,7 +357,7 @@ class RendezvousServer:
         # rendezvous wait for them before it forms a new round. If the job was restored longer ago,
         # the rendezvous waits only if a node's hello names an earlier round.
         restored_at = self._jobs.restored_at.get(job_id)
-        if restored_at is not None and time.monotonic() < restored_at + config.return_timeout_s:
+        if restored_at is not None and time.monotonic() < restored_at + config.reconnect_timeout_s:
             config = msgspec.structs.replace(config, has_run_before=True)
         assert self._server is not None
         shared = self._shared.setdefault(job_id, _SharedByGroups(Exclusions(), Vacancies()))

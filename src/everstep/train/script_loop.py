@@ -74,7 +74,7 @@ class Steps:
 
 
 class Iterations:
-    """A range of epochs or steps, which a group that returns enters where the job is."""
+    """A range of epochs or steps, which a group that rejoins enters where the job is."""
 
     def __init__(self, engine: EngineApi, numbers: range, unit: Unit, name: str) -> None:
         self._name = name

@@ -241,7 +241,7 @@ class ShardedLoader(Generic[Shard]):
             shard: LoaderState(*rest) for shard, *rest in state["states"]
         }
         self._was_plain = False
-        # A group that returns may take the state several times. Its seek continues meanwhile.
+        # A group that rejoins may take the state several times. Its seek continues meanwhile.
         self._plan_again()
 
     # ---- drawing

@@ -94,7 +94,7 @@ def test_only_its_owner_changes_a_field_of_the_jobs_state(fields):
         "del round_.unanswered[member]",
         "job.holders.missed.clear()",
         "state.quorums.known_members.pop(member)",
-        "waited_for = state.return_deadlines; waited_for |= more",
+        "waited_for = state.reconnect_deadlines; waited_for |= more",
         "self._joiners = state.joiners; self._joiners.add(member)",
         "def check(leaving): leaving.discard(member)",
     ],

@@ -49,7 +49,7 @@ AGENT_SAYS = JobEvent(
 BACK = JobEvent(kind=EventKind.QUORUM_CHANGED, at=201.1, joined=("1#3",))
 
 
-def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_return() -> None:
+def test_a_failure_is_told_in_one_sentence_from_its_cause_to_the_groups_rejoin() -> None:
     tracker = told(STARTED, FAILED, CONTINUED, AGENT_SAYS)
     (incident,) = tracker.incidents
     assert incident.sentence == (

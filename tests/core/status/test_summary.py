@@ -97,7 +97,7 @@ def test_many_replacements_leave_as_many_rows_as_the_job_has_groups() -> None:
     assert {row["name"] for row in shown["groups"]} == {"a", "90"}
 
 
-def test_a_group_that_was_added_before_a_failure_or_that_returns_replaces_nobody() -> None:
+def test_a_group_that_was_added_before_a_failure_or_that_rejoins_replaces_nobody() -> None:
     status = job(member("a"), member("c"))
     assert seen(status, joined("c", 96.0), died("b"))["wanted"] == 3
     assert seen(status, died("b"), died("c"), joined("c", 98.0))["wanted"] == 3

@@ -1,4 +1,4 @@
-"""A group that returns with stale state never costs the groups that have trained on their weights."""
+"""A group that rejoins with stale state never costs the groups that have trained on their weights."""
 
 import pytest
 import torch
@@ -6,7 +6,7 @@ import torch
 import everstep as es
 from tests.kit.groups import Crash, Processes
 from tests.kit.loop import make_step, sgd, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 STEPS_WITH_ALL = 8
 ALWAYS = 1000
@@ -14,7 +14,7 @@ soak = pytest.mark.soak
 
 
 def harms_its_weights(run, groups, harms, delay=1, last_rank_only=False, restarts=False):
-    """A returned group changes a weight in its `delay`-th step with all groups, `harms` times.
+    """A rejoined group changes a weight in its `delay`-th step with all groups, `harms` times.
 
     Return that weight at the end, or why the group has ended. The job ends once a group has, or
     when all have made STEPS_WITH_ALL steps together.
@@ -23,7 +23,7 @@ def harms_its_weights(run, groups, harms, delay=1, last_rank_only=False, restart
     net = torch.nn.Linear(4, 1)
     net.marker = torch.nn.Parameter(torch.zeros(2), requires_grad=False)
     model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
-    is_stale = run.has_returned and (manager.rank_name.endswith("/1") or not last_rank_only)
+    is_stale = run.has_rejoined and (manager.rank_name.endswith("/1") or not last_rank_only)
     job = {"has_lost_a_group": False, "steps_with_all": 0}
     has_one_ended = False
     manager.register_state_dict_fn("job", job.update, lambda: job)
@@ -34,7 +34,7 @@ def harms_its_weights(run, groups, harms, delay=1, last_rank_only=False, restart
             manager.allreduce(marks, "max")
             result = make_step(model, optimizer, run.batch(4, 4))
             has_one_ended = result and marks.item()
-            if not result and restarts and run.has_returned:
+            if not result and restarts and run.has_rejoined:
                 raise Crash
             if result and result.participants < groups:
                 job.update(has_lost_a_group=True, steps_with_all=0)
@@ -52,7 +52,7 @@ def harms_its_weights(run, groups, harms, delay=1, last_rank_only=False, restart
 
 def endings(groups, victims, *arguments, join="wait", **options):
     place = {"groups": groups, "victims": victims, "join": join}
-    lives = with_a_return(harms_its_weights, groups, *arguments, **place, **options)
+    lives = with_a_rejoin(harms_its_weights, groups, *arguments, **place, **options)
     return [getattr(life, "seen", life) for life in lives]
 
 
@@ -68,7 +68,7 @@ def is_told_why(ending):
         pytest.param(1, 4, "run_along", marks=soak),
     ],
 )
-def test_of_two_groups_only_the_one_that_has_returned_ends(newcomer, delay, join):
+def test_of_two_groups_only_the_one_that_has_rejoined_ends(newcomer, delay, join):
     ended = endings(2, [newcomer], ALWAYS, delay, join=join)
     assert ended[1 - newcomer] == 0.0
     assert is_told_why(ended[newcomer])
@@ -95,10 +95,10 @@ def test_a_group_that_may_not_train_alone_ends_with_its_newcomer():
         model, optimizer = wrap(run.manager, net)
         for _ in run.manager.steps(100):
             run.die_if_due(make_step(model, optimizer, run.batch(4, 4)))
-            net.bias.detach().add_(run.has_returned)
+            net.bias.detach().add_(run.has_rejoined)
 
     with pytest.raises(es.ReplicasDiffer, match=r"^replica group 1 has just rejoined"):
-        with_a_return(script, join="wait", min_replicas=2)
+        with_a_rejoin(script, join="wait", min_replicas=2)
 
 
 @soak

@@ -13,7 +13,7 @@ from everstep.engine.evaluation.evaluation import SHARE_TIMEOUT_S
 from everstep.engine.evaluation.evaluation_peers import POLL_INTERVAL_S
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
@@ -71,7 +71,7 @@ def test_a_joiner_gets_what_the_script_has_made_of_the_result(join):
                 plateau.step(run.manager.evaluate([seconds] * 3, compute_for))
         return plateau.last_epoch, run.end
 
-    for life in with_a_return(script, groups=3, victims=(2,), join=join):
+    for life in with_a_rejoin(script, groups=3, victims=(2,), join=join):
         validations, steps = life.seen
         assert validations == steps
 
@@ -168,7 +168,7 @@ def validates_by_its_own_count(run):
 
 @pytest.mark.parametrize("on", [None, Processes(ranks=2)], ids=["one rank", "two ranks"])
 def test_a_group_that_catches_up_and_validates_alone_lets_the_others_continue(on):
-    lives = with_a_return(validates_by_its_own_count, on=on, collective_timeout_s=70)
+    lives = with_a_rejoin(validates_by_its_own_count, on=on, collective_timeout_s=70)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 
@@ -185,8 +185,8 @@ def test_a_group_that_catches_up_waits_for_a_long_validation_of_the_others():
                 received[result.step] = float(total)
         return received
 
-    _, returned = with_a_return(script)
-    assert 1.0 in [returned.seen[step] for step in returned.catch_up_steps]
+    _, rejoined = with_a_rejoin(script)
+    assert 1.0 in [rejoined.seen[step] for step in rejoined.catch_up_steps]
 
 
 def test_a_group_that_has_dropped_out_and_is_back_expects_nothing_of_its_former_step():
@@ -201,7 +201,7 @@ def test_a_group_that_has_dropped_out_and_is_back_expects_nothing_of_its_former_
             if step >= run.end:
                 break
             assert run.manager.evaluate([1.0, 2.0], float) == 3
-            objects = run.has_returned and not run.life.catch_up_steps
+            objects = run.has_rejoined and not run.life.catch_up_steps
             if objects:
                 run.manager.report_error(ValueError("this makes the group drop out"))
             run.note(make_step(model, optimizer, run.batch(2, 1)))
@@ -209,4 +209,4 @@ def test_a_group_that_has_dropped_out_and_is_back_expects_nothing_of_its_former_
                 wait_until(lambda left_at=step: len(lives[0].steps) > left_at + 3, 60.0)
         return net.weight.detach()
 
-    assert_same_weights([life.seen for life in with_a_return(script)])
+    assert_same_weights([life.seen for life in with_a_rejoin(script)])

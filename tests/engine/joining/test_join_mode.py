@@ -10,7 +10,7 @@ from torch import nn
 import everstep as es
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.kit.rejoins import DIES_AFTER, said, with_a_rejoin
 
 # The processes are forked from a server that may have inherited a mode.
 TWO_RANKS = Processes(ranks=2, environment={"EVERSTEP_JOIN": ""})
@@ -68,33 +68,33 @@ def as_for_0_2_0(run, before=does_nothing):
     "before", [does_nothing, prints_the_step, evaluates, probes_with_gradients]
 )
 def test_a_loop_over_steps_catches_up_whatever_comes_before_it(before, caplog):
-    stayed, returned = with_a_return(over_steps, before, join=None)
+    stayed, rejoined = with_a_rejoin(over_steps, before, join=None)
     stayed.assert_lost_no_step()
-    assert returned.catch_up_steps
-    assert_same_weights([stayed.seen, returned.seen])
+    assert rejoined.catch_up_steps
+    assert_same_weights([stayed.seen, rejoined.seen])
     assert said(caplog, FETCH, logging.DEBUG)
     assert not said(caplog, HINT)
 
 
 def test_all_ranks_catch_up_in_groups_that_join_before_their_loop_over_steps():
-    lives = with_a_return(over_steps, prints_the_step, join=None, on=TWO_RANKS)
+    lives = with_a_rejoin(over_steps, prints_the_step, join=None, on=TWO_RANKS)
     assert lives[2].catch_up_steps == lives[3].catch_up_steps != []
     assert_same_weights([life.seen for life in lives])
 
 
 @pytest.mark.parametrize("before", [does_nothing, evaluates])
 def test_any_other_loop_is_waited_for_and_gets_no_weights_before_it_joins(before, caplog):
-    stayed, returned = with_a_return(as_for_0_2_0, before, join=None)
-    assert not returned.catch_up_steps
-    assert_same_weights([stayed.seen, returned.seen])
+    stayed, rejoined = with_a_rejoin(as_for_0_2_0, before, join=None)
+    assert not rejoined.catch_up_steps
+    assert_same_weights([stayed.seen, rejoined.seen])
     assert not said(caplog, FETCH, logging.DEBUG)
     assert len(said(caplog, HINT, logging.WARNING)) == 1
 
 
 def test_any_loop_catches_up_in_automatic_groups(monkeypatch, caplog):
     monkeypatch.setenv("EVERSTEP_GROUPING", "automatic")
-    _, returned = with_a_return(as_for_0_2_0, join=None)
-    assert returned.catch_up_steps
+    _, rejoined = with_a_rejoin(as_for_0_2_0, join=None)
+    assert rejoined.catch_up_steps
     assert not said(caplog, HINT)
 
 
@@ -110,8 +110,8 @@ def test_any_loop_catches_up_in_automatic_groups(monkeypatch, caplog):
 )
 def test_a_choice_holds_and_gets_no_advice(script, join, variable, catches_up, monkeypatch, caplog):
     monkeypatch.setenv("EVERSTEP_JOIN", variable)
-    _, returned = with_a_return(script, prints_the_step, join=join)
-    assert bool(returned.catch_up_steps) is catches_up
+    _, rejoined = with_a_rejoin(script, prints_the_step, join=join)
+    assert bool(rejoined.catch_up_steps) is catches_up
     assert not said(caplog, HINT)
 
 
@@ -124,10 +124,10 @@ def test_another_way_to_join_is_refused(monkeypatch):
 
 
 def dies_in_turn(manager, group, folder):
-    """Group 1 dies and returns, and then group 0, so that each is main at one return."""
+    """Group 1 dies and rejoins, and then group 0, so that each is main at one rejoin."""
     net = nn.Linear(4, 1)
     model, optimizer = wrap(manager, net)
-    job = {"returns": 0, "is_short": False}
+    job = {"rejoins": 0, "is_short": False}
     manager.register_state_dict_fn("job", job.update, lambda: job)
     logging.getLogger("everstep").addHandler(logging.FileHandler(folder / "log"))
     while True:
@@ -135,11 +135,11 @@ def dies_in_turn(manager, group, folder):
         if not result:
             continue
         is_short = result.participants < 2
-        job["returns"] += job["is_short"] and not is_short
+        job["rejoins"] += job["is_short"] and not is_short
         job["is_short"] = is_short
-        if job["returns"] == 2:
+        if job["rejoins"] == 2:
             return
-        if not is_short and group != job["returns"]:
+        if not is_short and group != job["rejoins"]:
             raise Crash
 
 
@@ -149,7 +149,7 @@ def test_catching_up_is_named_once_in_a_job_whichever_group_is_main(tmp_path):
 
 
 def test_catching_up_is_not_named_with_a_transport_that_cannot(caplog):
-    with_a_return(as_for_0_2_0, join=None, recovery_transport="process_group")
+    with_a_rejoin(as_for_0_2_0, join=None, recovery_transport="process_group")
     assert not said(caplog, HINT)
 
 
@@ -159,7 +159,7 @@ def test_catching_up_is_not_named_where_the_others_are_too_few_to_train(caplog):
         while run.manager.current_step() < DIES_AFTER + 3:
             run.note(make_step(model, optimizer, run.batch(4, 4)))
 
-    assert len(with_a_return(script, join=None, min_replicas=2)) == 2
+    assert len(with_a_rejoin(script, join=None, min_replicas=2)) == 2
     assert not said(caplog, HINT)
 
 
@@ -175,6 +175,6 @@ def test_local_sgd_is_waited_for_and_gets_no_advice(calls_steps, caplog):
             if run.note(local_sgd.step()).step >= run.end:
                 return
 
-    _, returned = with_a_return(script, join=None)
-    assert not returned.catch_up_steps
+    _, rejoined = with_a_rejoin(script, join=None)
+    assert not rejoined.catch_up_steps
     assert not said(caplog, HINT)

@@ -104,10 +104,10 @@ def test_a_joiner_that_is_killed_when_it_has_just_read_the_state_comes_back() ->
         survivors = list(job.running.values())
         job.until_steps(survivors, 3)
         job.until_exited(job.start(2, seed=2, width=WIDTH, die_in="meet", at_configure=1))
-        returned = job.start(2, seed=4, width=WIDTH)
-        _until_joined(job, [*survivors, returned], 3)
+        rejoined = job.start(2, seed=4, width=WIDTH)
+        _until_joined(job, [*survivors, rejoined], 3)
         job.stop()
-        assert_same_bits([*survivors, returned])
+        assert_same_bits([*survivors, rejoined])
         assert not [
             report for member in survivors for report in member.steps if not report["committed"]
         ]
@@ -123,11 +123,11 @@ def test_a_group_with_4_gib_of_state_fetches_it_without_a_second_copy() -> None:
         job.until(lambda: min(survivor.step, victim.step) >= 3, "both train", 180.0)
         victim.process.kill()
         job.until_exited(victim)
-        returned = job.start(1, seed=7, **plan)
-        job.until(lambda: returned.step > 0 and survivor.participants == 2, "it is back", 180.0)
+        rejoined = job.start(1, seed=7, **plan)
+        job.until(lambda: rejoined.step > 0 and survivor.participants == 2, "it is back", 180.0)
         job.stop()
-        assert_same_bits([survivor, returned])
-        fetched, *restored = [record for record in returned.records if record["event"] == "bulk"]
+        assert_same_bits([survivor, rejoined])
+        fetched, *restored = [record for record in rejoined.records if record["event"] == "bulk"]
         assert fetched["is_from"] == 0
         assert fetched["peak_bytes"] < 4 * GIB + GIB // 2
         # The bulk is a registered object. It is copied while the epoch's first lines run again.

@@ -11,7 +11,7 @@ import everstep as es
 from everstep.errors import StateMismatch
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.loops.returns import wait_for_joiner
+from tests.loops.rejoins import wait_for_joiner
 
 X = torch.ones(2, 4)
 
@@ -22,7 +22,7 @@ def register(manager, name):
     return values
 
 
-def test_keys_that_are_tuples_and_arrays_that_grow_reach_a_group_that_returns():
+def test_keys_that_are_tuples_and_arrays_that_grow_reach_a_group_that_rejoins():
     lives = [0, 0]
 
     def script(manager, group):

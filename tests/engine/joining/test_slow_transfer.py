@@ -128,7 +128,7 @@ def test_a_transfer_longer_than_every_timeout_costs_nobody_his_place(network: Ne
         end_well(job, [*members, joiner])
 
 
-def test_a_check_longer_than_the_collective_timeout_ends_the_return(network: Network) -> None:
+def test_a_check_longer_than_the_collective_timeout_ends_the_rejoin(network: Network) -> None:
     """The bulk changes in every step, so the joiner's sweeps cannot make it equal."""
     options = {"collective_timeout_s": 3.0, "join": "run_along"}
     with Job(2, network=network) as job:
@@ -189,10 +189,10 @@ def test_a_joiner_killed_in_the_middle_costs_nobody_a_step_and_comes_back(networ
         at = max(member.step for member in members)
         joiner.process.kill()
         job.until_steps(members, at + 5)
-        returned = job.start(2, **STATE)
-        until_joined(job, [*members, returned])
+        rejoined = job.start(2, **STATE)
+        until_joined(job, [*members, rejoined])
         assert_nothing_lost(members)
-        end_well(job, [*members, returned])
+        end_well(job, [*members, rejoined])
 
 
 def test_of_two_joiners_one_killed_in_the_middle_leaves_the_other_its_state(
@@ -293,7 +293,7 @@ def test_half_of_a_state_is_never_the_beginning_of_a_history(network: Network) -
         again = job.start(1, **STATE)
         job.until_exited(torn)  # it comes first in the quorum: its weights were to be the job's
         assert torn.error.startswith("RecoveryFailed: the job was about to restart")
-        returned = job.start(0, **STATE)
-        until_joined(job, [again, returned])
-        end_well(job, [again, returned], histories=2)
+        rejoined = job.start(0, **STATE)
+        until_joined(job, [again, rejoined])
+        end_well(job, [again, rejoined], histories=2)
         assert not torn.steps

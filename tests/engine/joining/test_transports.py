@@ -109,10 +109,10 @@ def test_a_joiner_that_dies_in_the_middle_of_the_state_costs_nobody_a_step_and_c
         (donor,) = job.running.values()
         job.until_steps([donor], 3)
         job.until_exited(job.start(1, seed=1, **_over(JoinerThatDies())))
-        returned = job.start(1, seed=2, **_over("process_group"))
-        _until_joined(job, [donor, returned], 2)
-        job.stop([donor, returned])
-        assert_same_bits([donor, returned])
+        rejoined = job.start(1, seed=2, **_over("process_group"))
+        _until_joined(job, [donor, rejoined], 2)
+        job.stop([donor, rejoined])
+        assert_same_bits([donor, rejoined])
         assert _no_step_was_lost([donor])
 
 

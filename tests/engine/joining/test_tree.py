@@ -20,7 +20,7 @@ from everstep.recovery.relay import ArrivingSnapshot
 from everstep.recovery.sharded import local_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import said, with_a_return
+from tests.kit.rejoins import said, with_a_rejoin
 
 GROUPS = 5
 WIDTH = 256
@@ -207,16 +207,16 @@ def test_a_death_in_a_tree_repeats_no_transfer_and_aborts_no_step(tmp_path, rank
 
 @pytest.mark.soak
 @pytest.mark.parametrize("uses_model_first", [False, True])
-def test_many_groups_return_to_one_at_once(caplog, uses_model_first):
+def test_many_groups_rejoin_one_at_once(caplog, uses_model_first):
     victims = range(1, 8)
     all_are_back = threading.Barrier(len(victims))
 
     def loop(run):
         net = make_net(run.group)
         model, optimizer = wrap(run.manager, net)
-        if run.has_returned:
+        if run.has_rejoined:
             all_are_back.wait(60)
-        if run.has_returned and uses_model_first:
+        if run.has_rejoined and uses_model_first:
             net(run.batch(2, WIDTH))
             assert not torch.equal(net[0].weight, make_net(run.group)[0].weight)
         while run.manager.current_step() < run.end:
@@ -224,7 +224,7 @@ def test_many_groups_return_to_one_at_once(caplog, uses_model_first):
         return net.state_dict()
 
     caplog.set_level(logging.DEBUG, "everstep")
-    lives = with_a_return(loop, groups=8, victims=victims)
+    lives = with_a_rejoin(loop, groups=8, victims=victims)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
     assert bool(said(caplog, "all donors are busy with other groups")) == uses_model_first

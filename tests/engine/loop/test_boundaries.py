@@ -12,7 +12,7 @@ from everstep.core.loop.position import Position, Range
 from everstep.core.loop.same_loop import index_among
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 
 def updates_as_ppo_does(run, seed):
@@ -32,9 +32,9 @@ def updates_as_ppo_does(run, seed):
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(30), marks=pytest.mark.soak)])
 def test_a_group_enters_at_the_top_however_many_steps_an_iteration_has(join, seeds):
     for seed in seeds:
-        survivor, returned = with_a_return(updates_as_ppo_does, seed, join=join)
-        assert set(returned.seen[0]) <= set(survivor.seen[0])
-        assert_same_weights([survivor.seen[1], returned.seen[1]])
+        survivor, rejoined = with_a_rejoin(updates_as_ppo_does, seed, join=join)
+        assert set(rejoined.seen[0]) <= set(survivor.seen[0])
+        assert_same_weights([survivor.seen[1], rejoined.seen[1]])
 
 
 OUR_LOOPS = """

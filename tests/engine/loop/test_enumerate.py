@@ -1,4 +1,4 @@
-"""With `manager.enumerate()`, a group returns within the epoch, at the batch of the others."""
+"""With `manager.enumerate()`, a group rejoins within the epoch, at the batch of the others."""
 
 import collections
 import time
@@ -12,9 +12,9 @@ from everstep.engine import batch_loop
 from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 
-# No test gets this far. Each ends a few steps after the return.
+# No test gets this far. Each ends a few steps after the rejoin.
 BATCHES = 100_000
 
 
@@ -73,7 +73,7 @@ class Job:
         self.results = run_groups(2, self._script, **options)
 
     def _script(self, manager, group):
-        life = "returned" if group == 0 and self.has_died else group
+        life = "rejoined" if group == 0 and self.has_died else group
         numbers = self.numbers[life] = Numbers()
         net = torch.nn.Linear(1, 1)
         model, optimizer = wrap(manager, net)
@@ -99,44 +99,44 @@ class Job:
                     break
         return net.state_dict(), counts | {"job": manager.current_step()}
 
-    def assert_returned_in_place(self):
+    def assert_rejoined_in_place(self):
         assert_same_weights([weights for weights, _ in self.results])
         counts = self.results[0][1]
         assert counts == self.results[1][1]
         assert (counts["epochs"], counts["steps"]) == (2, counts["job"])
-        returned = self.batches["returned"]
-        assert [i for i, _ in returned] == [i for i, _ in self.batches[1][returned[0][0] :]]
-        undisturbed = zip(range(returned[-1][0] + 1), self._make_loader(Numbers(), 0), strict=False)
-        assert returned == [(i, int(x)) for i, x in undisturbed][returned[0][0] :]
+        rejoined = self.batches["rejoined"]
+        assert [i for i, _ in rejoined] == [i for i, _ in self.batches[1][rejoined[0][0] :]]
+        undisturbed = zip(range(rejoined[-1][0] + 1), self._make_loader(Numbers(), 0), strict=False)
+        assert rejoined == [(i, int(x)) for i, x in undisturbed][rejoined[0][0] :]
 
 
-def test_a_group_returns_in_the_last_epoch_and_reads_no_skipped_sample():
+def test_a_group_rejoins_in_the_last_epoch_and_reads_no_skipped_sample():
     job = Job()
-    job.assert_returned_in_place()
-    assert job.numbers["returned"].read == [x for _, x in job.batches["returned"]]
+    job.assert_rejoined_in_place()
+    assert job.numbers["rejoined"].read == [x for _, x in job.batches["rejoined"]]
 
 
 def test_a_group_enters_at_the_first_batch_of_a_step():
     job = Job(accumulates=3)
-    job.assert_returned_in_place()
-    assert job.batches["returned"][0][0] % 3 == 0
+    job.assert_rejoined_in_place()
+    assert job.batches["rejoined"][0][0] % 3 == 0
 
 
 def test_any_other_iterable_is_read_forward():
-    Job(generator).assert_returned_in_place()
+    Job(generator).assert_rejoined_in_place()
 
 
 def test_a_loader_with_a_state_is_loaded_with_that_of_the_dead_rank():
     job = Job(Stream, dies_at=2 * STATE_EVERY_BATCHES + 3)
-    job.assert_returned_in_place()
+    job.assert_rejoined_in_place()
     # The first few batches are read to try the state.
-    assert min(n for n in job.numbers["returned"].read if n > 6) == 2 * (2 * STATE_EVERY_BATCHES)
+    assert min(n for n in job.numbers["rejoined"].read if n > 6) == 2 * (2 * STATE_EVERY_BATCHES)
 
 
 def test_with_min_replicas_the_others_wait_and_continue_with_the_same_epoch():
     job = Job(min_replicas=2)
-    job.assert_returned_in_place()
-    assert job.batches["returned"][0][0] == 8
+    job.assert_rejoined_in_place()
+    assert job.batches["rejoined"][0][0] == 8
 
 
 @pytest.mark.soak
@@ -156,7 +156,7 @@ def test_the_others_train_while_a_group_reads_a_long_way_forward():
 
     job = Job(slow, dies_at=80)
     assert steps_seen[75] - steps_seen[0] >= 5
-    job.assert_returned_in_place()
+    job.assert_rejoined_in_place()
 
 
 def test_it_may_be_the_only_loop_and_has_its_loaders_length():

@@ -12,7 +12,7 @@ from everstep.core.member.replica import Replica
 from tests.engine.loop.script_parts import weights_of
 from tests.kit.groups import DEADLINE_S, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.kit.rejoins import DIES_AFTER, said, with_a_rejoin
 from tests.support.traffic import received_by_connection
 from tests.support.waiting import wait_until
 
@@ -58,7 +58,7 @@ def reduce_step(manager, step):
     assert extremes.tolist() == [step, -step]
 
 
-def note_and_await_return(run, result):
+def note_and_await_rejoin(run, result):
     if run.note(result).participants != 1 or result.step != DIES_AFTER + 2:
         return
     # The lighthouse knows of the joiner a moment earlier than the group's leader, which could make
@@ -76,7 +76,7 @@ def reduces_after_step(run, iterations, is_due):
     model, optimizer = wrap(run.manager, net)
     for _ in iterations(run.manager):
         result = make_step(model, optimizer, run.batch(4, 4))
-        note_and_await_return(run, result)
+        note_and_await_rejoin(run, result)
         if result.step >= run.end:
             break
         if is_due(result.step):
@@ -98,13 +98,13 @@ def assert_entered_at_once(lives, steps_per_iteration=1):
     "iterations", [over_steps, by_start_step, by_condition, over_epochs, over_shards]
 )
 def test_a_group_enters_at_the_next_iteration(iterations, is_due, join, caplog):
-    assert_entered_at_once(with_a_return(reduces_after_step, iterations, is_due, join=join))
+    assert_entered_at_once(with_a_rejoin(reduces_after_step, iterations, is_due, join=join))
     assert not said(caplog, "drops out")
 
 
 def test_so_does_a_group_of_two_ranks():
     on = Processes(ranks=2)
-    assert_entered_at_once(with_a_return(reduces_after_step, over_steps, rarely, on=on))
+    assert_entered_at_once(with_a_rejoin(reduces_after_step, over_steps, rarely, on=on))
 
 
 def test_so_does_a_group_without_which_no_step_commits():
@@ -112,7 +112,7 @@ def test_so_does_a_group_without_which_no_step_commits():
         run.end_at(DIES_AFTER + 2)
         return reduces_after_step(run, over_steps, rarely)
 
-    lives = with_a_return(script, min_replicas=2)
+    lives = with_a_rejoin(script, min_replicas=2)
     assert_same_weights([life.seen for life in lives])
     assert sum(not committed for _, committed, *_ in lives[0].steps) <= 2
 
@@ -124,12 +124,12 @@ def test_a_group_enters_before_a_validation_at_the_top_of_the_loop():
         for step in over_steps(run.manager):
             if at_random(step):
                 reduce_step(run.manager, step)
-            note_and_await_return(run, make_step(model, optimizer, run.batch(4, 4)))
+            note_and_await_rejoin(run, make_step(model, optimizer, run.batch(4, 4)))
             if step + 1 >= run.end:
                 break
         return weights_of(net)
 
-    assert_entered_at_once(with_a_return(script, join="wait"))
+    assert_entered_at_once(with_a_rejoin(script, join="wait"))
 
 
 def test_a_group_does_not_enter_at_the_start_of_a_second_optimizers_step():
@@ -141,13 +141,13 @@ def test_a_group_does_not_enter_at_the_start_of_a_second_optimizers_step():
             for optimizer in (first, second):
                 run.manager.start_step()
                 result = make_step(model, optimizer, run.batch(4, 4))
-                note_and_await_return(run, result)
+                note_and_await_rejoin(run, result)
                 if result.step >= run.end:
                     return weights_of(net)
                 if at_random(result.step):
                     reduce_step(run.manager, result.step)
 
-    assert_entered_at_once(with_a_return(script, join="wait"), steps_per_iteration=2)
+    assert_entered_at_once(with_a_rejoin(script, join="wait"), steps_per_iteration=2)
 
 
 @pytest.mark.parametrize("iterations", [over_steps, over_epochs])

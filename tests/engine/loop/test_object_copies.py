@@ -1,4 +1,4 @@
-"""A group that returns within an epoch is not evicted while Everstep copies its registered objects."""
+"""A group that rejoins within an epoch is not evicted while Everstep copies its registered objects."""
 
 import contextlib
 import threading
@@ -13,7 +13,7 @@ from everstep.core.lighthouse.state.progress import NEWCOMER_S
 from everstep.core.types import STEPS_ENOUGH
 from tests.kit.groups import DEADLINE_S
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 AVERAGE_SHAPE = (7, 11)
 
@@ -51,9 +51,9 @@ def test_the_others_wait_for_a_slow_copy(function):
         dataset = range(1_000_000)
         sampler = es.DistributedSampler(manager, dataset, batch_size=1)
         loader = DataLoader(dataset, batch_sampler=sampler)
-        if run.has_returned:
+        if run.has_rejoined:
             assert has_stepped.wait(DEADLINE_S)
-        with memory if run.has_returned else contextlib.nullcontext():
+        with memory if run.has_rejoined else contextlib.nullcontext():
             for _ in sampler.epochs(1):
                 for _ in sampler.batches(loader):
                     result = run.note(make_step(model, optimizer, run.batch(2, 4)))
@@ -63,5 +63,5 @@ def test_the_others_wait_for_a_slow_copy(function):
                     if result.step >= run.end:
                         return
 
-    with_a_return(loop, join="wait")
+    with_a_rejoin(loop, join="wait")
     assert memory.was_left_behind == [False]

@@ -34,7 +34,7 @@ def test_another_librarys_scheduler_is_told_to_be_registered():
 
 
 @pytest.mark.parametrize("is_torchs", [True, False])
-def test_such_a_scheduler_that_the_script_steps_survives_a_return(is_torchs, caplog):
+def test_such_a_scheduler_that_the_script_steps_survives_a_rejoin(is_torchs, caplog):
     crash = crash_once()
 
     def script(manager, group):
@@ -147,7 +147,7 @@ def with_zero(manager, group, kind, folder):
 
 
 @pytest.mark.soak
-def test_a_zero_redundancy_optimizer_within_each_group_survives_a_return(tmp_path):
+def test_a_zero_redundancy_optimizer_within_each_group_survives_a_rejoin(tmp_path):
     on = Processes(ranks=2, has_process_group=True)
     divided, plain = (
         run_groups(2, with_zero, kind, tmp_path, on=on, min_replicas=2)
@@ -179,7 +179,7 @@ def leaves_a_batch_over(manager, group, folder):
 
 
 @pytest.mark.parametrize("on", [None, pytest.param(Processes(ranks=2), marks=pytest.mark.soak)])
-def test_a_group_with_buffers_whose_epochs_end_at_other_steps_after_its_return_trains_on(
+def test_a_group_with_buffers_whose_epochs_end_at_other_steps_after_its_rejoin_trains_on(
     on, tmp_path
 ):
     assert_same_weights(run_groups(2, leaves_a_batch_over, tmp_path, on=on, min_replicas=2))

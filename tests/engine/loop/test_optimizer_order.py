@@ -139,7 +139,7 @@ def test_a_group_that_is_evicted_within_an_iteration_comes_back_at_the_next() ->
         assert all(first[step] == number for step, number in taken.items())
 
 
-def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(
+def test_a_group_rejoins_at_once_in_a_loop_that_votes_by_should_commit(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Although it has made an `es.Optimizer`, which never steps. Nobody joins before the others have made 200 steps."""

@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 import everstep as es
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 
 WARNING = "this loop keeps its own counter"
 

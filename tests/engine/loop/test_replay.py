@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import everstep as es
 from tests.kit.groups import run_groups
 from tests.kit.loop import sgd, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 
 EPOCHS = 2
 BATCHES = 4

@@ -1,4 +1,4 @@
-"""A group that returns gets its own batches from any loader, or else joins in the next epoch."""
+"""A group that rejoins gets its own batches from any loader, or else joins in the next epoch."""
 
 import collections
 import threading
@@ -13,7 +13,7 @@ from everstep.engine.batch_loop import SLOW_AFTER_S, STATE_EVERY_BATCHES
 from tests.generated_scripts.loaders import OwnDataLoader, ShuffledStream
 from tests.kit.groups import DEADLINE_S, Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 from tests.support.waiting import wait_until
 
 BATCHES = [torch.tensor([float(number)]) for number in range(STATE_EVERY_BATCHES + 20)]
@@ -71,7 +71,7 @@ class Job:
         self.meters = {}
         # For each life, the epoch, the index and the batch of each step that has committed.
         self.trained = collections.defaultdict(list)
-        # The epoch and the index of each iteration of the group that returns.
+        # The epoch and the index of each iteration of the group that rejoins.
         self.iterations = []
         self.results = run_groups(2, self._restarting)
 
@@ -84,20 +84,20 @@ class Job:
 
     def _script(self, manager, group):
         self.starts += group
-        life = "returned" if group == 1 and self.starts > 1 else group
+        life = "rejoined" if group == 1 and self.starts > 1 else group
         net = torch.nn.Linear(1, 1)
         model, optimizer = wrap(manager, net)
         counts = {"steps": 0, "epochs": 0}
         manager.register("counts", counts)
         kept = self._before_loop and self._before_loop(life)
-        if life == "returned" and self._prepares and self.starts == 2:
+        if life == "rejoined" and self._prepares and self.starts == 2:
             participant = manager._engine.participant
             wait_until(lambda: participant.ask_for_job().loop.slow_call, DEADLINE_S)
         for epoch in manager.epochs(3):
-            if life == "returned":
+            if life == "rejoined":
                 self._is_in_epoch.set()
             for i, x in manager.enumerate(kept or self._make_loader(self)):
-                if life == "returned":
+                if life == "rejoined":
                     self.iterations.append((epoch, i))
                 if (life, i) == (1, DIES_AT):
                     raise Crash
@@ -127,29 +127,29 @@ class Job:
                 DEADLINE_S,
             )
 
-    def assert_returned(self):
+    def assert_rejoined(self):
         assert self.starts == 2 + self._falls_back
         assert_same_weights([weights for weights, _ in self.results])
         assert [counts for _, counts in self.results] == [{"steps": 210, "epochs": 3}] * 2
-        returned = self.trained["returned"]
-        assert returned == self.trained[0][-len(returned) :]
-        assert returned[0][0] == self._ready_in
-        assert self.iterations == [(epoch, i) for epoch, i, _ in returned]
-        assert (returned[0][1] == 0) == self._falls_back
+        rejoined = self.trained["rejoined"]
+        assert rejoined == self.trained[0][-len(rejoined) :]
+        assert rejoined[0][0] == self._ready_in
+        assert self.iterations == [(epoch, i) for epoch, i, _ in rejoined]
+        assert (rejoined[0][1] == 0) == self._falls_back
 
 
 @pytest.mark.parametrize("prepares", [True, False])
 def test_a_stream_whose_state_lacks_its_buffer_is_read_from_its_beginning(prepares):
-    Job(stream_without_buffer, ready_in=0, prepares=prepares).assert_returned()
+    Job(stream_without_buffer, ready_in=0, prepares=prepares).assert_rejoined()
 
 
 def test_a_loader_that_cannot_be_brought_there_joins_in_the_next_epoch(caplog):
-    Job(Stuck, ready_in=1, falls_back=True).assert_returned()
+    Job(Stuck, ready_in=1, falls_back=True).assert_rejoined()
     assert len(said(caplog, "is waiting for the start of the next epoch")) == 1
 
 
 def test_a_generator_is_read_forward_without_the_loops_body():
-    Job(lambda _: (it for it in BATCHES), ready_in=0, prepares=False).assert_returned()
+    Job(lambda _: (it for it in BATCHES), ready_in=0, prepares=False).assert_rejoined()
 
 
 @pytest.mark.parametrize("is_slow", [False, pytest.param(True, marks=pytest.mark.soak)])
@@ -158,7 +158,7 @@ def test_a_logger_within_the_call_waits_for_the_next_epoch_and_is_told_where_it_
 ):
     Job(
         within_logger, ready_in=1, is_slow=is_slow, prepares=is_slow, falls_back=True
-    ).assert_returned()
+    ).assert_rejoined()
     (warning,) = said(caplog, "is waiting for the start of the next epoch")
     assert "ZeroDivisionError" in warning
     assert "around the call" in warning
@@ -179,7 +179,7 @@ def test_a_loader_that_is_slower_than_the_job_joins_in_the_next_epoch(caplog):
                     time.sleep(SLOW_AFTER_S)
                 yield batch
 
-    Job(Slow, ready_in=2, is_slow=True, falls_back=True).assert_returned()
+    Job(Slow, ready_in=2, is_slow=True, falls_back=True).assert_rejoined()
     assert len(said(caplog, "because the epoch ended before the loader")) == 1
 
 
@@ -231,7 +231,7 @@ def test_a_stream_with_random_contents_resumes_by_its_state_and_says_so(tmp_path
 
 @pytest.mark.extra
 @pytest.mark.parametrize("ready_in", [0, 1])
-def test_a_state_that_the_script_has_loaded_into_torchdatas_loader_does_not_outlast_a_return(
+def test_a_state_that_the_script_has_loaded_into_torchdatas_loader_does_not_outlast_a_rejoin(
     ready_in,
 ):
     from torchdata.stateful_dataloader import StatefulDataLoader
@@ -240,7 +240,7 @@ def test_a_state_that_the_script_has_loaded_into_torchdatas_loader_does_not_outl
         earlier = StatefulDataLoader(BATCHES, batch_size=None)
         list(zip(range(30), earlier, strict=False))
         loader = StatefulDataLoader(BATCHES, batch_size=None)
-        if life == "returned":
+        if life == "rejoined":
             loader.load_state_dict(earlier.state_dict())
             wait_until(lambda: len(trained) > ready_in * len(BATCHES), DEADLINE_S)
         return loader
@@ -253,7 +253,7 @@ def test_a_state_that_the_script_has_loaded_into_torchdatas_loader_does_not_outl
     trained = []
     Watched(
         None, ready_in=ready_in, prepares=False, before_loop=load_own_checkpoint
-    ).assert_returned()
+    ).assert_rejoined()
 
 
 class Sleepy(torch.utils.data.Dataset):

@@ -11,7 +11,7 @@ import everstep as es
 from tests.engine.loop.script_parts import crash_once
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, sgd, wrap
-from tests.kit.returns import said
+from tests.kit.rejoins import said
 
 DATA = TensorDataset(torch.ones(32, 4))
 
@@ -42,7 +42,7 @@ def our_loader(manager):
         (our_loader, []),
     ],
 )
-def test_only_a_loader_that_starts_over_in_a_returned_group_is_named(read, words, caplog):
+def test_only_a_loader_that_starts_over_in_a_rejoined_group_is_named(read, words, caplog):
     def script(manager, group, crash):
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
         batches = read(manager)

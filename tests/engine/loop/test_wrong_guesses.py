@@ -15,7 +15,7 @@ import everstep as es
 from tests.engine.loop.script_parts import ByEpoch, batch, crash_once, weights_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-from tests.kit.returns import said, with_a_return
+from tests.kit.rejoins import said, with_a_rejoin
 from tests.support.log_capture import listen_to_log
 
 
@@ -51,8 +51,8 @@ def test_a_call_that_is_taken_for_the_top_of_the_loop_is_pointed_to_start_step(c
                 return weights_of(net)
 
     with pytest.raises(es.ReplicasDiffer, match=r"iteration with manager\.start_step\(\)"):
-        with_a_return(script, False, join="wait")
-    assert_same_weights([life.seen for life in with_a_return(script, True, join="wait")])
+        with_a_rejoin(script, False, join="wait")
+    assert_same_weights([life.seen for life in with_a_rejoin(script, True, join="wait")])
 
 
 def test_optimizers_without_a_regular_order_are_told_to_take_turns_by_the_jobs_step(caplog):
@@ -65,7 +65,7 @@ def test_optimizers_without_a_regular_order_are_told_to_take_turns_by_the_jobs_s
             run.note(make_step(model, first if is_first else second, run.batch(4, 4)))
         return weights_of(net)
 
-    assert_same_weights([life.seen for life in with_a_return(script, join="wait")])
+    assert_same_weights([life.seen for life in with_a_rejoin(script, join="wait")])
     assert said(caplog, "use manager.current_step() to choose which one steps")
 
 

@@ -1,4 +1,4 @@
-"""The members gather values of any length within a step, also while they die and return."""
+"""The members gather values of any length within a step, also while they die and rejoin."""
 
 import pytest
 import torch
@@ -6,7 +6,7 @@ import torch
 from everstep.train.manager import engine_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 
 def gather_in_a_step(manager, model, optimizer, own):
@@ -35,9 +35,9 @@ def test_a_group_that_is_dead_or_catches_up_delivers_no_value():
             if run.note(result):
                 assert values == dict([("0", b"x"), ("1", b"xx")][: result.participants])
 
-    survivor, returned = with_a_return(loop)
+    survivor, rejoined = with_a_rejoin(loop)
     survivor.assert_lost_no_step()
-    assert returned.catch_up_steps
+    assert rejoined.catch_up_steps
 
 
 def only_rank_0_has_values(manager, group):

@@ -1,11 +1,11 @@
-"""Groups may make different numbers of backward passes in a step, as one that has returned does."""
+"""Groups may make different numbers of backward passes in a step, as one that has rejoined does."""
 
 import pytest
 import torch
 
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, wrap
-from tests.loops.returns import wait_for_joiner
+from tests.loops.rejoins import wait_for_joiner
 
 LIMIT = 5.0
 
@@ -68,8 +68,8 @@ def leftover(manager, group, folder):
 
 
 @pytest.mark.parametrize("on", [None, pytest.param(Processes(ranks=2), marks=pytest.mark.soak)])
-def test_a_group_that_returns_to_another_place_in_the_epoch_trains_on(on, join, tmp_path):
-    stayed, *_, returned = run_groups(2, leftover, tmp_path, on=on, join=join)
-    assert len(returned) == 8
-    for step, weights in returned.items():
+def test_a_group_that_rejoins_at_another_place_in_the_epoch_trains_on(on, join, tmp_path):
+    stayed, *_, rejoined = run_groups(2, leftover, tmp_path, on=on, join=join)
+    assert len(rejoined) == 8
+    for step, weights in rejoined.items():
         assert_same_weights([stayed[step], weights])

@@ -5,7 +5,7 @@ import torch
 
 import everstep as es
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 X = torch.ones(2, 4)
 
@@ -129,8 +129,8 @@ def test_a_part_that_is_registered_after_the_backward_pass_is_taken_over(join):
             run.note(optimizer.step())
         return counter.count
 
-    stayed, returned = with_a_return(script, join=join)
-    assert returned.seen == stayed.seen
+    stayed, rejoined = with_a_rejoin(script, join=join)
+    assert rejoined.seen == stayed.seen
 
 
 @pytest.mark.soak
@@ -151,6 +151,6 @@ def test_plain_values_that_a_group_registers_after_its_first_step_are_taken_over
                 counter.count += 1
         return counter.count
 
-    stayed, returned = with_a_return(script)
-    assert returned.catch_up_steps
-    assert returned.seen == stayed.seen
+    stayed, rejoined = with_a_rejoin(script)
+    assert rejoined.catch_up_steps
+    assert rejoined.seen == stayed.seen

@@ -4,10 +4,10 @@ import torch
 
 import everstep as es
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 
-def test_a_group_that_returns_has_the_jobs_counters_and_no_others():
+def test_a_group_that_rejoins_has_the_jobs_counters_and_no_others():
     def loop(run):
         progress = {"steps": 0, "is_warming_up": True}
         run.manager.register("progress", progress)
@@ -19,8 +19,8 @@ def test_a_group_that_returns_has_the_jobs_counters_and_no_others():
                     del progress["is_warming_up"]
         return progress
 
-    survivor, returned = with_a_return(loop, join="wait")
-    assert survivor.seen == returned.seen == {"steps": len(survivor.steps)}
+    survivor, rejoined = with_a_rejoin(loop, join="wait")
+    assert survivor.seen == rejoined.seen == {"steps": len(survivor.steps)}
 
 
 def test_a_resumed_job_continues_its_counters(tmp_path):

@@ -13,7 +13,7 @@ import torch
 import everstep as es
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.kit.rejoins import DIES_AFTER, said, with_a_rejoin
 
 X = torch.arange(8.0).view(2, 4) / 8
 # A script with no other such state has this, to show that the search has reached its variables.
@@ -278,7 +278,7 @@ def test_one_rank_of_all_names_the_state():
     assert sorted(named) == [[], [], [], ['manager.register("ema", ema)']]
 
 
-def test_a_group_that_returns_and_becomes_the_main_one_does_not_name_it_again(caplog):
+def test_a_group_that_rejoins_and_becomes_the_main_one_does_not_name_it_again(caplog):
     def loop(run):
         net = torch.nn.Linear(4, 1)
         ema = copy.deepcopy(net)
@@ -289,15 +289,15 @@ def test_a_group_that_returns_and_becomes_the_main_one_does_not_name_it_again(ca
             run.die_if_due(result)
             if result.step > DIES_AFTER + 1 and result.participants == 2 and run.group == 0:
                 run.manager.drain()
-            elif run.has_returned and run.manager.is_main:
+            elif run.has_rejoined and run.manager.is_main:
                 run.end_at(result.step + 8)
-        return run.has_returned
+        return run.has_rejoined
 
     def drained_loop(run):
         with contextlib.suppress(es.GroupDrained):
             return loop(run)
 
-    assert with_a_return(drained_loop, join="wait")[1].seen
+    assert with_a_rejoin(drained_loop, join="wait")[1].seen
     assert lines_to_write(caplog) == ['manager.register("ema", ema)']
 
 

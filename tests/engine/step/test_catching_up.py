@@ -1,4 +1,4 @@
-"""A group that returns catches up while the others train, and they lose nothing by it."""
+"""A group that rejoins catches up while the others train, and they lose nothing by it."""
 
 import copy
 import logging
@@ -18,7 +18,7 @@ from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.kit.groups import DEADLINE_S, PATIENT, Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
-from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.kit.rejoins import DIES_AFTER, said, with_a_rejoin
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
@@ -87,7 +87,7 @@ COUNTED = []
 @pytest.mark.parametrize("width", [8, WIDE])
 def test_all_state_is_equal_to_the_bit_and_each_sample_counts_once(width):
     COUNTED.clear()
-    assert_caught_up(with_a_return(everything, width))
+    assert_caught_up(with_a_rejoin(everything, width))
     assert len(set(COUNTED)) == len(COUNTED)
 
 
@@ -112,7 +112,7 @@ def test_a_scheduler_that_nobody_has_named_is_taken_over_in_the_loop_of_the_read
                     return weights(net)
         return None
 
-    assert_caught_up(with_a_return(script))
+    assert_caught_up(with_a_rejoin(script))
 
 
 def plain(run, width=8, **settings):
@@ -130,9 +130,9 @@ def with_weight_decay(run):
 
 
 @pytest.mark.soak
-def test_two_groups_return_at_once_and_one_of_them_was_the_first():
+def test_two_groups_rejoin_at_once_and_one_of_them_was_the_first():
     """With weight decay the momentum and the weights are each computed from the other."""
-    lives = with_a_return(with_weight_decay, groups=3, victims=(0, 2))
+    lives = with_a_rejoin(with_weight_decay, groups=3, victims=(0, 2))
     assert_caught_up([lives[1], lives[0], lives[2]])
 
 
@@ -142,11 +142,11 @@ def test_nobody_catches_up_if_the_others_are_to_wait_or_must_anyway(options):
         net = mlp()
         model, optimizer = wrap(run.manager, net)
         while run.manager.current_step() < run.end:
-            if not run.note(make_step(model, optimizer, run.batch(4, 8))) or run.has_returned:
+            if not run.note(make_step(model, optimizer, run.batch(4, 8))) or run.has_rejoined:
                 run.end_at(run.manager.current_step() + 2 if "min_replicas" in options else run.end)
         return weights(net)
 
-    lives = with_a_return(script, **options)
+    lives = with_a_rejoin(script, **options)
     assert not lives[1].catch_up_steps
     assert_same_weights([life.seen for life in lives])
 
@@ -171,7 +171,7 @@ def test_a_group_that_catches_up_brings_nothing_to_the_scripts_own_reductions():
                 received[run.group][result.step] = (found, manager.is_participating())
         return weights(net)
 
-    lives = with_a_return(script)
+    lives = with_a_rejoin(script)
     assert_caught_up(lives)
     for step in lives[1].catch_up_steps:
         assert received[0][step] == ([1.0, 1.0, 1.0, 1, 1, 3.0], True)
@@ -188,7 +188,7 @@ def test_the_others_train_on_while_the_first_pass_is_cold():
         while run.manager.current_step() < run.end:
             optimizer.zero_grad()
             loss = model(run.batch(4, 8)).sum()
-            if run.has_returned and not is_cold.is_set():
+            if run.has_rejoined and not is_cold.is_set():
                 is_cold.set()
                 assert all(steps_meanwhile.acquire(timeout=60) for _ in range(5))
             loss.backward()
@@ -196,7 +196,7 @@ def test_the_others_train_on_while_the_first_pass_is_cold():
                 steps_meanwhile.release()
         return weights(net)
 
-    assert_caught_up(with_a_return(script))
+    assert_caught_up(with_a_rejoin(script))
 
 
 def on_ranks(run, is_sharded):
@@ -214,7 +214,7 @@ def on_ranks(run, is_sharded):
 @pytest.mark.parametrize("is_sharded", [False, True], ids=["copies", "fsdp2"])
 def test_a_group_of_several_ranks_catches_up(is_sharded):
     on = Processes(ranks=2, has_process_group=is_sharded)
-    lives = with_a_return(on_ranks, is_sharded, on=on)
+    lives = with_a_rejoin(on_ranks, is_sharded, on=on)
     assert len(lives) == 4
     assert_caught_up(lives)
 
@@ -240,12 +240,12 @@ def with_a_state_dict_that_needs_all_ranks(run):
 @pytest.mark.soak
 def test_the_ranks_of_a_group_call_state_dict_at_the_same_points():
     on = Processes(ranks=2, has_process_group=True)
-    first, second, returned, its_second = with_a_return(
+    first, second, rejoined, its_second = with_a_rejoin(
         with_a_state_dict_that_needs_all_ranks, on=on
     )
-    assert returned.catch_up_steps
+    assert rejoined.catch_up_steps
     assert first.seen == second.seen
-    assert returned.seen == its_second.seen
+    assert rejoined.seen == its_second.seen
 
 
 # ---- where a group enters
@@ -301,7 +301,7 @@ def iterated(run, iteration, iterations, width=8):
 @pytest.mark.parametrize("iterations", [by_condition, by_start_step])
 def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
     """It waits, so nothing could repair a state that was taken over at another place."""
-    lives = with_a_return(iterated, iteration, iterations, join="wait")
+    lives = with_a_rejoin(iterated, iteration, iterations, join="wait")
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 
@@ -309,7 +309,7 @@ def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
 @pytest.mark.parametrize("iteration", [noise_on_the_weights, other_weights_for_a_picture])
 @pytest.mark.parametrize("width", [8, WIDE])
 def test_weights_that_were_there_for_a_moment_are_repaired_before_they_count(iteration, width):
-    assert_caught_up(with_a_return(iterated, iteration, by_own_count, width))
+    assert_caught_up(with_a_rejoin(iterated, iteration, by_own_count, width))
 
 
 def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step(caplog):
@@ -320,7 +320,7 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
         manager = run.manager
         net = mlp()
         model, optimizer = wrap(manager, net)
-        if run.has_returned:
+        if run.has_rejoined:
             assert is_time.wait(60)
         while manager.current_step() < run.end:
             is_first_try = not is_time.is_set()
@@ -335,7 +335,7 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
         return weights(net)
 
     is_time = threading.Event()
-    assert_caught_up(with_a_return(script))
+    assert_caught_up(with_a_rejoin(script))
     assert said(caplog, "admitted before the end of an iteration")
     assert not said(caplog, "will not retry")
 
@@ -357,7 +357,7 @@ def test_the_first_rollout_has_trained_weights_and_a_group_enters_between_two_ro
                 run.note(optimizer.step())
         return weights(net)
 
-    lives = with_a_return(script)
+    lives = with_a_rejoin(script)
     assert_caught_up(lives)
     assert first_rollouts[:2] == [0.0, 0.0]
     assert first_rollouts[2] > 0
@@ -378,7 +378,7 @@ def test_the_first_rollout_waits_for_a_lighthouse_that_is_slow_to_name_a_donor(c
         net = mlp()
         nn.init.zeros_(net[3].bias)
         model, optimizer = wrap(run.manager, net)
-        if run.has_returned:
+        if run.has_rejoined:
             with ThreadPoolExecutor() as pool, torch.no_grad():
                 pool.submit(keep_silent)
                 assert is_silent.wait(DEADLINE_S)
@@ -391,7 +391,7 @@ def test_the_first_rollout_waits_for_a_lighthouse_that_is_slow_to_name_a_donor(c
 
     settings = es.LighthouseSettings(port=0, **PATIENT)
     with es.Lighthouse.in_thread(settings) as lighthouse, Relay(lighthouse.address) as relay:
-        assert_caught_up(with_a_return(script, lighthouse=relay.address))
+        assert_caught_up(with_a_rejoin(script, lighthouse=relay.address))
     assert first_rollouts[0] > 0
 
 
@@ -418,7 +418,7 @@ def test_a_model_that_has_changed_since_it_was_built_is_taken_over(join):
             run.note(make_step(model, optimizer, run.batch(4, 8)))
         return dict(sorted(net.state_dict().items()))
 
-    lives = with_a_return(script, join=join)
+    lives = with_a_rejoin(script, join=join)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
 
@@ -435,26 +435,26 @@ def test_a_group_catches_up_until_its_script_has_copied_the_target_network():
             run.note(make_step(model, optimizer, run.batch(4, 8)))
         return weights(net, target)
 
-    assert_caught_up(with_a_return(script))
+    assert_caught_up(with_a_rejoin(script))
 
 
-# ---- whatever goes wrong is the failure of the group that returns
+# ---- whatever goes wrong is the failure of the group that rejoins
 
 
 def weights_stay_wrong(run, net, model, optimizer):
     run.note(make_step(model, optimizer, run.batch(4, 8)))
     with torch.no_grad():
-        net[0].weight.mul_(0.9 if run.has_returned else 1.0)
+        net[0].weight.mul_(0.9 if run.has_rejoined else 1.0)
 
 
 def script_is_elsewhere(run, net, model, optimizer):
-    if run.has_returned:
+    if run.has_rejoined:
         run.manager.allreduce(torch.zeros(3)).wait()
     run.note(make_step(model, optimizer, run.batch(4, 8)))
 
 
 def script_objects(run, net, model, optimizer):
-    if run.has_returned:
+    if run.has_rejoined:
         run.manager.report_error(ValueError("a bad disk"))
     run.note(make_step(model, optimizer, run.batch(4, 8)))
 
@@ -486,7 +486,7 @@ def test_a_group_that_cannot_join_stays_out_and_costs_the_others_no_step(iterati
             if run.group == 0 and reasons:
                 return
 
-    (life,) = with_a_return(iterated, iteration, until_it_stays_out)
+    (life,) = with_a_rejoin(iterated, iteration, until_it_stays_out)
     life.assert_lost_no_step()
     assert {count for _, _, count, _ in life.steps[DIES_AFTER + 1 :]} == {1}
     assert len(said(caplog, "cannot join, and will retry")) == 2

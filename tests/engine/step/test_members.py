@@ -14,9 +14,9 @@ def test_each_sample_counts_once_an_epoch_while_a_group_comes_and_another_dies()
     with Job(3) as job:
         job.start_all({1: {"die_in": "backward", "at_step": 9}})
         job.until_exited(job.running[1])
-        returned = job.start(1, seed=5)
-        job.until(lambda: returned.step > 0 and returned.participants == 3, "it is back")
-        members = [job.running[0], job.running[2], returned]
+        rejoined = job.start(1, seed=5)
+        job.until(lambda: rejoined.step > 0 and rejoined.participants == 3, "it is back")
+        members = [job.running[0], job.running[2], rejoined]
         last = max(member.step for member in members) + 90
         job.until_steps(members, last)
         everyone = list(job.all)
@@ -119,12 +119,12 @@ def test_a_quorum_below_min_replicas_waits_and_says_so_until_another_group_joins
             "it says that it waits",
         )
         at = survivor.step
-        returned = job.start(1, **options)
-        job.until(lambda: returned.step > 0, "the group is back")
+        rejoined = job.start(1, **options)
+        job.until(lambda: rejoined.step > 0, "the group is back")
         job.until_steps([survivor], at + 3)
         job.stop()
         assert all(report["participants"] == 2 for report in survivor.steps if report["committed"])
-        assert_same_bits([survivor, returned])
+        assert_same_bits([survivor, rejoined])
 
 
 def test_min_replicas_above_the_number_of_groups_is_refused_before_anything_starts() -> None:

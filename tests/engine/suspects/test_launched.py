@@ -1,4 +1,4 @@
-"""Under `everstep run`, groups return, the status names what was skipped, and people are told."""
+"""Under `everstep run`, groups rejoin, the status names what was skipped, and people are told."""
 
 import pytest
 

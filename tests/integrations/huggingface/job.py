@@ -28,13 +28,13 @@ buffer_size = settings.pop("buffer_size", 0)
 # A group shares the state of its stream after so many steps.
 es.ShardedLoader.STATE_EVERY = settings.pop("state_every", es.ShardedLoader.STATE_EVERY)
 stops_at = settings.pop("stops_at", 0)
-# With this, the training ends once the victim has made so many steps after its return.
-steps_after_return = settings.pop("steps_after_return", 0)
+# With this, the training ends once the victim has made so many steps after its rejoin.
+steps_after_rejoin = settings.pop("steps_after_rejoin", 0)
 if victim == "all":
     victim = place
 dies_of = settings.pop("dies_of", signal.SIGKILL)
 death = folder / f"died-{victim}"
-has_returned = death.exists()
+has_rejoined = death.exists()
 # This has the steps after which a callback of this rank sets each flag of the TrainerControl.
 asks = settings.pop("asks", {}).get(place, {})
 prepares = settings.pop("prepares", False)
@@ -86,8 +86,8 @@ class Watch(TrainerCallback):
     def on_train_begin(self, args, state, control, **_):
         self.step = state.global_step
         write(began=self.step)
-        if steps_after_return and has_returned and place == victim:
-            (folder / f"end-{self.step + steps_after_return}").touch()
+        if steps_after_rejoin and has_rejoined and place == victim:
+            (folder / f"end-{self.step + steps_after_rejoin}").touch()
 
     def on_step_end(self, args, state, control, **_):
         if state.global_step > self.step:
@@ -95,7 +95,7 @@ class Watch(TrainerCallback):
         self.step = state.global_step
         drawn.clear()
         control.should_training_stop |= (folder / f"end-{self.step}").exists()
-        if self.step == dies_at and place == victim and not has_returned:
+        if self.step == dies_at and place == victim and not has_rejoined:
             death.touch()
             os.kill(os.getpid(), dies_of)
         for flag, steps in asks.items():

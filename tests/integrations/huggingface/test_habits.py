@@ -62,10 +62,10 @@ def test_a_model_that_is_saved_under_other_names_resumes_with_all_its_weights(tm
     torch.testing.assert_close(trained_vit(None), trained_vit(str(tmp_path / "checkpoint-2")))
 
 
-def test_the_totals_count_each_trained_sample_once_through_a_return(spawn, tmp_path):
+def test_the_totals_count_each_trained_sample_once_through_a_rejoin(spawn, tmp_path):
     settings = {"max_steps": 100_000, "include_num_input_tokens_seen": "all", "save_strategy": "no"}
     run_groups(
-        spawn, tmp_path, min_replicas=1, victim="0-0", dies_at=3, steps_after_return=8, **settings
+        spawn, tmp_path, min_replicas=1, victim="0-0", dies_at=3, steps_after_rejoin=8, **settings
     )
     (steps,) = set(told(tmp_path, "ended"))
     first, second = told(tmp_path, "tokens")

@@ -50,7 +50,7 @@ def test_a_shuffled_stream_continues_in_the_same_order_after_a_kill(
     assert "read again from its beginning" not in log
 
 
-def test_a_group_returns_though_the_others_have_deleted_the_checkpoint_that_its_script_names(
+def test_a_group_rejoins_though_the_others_have_deleted_the_checkpoint_that_its_script_names(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     settings = {"shards": 1, "save_steps": 2, "save_total_limit": 1}

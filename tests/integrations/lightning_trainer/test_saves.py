@@ -249,7 +249,7 @@ import_module(f"{pl.__name__}.cli").LightningCLI(Dies, args=arguments)
 """
 
 
-def test_rank_0_of_a_new_job_sets_up_and_writes_the_config_and_a_returning_one_does_not(
+def test_rank_0_of_a_new_job_sets_up_and_writes_the_config_and_a_rejoining_one_does_not(
     spawn, tmp_path
 ):
     pytest.importorskip("jsonargparse")

@@ -60,7 +60,7 @@ def test_a_callback_that_cannot_work_is_refused_by_name(tmp_path, monkeypatch, n
             train(tmp_path, strategy, max_steps=1, callbacks=[getattr(job.stock, name)()])
 
 
-def test_a_pruning_that_no_returning_group_could_follow_is_named(spawn, tmp_path):
+def test_a_pruning_that_no_rejoining_group_could_follow_is_named(spawn, tmp_path):
     fit = 'torch.manual_seed(0); fit(Net(), pl.callbacks.ModelPruning("l1_unstructured"), logger=False)'
     log = run(spawn, tmp_path, script(tmp_path, GROUPS + fit))
     assert log.count("Pass use_lottery_ticket_hypothesis=False") == 1

@@ -46,7 +46,7 @@ def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     return start_agent(spawn, folder, *options, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
 
 
-def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed_run(
+def test_a_group_is_killed_and_rejoins_and_both_reach_the_loss_of_an_undisturbed_run(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start(spawn, tmp_path, max_epochs=EPOCHS, dies_at=25, weights=0)

@@ -212,7 +212,7 @@ def fsdp2_over_the_members(manager: es.Manager, net: nn.Module) -> nn.Module:
 
 
 def ddp_over_the_members(manager: es.Manager, net: nn.Module) -> nn.Module:
-    """`init_sync` and new buckets after the first step would be reductions that a group that returns makes alone."""
+    """`init_sync` and new buckets after the first step would be reductions that a group that rejoins makes alone."""
     manager.register("model", net)
     return DistributedDataParallel(
         net, process_group=manager.process_group, init_sync=False, find_unused_parameters=True

@@ -54,7 +54,7 @@ class BatchWorld:
         # A group that has ended is down for at least and at most so many attempts.
         self.absence = (2, 60)
         self.order = []
-        self.returns = {}
+        self.rejoins = {}
         self.attempts = 0
         self.step = 0
         self.committed = set()
@@ -67,7 +67,7 @@ class BatchWorld:
             self.attempts += 1
             if self.attempts > ATTEMPTS_MAX:
                 raise Violation("B2 the job gets no further")
-            self.members += self.returns.pop(self.attempts, [])
+            self.members += self.rejoins.pop(self.attempts, [])
             self._inquire(self._attempt())
         if lost := set(range(SAMPLES)) - self.committed - self.skipped:
             raise Violation(f"B0 the samples {sorted(lost)} are neither committed nor skipped")
@@ -78,7 +78,7 @@ class BatchWorld:
         if not self.members:
             raise Violation("B4 the last holder of the state has died")
         back = MemberId(member.replica_id, member.incarnation + 1)
-        self.returns.setdefault(self.attempts + self.rng.randint(*self.absence), []).append(back)
+        self.rejoins.setdefault(self.attempts + self.rng.randint(*self.absence), []).append(back)
 
     def _kill_at_random(self):
         if len(self.members) > 2 and self.rng.random() < self.kill_chance:

@@ -26,7 +26,7 @@ class Story(World):
     def wait(self, seconds: float) -> None:
         self._run_until(lambda: False, self.now + seconds)
 
-    def die_and_return(self, group: str) -> None:
+    def die_and_rejoin(self, group: str) -> None:
         self.processes[group].kill()
         self.after(0.5, lambda: self.restart(group))
 
@@ -41,7 +41,7 @@ class Story(World):
             node.lose_journal(is_damaged=journal == "damaged")
         for group, fate in fates.items():
             if fate == "dies":
-                self.die_and_return(group)
+                self.die_and_rejoin(group)
             elif fate != "is spared":
                 self.processes[group].cut_off(25.0 if fate == "is heard late" else 3.0)
         self.after(0.2, node.start)

@@ -1,4 +1,4 @@
-"""A group that returns catches up, and whatever goes wrong meanwhile is its own failure."""
+"""A group that rejoins catches up, and whatever goes wrong meanwhile is its own failure."""
 
 from typing import Any
 
@@ -17,15 +17,15 @@ from tests.simulator.sabotage import sabotaged_learners
 from tests.simulator.schedules import HEAVY, LAN, at
 from tests.simulator.world import World
 
-A_RETURN = (at("VoteCast", "kill", nth=9, by="g1", seconds=0.05),)
-TWO_RETURNS = (*A_RETURN, at("VoteCast", "kill", nth=9, by="g2", seconds=0.05))
-ANOTHER_LEAVES = (*A_RETURN, at("StateRecovered", "drain", "g2", nth=2, by="g1"))
-THE_JOINER_DIES = (*A_RETURN, at("Checked", "kill", seconds=0.05))
-THE_DONOR_DIES = (*A_RETURN, at("Checked", "kill", "g0", seconds=0.05))
-THE_DONOR_LEAVES = (*A_RETURN, at("StateRecovered", "drain", "g0", nth=2, by="g1"))
-THE_LIGHTHOUSE_DIES = (*A_RETURN, at("Checked", "lighthouse", seconds=0.1))
+A_REJOIN = (at("VoteCast", "kill", nth=9, by="g1", seconds=0.05),)
+TWO_REJOINS = (*A_REJOIN, at("VoteCast", "kill", nth=9, by="g2", seconds=0.05))
+ANOTHER_LEAVES = (*A_REJOIN, at("StateRecovered", "drain", "g2", nth=2, by="g1"))
+THE_JOINER_DIES = (*A_REJOIN, at("Checked", "kill", seconds=0.05))
+THE_DONOR_DIES = (*A_REJOIN, at("Checked", "kill", "g0", seconds=0.05))
+THE_DONOR_LEAVES = (*A_REJOIN, at("StateRecovered", "drain", "g0", nth=2, by="g1"))
+THE_LIGHTHOUSE_DIES = (*A_REJOIN, at("Checked", "lighthouse", seconds=0.1))
 SCHEDULES = {
-    "two returns at once": TWO_RETURNS,
+    "two returns at once": TWO_REJOINS,
     "the joiner dies": THE_JOINER_DIES,
     "the donor dies": THE_DONOR_DIES,
     "the donor leaves": THE_DONOR_LEAVES,
@@ -69,7 +69,7 @@ def test_a_group_that_cannot_join_stays_out_after_three_tries(
     catch_up_fault: CatchUpFault, ranks: int
 ) -> None:
     """The world itself reports any step that the others lose."""
-    world = world_of(0, A_RETURN, ranks=ranks, catch_up_fault=catch_up_fault)
+    world = world_of(0, A_REJOIN, ranks=ranks, catch_up_fault=catch_up_fault)
     lines = logged(world)
     outcome = world.run()
     assert outcome.result == "ok", str(outcome)
@@ -85,7 +85,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
         steps=8,
         climate=HEAVY,
         faults=Faults(),
-        triggers=A_RETURN,
+        triggers=A_REJOIN,
         allows_catch_up=True,
     )
     world.proactive_recovery = False
@@ -95,7 +95,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
 
 
 def test_nothing_continues_from_a_learner_when_the_last_whole_one_dies() -> None:
-    triggers = (*A_RETURN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
+    triggers = (*A_REJOIN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
     worlds = [world_of(seed, triggers, groups=2) for seed in range(4)]
     # With min_replicas=2 nobody catches up.
     for world in [it for it in worlds if it.lighthouse.config.min_replicas == 1]:
@@ -116,12 +116,12 @@ SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
     ),
     "a learner's no counts": (
         "P2",
-        A_RETURN,
+        A_REJOIN,
         {"replica_type": sabotaged_learners.VotesAgainstTheOthers},
     ),
     "learners count for min_replicas": (
         "P1",
-        A_RETURN,
+        A_REJOIN,
         {"replica_type": sabotaged_learners.CountsLearners},
     ),
     "the last full member leaves a learner behind": (
@@ -131,12 +131,12 @@ SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
     ),
     "a learner contributes without a check": (
         "P3",
-        A_RETURN,
+        A_REJOIN,
         {"catch_up_type": sabotaged_learners.BelievesWithoutACheck},
     ),
     "a group that cannot join tries for ever": (
         "STUCK",
-        A_RETURN,
+        A_REJOIN,
         {"replica_type": sabotaged_learners.NeverStopsTrying},
     ),
 }
@@ -173,7 +173,7 @@ def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
 ) -> None:
     """A leaver that has voted for that quorum must not continue alone: the others may be further."""
     world = world_of(
-        0, A_RETURN, catch_up_fault=CatchUpFault.SCRIPT_OBJECTS, replica_type=replica_type
+        0, A_REJOIN, catch_up_fault=CatchUpFault.SCRIPT_OBJECTS, replica_type=replica_type
     )
     assert world.run().is_ok
     leaver, joiner, silent = (world.processes[name].replica for name in ("g0", "g1", "g2"))
@@ -261,7 +261,7 @@ def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
 
     for seed in seeds:
         late = {"allows_within_s": 0.25 ** (seed % 6), "catch_up_type": Noted}
-        outcome = world_of(seed, TWO_RETURNS, ranks=ranks, **late).run()
+        outcome = world_of(seed, TWO_REJOINS, ranks=ranks, **late).run()
         assert outcome.is_ok, str(outcome)
     assert 0 < len(seeds_with_catch_up) < len(seeds), (
         "some groups catch up, and some are waited for"
@@ -278,7 +278,7 @@ class GoesByTheStages(Follower):
 
 @pytest.mark.parametrize(("follower", "result"), [(Follower, "ok"), (GoesByTheStages, "P3")])
 def test_no_rank_of_a_learner_claims_the_state_when_too_few_whole_groups_stay(follower, result):
-    triggers = (*A_RETURN, at("Switch", "drain", "g0", nth=2, by="g1"))
+    triggers = (*A_REJOIN, at("Switch", "drain", "g0", nth=2, by="g1"))
     world = world_of(0, triggers, ranks=2, follower_type=follower)
     assert world.lighthouse.config.min_replicas == 2
     outcome = world.run()

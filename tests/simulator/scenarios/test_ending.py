@@ -1,9 +1,9 @@
 """Every script counts its own steps, as `for step in range(STEPS)` does (rules G14 and T6).
 
-E1: a group ends with the job only if it has returned after a failure, and every older member of its
+E1: a group ends with the job only if it has rejoined after a failure, and every older member of its
 last step has finished after that step.
 
-E2: a returned group commits no step after all older members have finished. A Goodbye can be lost
+E2: a rejoined group commits no step after all older members have finished. A Goodbye can be lost
 with a link or a lighthouse, so this is asked only of schedules without such faults.
 
 E3: the first member of a step, which saves the final model, is never the one that ends that way.
@@ -97,12 +97,12 @@ class EndingWorld(World):
     def by_name(self):
         return {process.name: process for process in self._started}
 
-    def _has_returned(self, process):
+    def _has_rejoined(self, process):
         first_start = next(it for it in self._started if it.replica_id == process.replica_id)
         return process is not first_start or process.replica.evictions > 0
 
     def check_end(self, process):
-        if not self._has_returned(process):
+        if not self._has_rejoined(process):
             raise Violation(f"E1 {process.name} ends with the job, and has never failed")
         if not any(other.finished_at for other in self._started):
             raise Violation(f"E1 {process.name} ends with a job that nobody has finished")
@@ -113,7 +113,7 @@ class EndingWorld(World):
                 and other.replica.holds_state
             )
             is_member = process.replica.quorum.is_member(other.replica.member)
-            is_older = other.is_older_than(process) and not self._has_returned(other)
+            is_older = other.is_older_than(process) and not self._has_rejoined(other)
             if continues and is_member and is_older:
                 raise Violation(f"E1 {process.name} ends, and the older {other.name} continues")
 
@@ -123,13 +123,13 @@ class EndingWorld(World):
             return
         before = self.checkers.parent_of(replica.lineage)
         finishers = [other for other in self._started if other.finished_at == before]
-        if not finishers or not self._has_returned_late(process):
+        if not finishers or not self._has_rejoined_late(process):
             return
         older = [it for it in finishers[0].last_members if it.is_older_than(process)]
         if older and process in finishers[0].last_members and set(older) <= set(finishers):
             raise Violation(f"E2 {process.name} trains on past the end, at step {replica.step}")
 
-    def _has_returned_late(self, process):
+    def _has_rejoined_late(self, process):
         """Return whether an earlier process of its group has trained, and was killed."""
         earlier = [it for it in self._started if it.replica_id == process.replica_id]
         return any(
@@ -166,7 +166,7 @@ def worlds(faults, seeds, **types):
 
 @pytest.mark.parametrize("faults", [DEATHS, ANYTHING], ids=["deaths", "anything"])
 @pytest.mark.parametrize("seeds", [SEEDS, pytest.param(range(500), marks=pytest.mark.soak)])
-def test_returned_groups_end_with_the_older_ones_and_nobody_else_does(faults, seeds):
+def test_rejoined_groups_end_with_the_older_ones_and_nobody_else_does(faults, seeds):
     relieved = 0
     for world, outcome in worlds(faults, seeds):
         assert outcome.is_ok, str(outcome)
@@ -180,9 +180,9 @@ class TakesEveryGoodbyeForAFinish(Ending):
 
 
 class RelievesAddedGroups(Ending):
-    def with_has_returned(self, member):
+    def with_has_rejoined(self, member):
         self.note_failure(member.id.replica_id)
-        return super().with_has_returned(member)
+        return super().with_has_rejoined(member)
 
 
 class RelievesNobody(Ending):
@@ -191,11 +191,11 @@ class RelievesNobody(Ending):
 
 
 class KeepsTheOrderOfNames(Ending):
-    def with_has_returned(self, member):
+    def with_has_rejoined(self, member):
         return member
 
     def relieved_in(self, quorum):
-        members = tuple(Ending.with_has_returned(self, member) for member in quorum.members)
+        members = tuple(Ending.with_has_rejoined(self, member) for member in quorum.members)
         return super().relieved_in(Quorum(quorum.id, members))
 
 
@@ -218,7 +218,7 @@ def of_two(*triggers, **types):
     return (outcome.result for _, outcome in worlds(Faults(), range(3), **options))
 
 
-FIRST_RETURNS = Trigger(point="VoteEnded", fault="kill", by="g0", nth=5, seconds=0.0)
+FIRST_REJOINS = Trigger(point="VoteEnded", fault="kill", by="g0", nth=5, seconds=0.0)
 OTHER_LEAVES = Trigger(point="VoteEnded", fault="leave", by="g1", nth=STEPS - 5)
 ONE_IS_ADDED = Trigger(point="VoteEnded", fault="join", by="g1", nth=5)
 
@@ -226,11 +226,11 @@ ONE_IS_ADDED = Trigger(point="VoteEnded", fault="join", by="g1", nth=5)
 @pytest.mark.parametrize(
     ("triggers", "types", "rule"),
     [
-        ([FIRST_RETURNS, OTHER_LEAVES], lighthouse_with(TakesEveryGoodbyeForAFinish), "E1"),
+        ([FIRST_REJOINS, OTHER_LEAVES], lighthouse_with(TakesEveryGoodbyeForAFinish), "E1"),
         ([ONE_IS_ADDED], lighthouse_with(RelievesAddedGroups), "E1"),
-        ([FIRST_RETURNS], lighthouse_with(RelievesNobody), "E2"),
-        ([FIRST_RETURNS], {"replica_type": IgnoresItsRelief}, "E2"),
-        ([FIRST_RETURNS], lighthouse_with(KeepsTheOrderOfNames), "E3"),
+        ([FIRST_REJOINS], lighthouse_with(RelievesNobody), "E2"),
+        ([FIRST_REJOINS], {"replica_type": IgnoresItsRelief}, "E2"),
+        ([FIRST_REJOINS], lighthouse_with(KeepsTheOrderOfNames), "E3"),
     ],
 )
 def test_a_machine_without_the_rule_is_caught(triggers, types, rule):

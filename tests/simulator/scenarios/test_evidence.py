@@ -149,11 +149,11 @@ def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
 def all_die_while_a_newcomer_is_evicted(story):
     # The members first learn their step time.
     story.wait(8.0)
-    story.die_and_return("g1")
+    story.die_and_rejoin("g1")
     until_logged(story, "member failed", cause=Cause.WARMING_UP)
     story.process_type = Process
     for group in ("g0", "g1"):
-        story.die_and_return(group)
+        story.die_and_rejoin(group)
 
 
 @pytest.mark.parametrize(

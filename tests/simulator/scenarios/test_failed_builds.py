@@ -68,7 +68,7 @@ def check_that_it_costs_few_rounds(world, broken):
     ("broken", "are_killed", "ranks"), [(1, True, 1), (2, True, 1), (1, False, 1), (1, True, 2)]
 )
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
-def test_the_others_train_on_and_it_returns_when_it_is_fixed(
+def test_the_others_train_on_and_it_rejoins_when_it_is_fixed(
     broken, are_killed, ranks, allows_catch_up, seed
 ):
     world = BrokenNodes(

@@ -101,7 +101,7 @@ def worker_holds_the_gil_meanwhile(world):
     assert held.replica.evictions == 0
 
 
-def most_die_and_all_return(world):
+def most_die_and_all_rejoin(world):
     lost = world.others()[:-1]
     for name in lost:
         world.lose_power(name)
@@ -145,7 +145,7 @@ STORIES = {
             network_splits_in_halves,
             leaders_agent_is_paused,
             worker_holds_the_gil_meanwhile,
-            most_die_and_all_return,
+            most_die_and_all_rejoin,
             most_die_and_the_operator_forces_the_lead,
         )
     },
@@ -160,7 +160,7 @@ def check(world):
     outcome = world.run()
     assert outcome.result == "ok", outcome
     assert world.operator.did == []
-    assert not world.checkers.may_fork or world._story is most_die_and_all_return
+    assert not world.checkers.may_fork or world._story is most_die_and_all_rejoin
 
 
 @pytest.mark.parametrize("groups", SIZES)
@@ -176,7 +176,7 @@ def test_the_job_continues_with_one_model_whatever_the_seed(name):
         check(FailoverWorld(seed, groups=3 + seed % 2 * 2, story=STORIES[name]))
 
 
-def the_only_voter_returns_and_hears_evicted_groups_first(world):
+def the_only_voter_restarts_and_evicted_groups_connect_first(world):
     """The group with the newest state has joined after the evicted ones' last quorum."""
     newest = world.fleet.leader().cluster.voters[1].address[:2]
     world.kill_worker(newest, back_after_s=3.0)
@@ -193,7 +193,7 @@ def the_only_voter_returns_and_hears_evicted_groups_first(world):
 
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.soak)])
 def test_a_lead_that_is_forced_without_a_record_continues_from_the_newest_state(seeds):
-    story = the_only_voter_returns_and_hears_evicted_groups_first
+    story = the_only_voter_restarts_and_evicted_groups_connect_first
     for seed in seeds:
         world = FailoverWorld(seed, groups=4, story=story)
         outcome = world.run()
@@ -202,7 +202,7 @@ def test_a_lead_that_is_forced_without_a_record_continues_from_the_newest_state(
 
 
 def test_a_lighthouse_that_takes_over_at_once_without_a_record_is_caught():
-    story = the_only_voter_returns_and_hears_evicted_groups_first
+    story = the_only_voter_restarts_and_evicted_groups_connect_first
     world = FailoverWorld(0, groups=4, story=story, lighthouse_type=sabotaged.TakesOverAtOnce)
     world.run()
     assert has_had_two_states(world)
@@ -358,7 +358,7 @@ def test_nodes_that_leave_one_after_the_other_never_cost_the_majority(nodes):
         world.settle()
 
 
-def return_of_the_first_node(*, remembers, **sabotage):
+def rejoin_of_the_first_node(*, remembers, **sabotage):
     world, first = settled(3, **sabotage)
     cluster = first.cluster.id
     first.end(has_power=False)
@@ -371,13 +371,13 @@ def return_of_the_first_node(*, remembers, **sabotage):
 
 
 def test_the_first_node_asks_the_nodes_that_it_remembers_and_bootstraps_no_cluster():
-    assert return_of_the_first_node(remembers=True) == set()
+    assert rejoin_of_the_first_node(remembers=True) == set()
 
 
 def test_a_first_node_without_memory_is_invited_and_abandons_its_own_cluster():
-    assert return_of_the_first_node(remembers=False) == {"n0.2"}
+    assert rejoin_of_the_first_node(remembers=False) == {"n0.2"}
     with pytest.raises(Violation, match="C4"):
-        return_of_the_first_node(remembers=False, cluster_type=sabotaged.NeverGivesWay)
+        rejoin_of_the_first_node(remembers=False, cluster_type=sabotaged.NeverGivesWay)
 
 
 def test_a_first_node_that_reaches_none_of_the_nodes_that_it_remembers_bootstraps_no_cluster():

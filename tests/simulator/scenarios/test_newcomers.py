@@ -1,4 +1,4 @@
-"""A group that returns compiles its first step, and the others train on meanwhile."""
+"""A group that rejoins compiles its first step, and the others train on meanwhile."""
 
 import dataclasses
 from typing import Any

@@ -13,10 +13,10 @@ from tests.simulator.scenarios.scripted_faults import Story
 FATES = ("dies", "is spared", "is heard soon", "is heard late")
 
 
-def after_a_return(journal: str, fates: tuple[str, ...]) -> Callable[[Story], None]:
+def after_a_rejoin(journal: str, fates: tuple[str, ...]) -> Callable[[Story], None]:
     def plot(story: Story) -> None:
         old = story.lighthouse.disk
-        story.die_and_return("g1")
+        story.die_and_rejoin("g1")
         story.wait(5.0)
         groups = {f"g{number}": fate for number, fate in enumerate(fates)}
         story.blackout(old if journal == "old" else journal, **groups)
@@ -62,13 +62,13 @@ def the_record_of_an_earlier_end_is_put_back(story: Story) -> None:
 def who_named_a_late_group_dies(story: Story) -> None:
     story.blackout("empty", g1="is heard late")
     story.wait(1.0)
-    story.die_and_return("g0")
+    story.die_and_rejoin("g0")
     story.wait(26.0)
 
 
 A_FORK = an_old_record_meets_who_was_evicted("is heard late")
 A_FORK_AND_A_RESTART = an_old_record_meets_who_was_evicted("is heard late", restarts=1)
-THE_HOLDER_IS_LATE = after_a_return("behind", ("dies", "is heard late"))
+THE_HOLDER_IS_LATE = after_a_rejoin("behind", ("dies", "is heard late"))
 SABOTAGES = {
     sabotaged.TakesARestartForProof: (A_FORK, "I8"),
     sabotaged.ForgetsTheGapsOfEarlierStarts: (A_FORK_AND_A_RESTART, "I8"),
@@ -100,7 +100,7 @@ def test_a_lighthouse_that_lets_the_record_beat_the_living_is_caught(
 def a_new_history_begins_beside_who_was_evicted(story: Story) -> None:
     story.processes["g1"].cut_off(12.0)
     story.wait(5.0)
-    story.die_and_return("g0")
+    story.die_and_rejoin("g0")
     story.wait(8.0)
 
 
@@ -132,7 +132,7 @@ def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(
     journal: str, groups: int
 ) -> None:
     for seed, fates in enumerate(itertools.product(FATES, repeat=groups)):
-        story = Story(seed, after_a_return(journal, fates), groups)
+        story = Story(seed, after_a_rejoin(journal, fates), groups)
         outcome = story.run()
         assert outcome.result == "ok", f"{fates}: {outcome}"
         if journal in ("whole", "behind", "old") and set(fates) != {"dies"} and groups == 2:

@@ -190,7 +190,7 @@ CASES = {
     "a step is committed that not all have voted on": Sabotage(
         lighthouse=sabotage.CommitsInsteadOfContinuing, expect="nothing to commit"
     ),
-    "an evicted member returns as a survivor": Sabotage(
+    "an evicted member rejoins as a survivor": Sabotage(
         lighthouse=sabotage.TakesEvictedBackAsSurvivors,
         expect="what cannot be",
         groups=3,
@@ -370,7 +370,7 @@ CASES = {
         climate=LAN,
         faults=Faults(),
         triggers=(
-            # The group returns past its last step, and is evicted before its leader sees that.
+            # The group rejoins past its last step, and is evicted before its leader sees that.
             Trigger(point="VoteEnded", by="g1", nth=2, fault="leave"),
             Trigger(point="VoteEnded", by="g1", nth=3, fault="stop", victim="g1", seconds=6.0),
             Trigger(point="StateRecovered", by="g1", nth=4, fault="stop", victim="g1", seconds=6.0),

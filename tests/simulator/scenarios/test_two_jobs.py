@@ -1,4 +1,4 @@
-"""Two jobs with one token and one id stay apart, and a node that returns finds its own."""
+"""Two jobs with one token and one id stay apart, and a node that rejoins finds its own."""
 
 import pytest
 
@@ -54,9 +54,9 @@ def another_job_gets_the_first_node(**sabotage):
     start(world, "n5", "n5", "second")
     assert clusters(world, "n0", "n5") == {"n5.1"}
 
-    returned = start(world, "n4", "n0")
+    rejoined = start(world, "n4", "n0")
     assert clusters(world, "n1", "n4") == {"n0.1"}
-    assert returned.cluster.other_jobs == {f"n0:{PORT}": (f"n5:{PORT}",)}
+    assert rejoined.cluster.other_jobs == {f"n0:{PORT}": (f"n5:{PORT}",)}
 
 
 def another_job_runs_on_a_remembered_voter(**sabotage):
@@ -111,20 +111,20 @@ def test_a_node_that_remembers_an_earlier_run_joins_a_first_node_that_spells_its
     assert clusters(world, "n0", "n1") == {"n0.2"}
 
 
-def first_node_returns_to_a_leader_with_other_endpoints(**sabotage):
+def first_node_rejoins_a_leader_with_other_endpoints(**sabotage):
     world = without(nodes=2, **sabotage)
     start(world, "n9", "n1")
     world.settle()
     stop(world, "n0")
     stop(world, "n1")
-    returned = world.nodes["n0"]
-    returned.remembered = ()
-    returned.start()
+    rejoined = world.nodes["n0"]
+    rejoined.remembered = ()
+    rejoined.start()
     world.run_for(3.0)
-    return returned.cluster.phase
+    return rejoined.cluster.phase
 
 
 def test_a_job_keeps_its_endpoints_when_all_nodes_that_were_given_them_are_gone():
-    story = first_node_returns_to_a_leader_with_other_endpoints
+    story = first_node_rejoins_a_leader_with_other_endpoints
     assert story() is JobPhase.TRAINS
     assert story(cluster_type=sabotaged.KnowsOnlyItsOwnEndpoints) is JobPhase.NEW

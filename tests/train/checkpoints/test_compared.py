@@ -164,7 +164,7 @@ def test_another_group_writes_the_last_checkpoint_if_the_writer_is_outvoted(tmp_
     assert run_groups(1, train, tmp_path, None, 0) == [(9, 1.0)]
 
 
-def return_to_a_flipped_donor(manager, group, groups, crashed):
+def rejoin_from_a_flipped_donor(manager, group, groups, crashed):
     net = large_net()
     model, optimizer = wrap(manager, net)
     together = 0
@@ -183,9 +183,9 @@ def return_to_a_flipped_donor(manager, group, groups, crashed):
 
 def test_a_donor_and_its_joiner_do_not_outvote_the_healthy_group():
     with pytest.raises(es.ReplicasDiffer):
-        run_groups(3, return_to_a_flipped_donor, 3, [])
+        run_groups(3, rejoin_from_a_flipped_donor, 3, [])
 
 
 @pytest.mark.soak
 def test_two_healthy_groups_outvote_a_donor_and_its_joiner():
-    assert run_groups(4, return_to_a_flipped_donor, 4, []) == [1.0] * 4
+    assert run_groups(4, rejoin_from_a_flipped_donor, 4, []) == [1.0] * 4

@@ -38,7 +38,7 @@ def counts(result):
 
 
 @pytest.mark.parametrize("has_two_passes", [False, True], ids=["one pass", "a pass for each"])
-def test_two_samplers_in_one_step_lose_no_sample_through_a_death_and_a_return(has_two_passes):
+def test_two_samplers_in_one_step_lose_no_sample_through_a_death_and_a_rejoin(has_two_passes):
     labelled, unlabelled = [], []
     fate = Fate(2)
 

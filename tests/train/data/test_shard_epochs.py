@@ -12,7 +12,7 @@ def queue_of_two_parts(readers: dict[str, int]) -> ShardQueue:
     return queue
 
 
-def test_a_group_that_returns_before_the_next_commit_continues_in_its_shard() -> None:
+def test_a_group_that_rejoins_before_the_next_commit_continues_in_its_shard() -> None:
     queue = queue_of_two_parts({"a#1": 0, "b#2": 1})
     assert queue.slots(["b#2", "a#3"]) == ["a#3", "b#2"]
 

@@ -130,7 +130,7 @@ def test_groups_share_the_shards_and_end_after_the_same_step(
         soak(data_loader, None),
     ],
 )
-def test_every_sample_counts_once_while_groups_die_and_return(
+def test_every_sample_counts_once_while_groups_die_and_rejoin(
     kind: Any, batches_per_step: int | None
 ) -> None:
     deaths = {1: [4, 9], 2: [6]}  # of each group, in the step after

@@ -241,7 +241,7 @@ def test_a_loader_that_cannot_load_its_state_is_not_taken_for_broken_data():
 @pytest.mark.parametrize(
     ("join", "batches_per_step"), [("run_along", None), soak("wait", None), soak("run_along", 2)]
 )
-def test_the_others_train_on_while_a_returning_group_seeks_and_it_seeks_once(
+def test_the_others_train_on_while_a_rejoining_group_seeks_and_it_seeks_once(
     join, batches_per_step
 ):
     """The seek ends only once the other group has made 30 steps since it began."""

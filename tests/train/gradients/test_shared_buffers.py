@@ -172,7 +172,7 @@ def test_the_advice_for_a_pass_of_one_group_works(caplog):
     assert "different numbers of forward passes" not in caplog.text
 
 
-def test_a_group_0_that_returns_gets_the_buffers_of_the_others_and_does_not_spread_its_own():
+def test_a_group_0_that_rejoins_gets_the_buffers_of_the_others_and_does_not_spread_its_own():
     has_crashed = threading.Event()
 
     def script(manager, group):

@@ -1,4 +1,4 @@
-"""A schedule continues after a resume or a return, wherever the script makes its scheduler."""
+"""A schedule continues after a resume or a rejoin, wherever the script makes its scheduler."""
 
 import logging
 
@@ -9,7 +9,7 @@ from torch.optim import lr_scheduler
 import everstep as es
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, sgd, wrap
-from tests.kit.returns import said, with_a_return
+from tests.kit.rejoins import said, with_a_rejoin
 
 X = torch.zeros(1, 1)
 STOP = 6
@@ -107,7 +107,7 @@ def test_a_script_may_gain_or_lose_its_look_at_the_step_between_two_starts(looks
 
 
 @pytest.mark.parametrize("join", ["run_along", "wait"])
-def test_a_group_that_returns_takes_over_a_scheduler_that_it_makes_after_joining(join, caplog):
+def test_a_group_that_rejoins_takes_over_a_scheduler_that_it_makes_after_joining(join, caplog):
     def script(run):
         training = Training(run.manager)
         run.manager.current_step()
@@ -117,8 +117,8 @@ def test_a_group_that_returns_takes_over_a_scheduler_that_it_makes_after_joining
             scheduler.step()
         return scheduler.last_epoch
 
-    stayed, returned = with_a_return(script, join=join)
-    assert returned.seen == stayed.seen
+    stayed, rejoined = with_a_rejoin(script, join=join)
+    assert rejoined.seen == stayed.seen
     assert not said(caplog, "would step with")
 
 
@@ -399,7 +399,7 @@ def test_a_scheduler_of_diloco_that_the_script_registers_resumes(tmp_path):
     assert_resumes(tmp_path, script, kind=WithDiLoCo)
 
 
-def test_a_group_that_returns_takes_over_the_scheduler_of_diloco():
+def test_a_group_that_rejoins_takes_over_the_scheduler_of_diloco():
     def script(run):
         training = WithDiLoCo(run.manager)
         scheduler = one_cycle(training.optimizer)
@@ -408,5 +408,5 @@ def test_a_group_that_returns_takes_over_the_scheduler_of_diloco():
             scheduler.step()
         return scheduler.last_epoch
 
-    stayed, returned = with_a_return(script, join="wait")
-    assert returned.seen == stayed.seen
+    stayed, rejoined = with_a_rejoin(script, join="wait")
+    assert rejoined.seen == stayed.seen

@@ -52,7 +52,7 @@ def test_a_resume_keeps_a_configured_list_and_a_dtype(tmp_path):
     assert_same_weights([undisturbed, resumed])
 
 
-def test_a_group_that_returns_takes_over_a_configured_list_and_a_dtype():
+def test_a_group_that_rejoins_takes_over_a_configured_list_and_a_dtype():
     crashed = []
 
     def script(manager, group):
@@ -63,9 +63,9 @@ def test_a_group_that_returns_takes_over_a_configured_list_and_a_dtype():
 
         return train(manager, 6, crash_once)
 
-    survivor, returned = run_groups(2, script, min_replicas=2)
+    survivor, rejoined = run_groups(2, script, min_replicas=2)
     assert crashed
-    assert_same_weights([survivor, returned])
+    assert_same_weights([survivor, rejoined])
 
 
 def adam(net, betas):

@@ -54,7 +54,7 @@ def test_state_of_other_types_than_the_weights_comes_back_from_a_file_as_it_was(
     assert start("in two parts", 4) == start("in one", 4)
 
 
-def test_a_group_that_returns_has_that_state_as_the_others_have_it():
+def test_a_group_that_rejoins_has_that_state_as_the_others_have_it():
     deaths = [1]
 
     def script(manager, group):
@@ -67,8 +67,8 @@ def test_a_group_that_returns_has_that_state_as_the_others_have_it():
             if result.step > 3 and result.participants == 2:
                 return described()
 
-    stayed, returned = run_groups(2, script)
-    assert returned == stayed
+    stayed, rejoined = run_groups(2, script)
+    assert rejoined == stayed
 
 
 def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, step: None):
@@ -140,7 +140,7 @@ def test_a_learning_rate_that_has_only_moved_is_not_mentioned(tmp_path, caplog, 
     assert "not used" not in caplog.text
 
 
-def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
+def test_a_group_that_rejoins_with_an_edited_learning_rate_is_told(caplog):
     rates = [0.1, 0.1]
 
     def script(manager, group):

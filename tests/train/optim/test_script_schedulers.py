@@ -8,7 +8,7 @@ from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 
 import everstep as es
 from tests.kit.loop import assert_same_weights, make_step, wrap
-from tests.kit.returns import with_a_return
+from tests.kit.rejoins import with_a_rejoin
 
 
 def make(manager):
@@ -33,13 +33,13 @@ def test_a_joiner_whose_first_step_aborts_keeps_the_schedule_of_the_others(is_pe
     def script(run):
         net, scheduler, step = make(run.manager)
         while run.manager.current_step() < run.end:
-            is_first_of_joiner = run.has_returned and not run.life.steps
+            is_first_of_joiner = run.has_rejoined and not run.life.steps
             result = run.note(step(is_good=not is_first_of_joiner))
             if is_per_step or (not result and result.step > 0):
                 scheduler.step()
         return scheduler.last_epoch, net.state_dict()
 
-    older, joiner = with_a_return(script, join="wait")
+    older, joiner = with_a_rejoin(script, join="wait")
     assert joiner.seen[0] == older.seen[0] > 0
     assert_same_weights([older.seen[1], joiner.seen[1]])
 

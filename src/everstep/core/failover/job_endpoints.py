@@ -68,10 +68,10 @@ class JobEndpoints:
             return True
         # Only case 3 is left. `remembered` holds the addresses at which this node has seen its
         # job's voters, so it is empty on a new node.
-        is_returning_node = bool(self._config.remembered)
-        # If this node is returning, its own job has learned our endpoints (`learn_from`). The
+        is_rejoining_node = bool(self._config.remembered)
+        # If this node is rejoining, its own job has learned our endpoints (`learn_from`). The
         # sender lists none of our endpoints, so the sender then runs another job.
-        return not is_returning_node
+        return not is_rejoining_node
 
     def is_stable(self, address: str) -> bool:
         """Return whether the address has the port of an endpoint.

@@ -301,10 +301,10 @@ class Admission:
     def _shorten_wait_for(self, suspected_dead: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for the members that a Hello reports as failed.
 
-        A lighthouse that has just started waits `return_timeout_s` for each member in its journal.
-        But a member that the others saw fail before that start is unlikely to reconnect.
+        A lighthouse that has just started waits `reconnect_timeout_s` for each member in its
+        journal. But a member that the others saw fail before that start is unlikely to reconnect.
         """
-        waited_for = self._state.return_deadlines
+        waited_for = self._state.reconnect_deadlines
         until = now + self._config.suspect_reconnect_timeout_s
         for member in suspected_dead:
             if waited_for.get(member, 0.0) > until:

@@ -114,7 +114,7 @@ class Completion:
 
     def expect_agents(self, now: float) -> None:
         """Give agents time to connect again, after a link has closed or the lighthouse restarted."""
-        self._patient_until = now + self._state.config.return_timeout_s
+        self._patient_until = now + self._state.config.reconnect_timeout_s
 
     def next_deadline(self) -> float | None:
         first = next(iter(self._never_joined.values()), None)

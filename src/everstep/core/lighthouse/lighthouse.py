@@ -197,10 +197,10 @@ class LighthouseMachine:
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
 
-        The members that the journal names have `return_timeout_s` to connect.
+        The members that the journal names have `reconnect_timeout_s` to connect.
         """
         self._state.begin(now)
-        self._advice_withheld_until = now + self._config.return_timeout_s
+        self._advice_withheld_until = now + self._config.reconnect_timeout_s
         if self._state.quorums.history or self._state.quorums.ended:
             self._completion.expect_agents(now)
         started = JobEvent(
@@ -268,8 +268,8 @@ class LighthouseMachine:
         is_proposal_due = propose_at is not None and now >= propose_at
         # A group that other members could not reach is kept out for a while. `end_pauses` returns
         # whether that time has just run out for any group.
-        may_a_group_return = self._state.paths.end_pauses(now)
-        if may_a_group_return or is_proposal_due:
+        may_a_group_rejoin = self._state.paths.end_pauses(now)
+        if may_a_group_rejoin or is_proposal_due:
             out += self._proposer.propose(now)
         out += self._end.end_if_all_left(now)
         self._strangers.stop_awaiting_outdated_state()
@@ -666,8 +666,9 @@ class LighthouseMachine:
         state = self._state
         known = state.quorums.known_members
         names = [member.replica_id for member in known if state.quorums.is_current(member)]
-        # `return_deadlines` lists the members that have not connected since the lighthouse's start.
-        not_reconnected = [m.replica_id for m in known if m in state.return_deadlines]
+        # `reconnect_deadlines` lists the members that have not connected since the lighthouse's
+        # start.
+        not_reconnected = [m.replica_id for m in known if m in state.reconnect_deadlines]
         return list(dict.fromkeys([*names, *not_reconnected, *state.holders.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:

@@ -41,7 +41,7 @@ class Successor(LighthouseMachine):
         return super().receive(event, now)
 
     def _note_running(self, worker: str) -> None:
-        """Give the worker's member the full `return_timeout_s`, once all its workers are reported.
+        """Give the worker's member the full `reconnect_timeout_s`, once all workers are reported.
 
         The member is then known to live. But it may be slow to connect, for example while a C call
         in its script holds the GIL.
@@ -55,6 +55,8 @@ class Successor(LighthouseMachine):
         self._workers.with_silent_agent.discard(member)
         # There is no wait to extend if the member has connected, or if its short wait has run out.
         # In the second case the failure detector suspects it, and has stopped watching it.
-        if member in state.return_deadlines and self._detector.is_watched(member):
+        if member in state.reconnect_deadlines and self._detector.is_watched(member):
             # The user may have given a heartbeat timeout that is longer still.
-            state.expect_back(member, max(state.returns_due_at, state.return_deadlines[member]))
+            state.expect_back(
+                member, max(state.reconnects_due_at, state.reconnect_deadlines[member])
+            )

@@ -60,8 +60,8 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     lets_in: bool = False
     # A group that has not joined yet wants to read this group's state.
     is_asked: bool = False
-    # Some group of the quorum has returned after a failure.
-    has_returned_members: bool = False
+    # Some group of the quorum has rejoined after a failure.
+    has_rejoined_members: bool = False
     # All members have asked for a vote at the top of the script's loop, to let joiners in (T4b).
     is_entry_vote_due: bool = False
 

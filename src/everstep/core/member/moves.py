@@ -81,14 +81,14 @@ class Compare(msgspec.Struct, frozen=True):
     quorum: Quorum
 
 
-class Return(msgspec.Struct, frozen=True):
-    """Report Returned when the script begins an iteration.
+class Rejoin(msgspec.Struct, frozen=True):
+    """Report ReadyToRejoin when the script begins an iteration.
 
-    A group gets this move after it has dropped out. It does not rejoin until it reports Returned.
+    A group gets this move after it has dropped out. It does not rejoin before that report.
     """
 
 
-Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Return
+Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Rejoin
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=True):

@@ -57,8 +57,8 @@ from everstep.core.member.replica_events import (
     LinkUp,
     LookForDonor,
     ReadyToJoin,
+    ReadyToRejoin,
     ReplicaEvent,
-    Returned,
     StateRecovered,
     TrainAlone,
     TransfersEnded,
@@ -142,7 +142,7 @@ class Replica(ReplicaState):
                 return []
             case ReadyToJoin():
                 return self._ready_to_join(event, now)
-            case LookForDonor() | DropOut() | Returned():
+            case LookForDonor() | DropOut() | ReadyToRejoin():
                 return self._handle_joiner_event(event, now)
             case BarrierEnded():
                 return self._on_barrier_ended(event, now)
@@ -855,7 +855,7 @@ class Replica(ReplicaState):
     # ---- joiners that catch up (P1 to P6)
 
     def _handle_joiner_event(
-        self, event: LookForDonor | DropOut | Returned, now: float
+        self, event: LookForDonor | DropOut | ReadyToRejoin, now: float
     ) -> list[Effect]:
         """Handle an event of a process that does not hold the state yet."""
         match event:
@@ -876,7 +876,7 @@ class Replica(ReplicaState):
             case DropOut(quorum_id, reason, detail):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
                 return self._drop_out(reason, detail, now) if is_current else []
-            case Returned():
+            case ReadyToRejoin():
                 # The script has begun an iteration, so `defers_join` usually becomes False here.
                 # Exception: `stays_out` is True for a group that has failed to join too often.
                 self.joining.defers_join = self.stays_out

@@ -71,7 +71,7 @@ class DropOut(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
     detail: str
 
 
-class Returned(msgspec.Struct, frozen=True):
+class ReadyToRejoin(msgspec.Struct, frozen=True):
     """The script has begun an iteration, so a group that has dropped out may join again."""
 
 
@@ -218,6 +218,6 @@ ReplicaEvent = (
     | Applied
     | VoteEnded
     | TrainAlone
-    | Returned
+    | ReadyToRejoin
     | TransfersEnded
 )

@@ -17,7 +17,7 @@ from everstep.core.member.fetch_reports import FetchReports
 from everstep.core.member.joining import Joining
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.link_state import LinkState
-from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Return, Vote, Wait
+from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Rejoin, Vote, Wait
 from everstep.core.member.proposals import Proposals
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import VoteEnded
@@ -228,11 +228,11 @@ class ReplicaState:
         return self.quorum.rank_of(self.member) if self.quorum is not None else None
 
     @property
-    def has_returned(self) -> bool:
+    def has_rejoined(self) -> bool:
         """Whether this member's group has failed before, and has joined the quorum again."""
         rank = self.rank
         return (
-            self.quorum is not None and rank is not None and self.quorum.members[rank].has_returned
+            self.quorum is not None and rank is not None and self.quorum.members[rank].has_rejoined
         )
 
     @property
@@ -323,7 +323,7 @@ class ReplicaState:
         if self.quorum is None:
             if self.joining.defers_join and not self.stays_out:
                 # This group has dropped out, and joins again when its script begins an iteration.
-                return Return()
+                return Rejoin()
             return Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(
@@ -491,7 +491,7 @@ class ReplicaState:
             pause=stopwatch.pause,
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.
-            may_overrun=self.departure.counts_by_itself and self.has_returned,
+            may_overrun=self.departure.counts_by_itself and self.has_rejoined,
             is_learner=self.is_learner,
             patience_s=self.patience_s,
             may_hold_joiners=self._proposals.may_hold_joiners,

@@ -21,7 +21,7 @@ from everstep.core.types import OrderedSet
 
 # The last call lasts at least this long if a survivor is absent. That node's workers may still be
 # cleaning up, or its agent may be pausing before a restart.
-RETURN_TIMEOUT_S = 60.0
+RECONNECT_TIMEOUT_S = 60.0
 
 
 class Turnout(enum.Enum):
@@ -95,7 +95,7 @@ class Barrier:
         if not self.absent and (is_full or has_survivors):
             return Turnout.ENOUGH
         if self.last_call_ends_at is None:
-            wait_s = max(spec.last_call_s, RETURN_TIMEOUT_S) if self.absent else spec.last_call_s
+            wait_s = max(spec.last_call_s, RECONNECT_TIMEOUT_S) if self.absent else spec.last_call_s
             self.last_call_ends_at = now + wait_s
         return Turnout.ENOUGH if now >= self.last_call_ends_at else Turnout.WAIT
 

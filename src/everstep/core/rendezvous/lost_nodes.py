@@ -29,7 +29,7 @@ class Loss(NamedTuple):
     # This continues the node's name: "was lost (its connection has closed)".
     what: str
     # The node's round may be restored for it (restoration.py).
-    may_return: bool = False
+    may_reconnect: bool = False
     # The node has left by itself, as all nodes do when the job is cancelled.
     has_left: bool = False
 
@@ -69,15 +69,15 @@ class LostNodes:
     def forget(self) -> None:
         self._losses.clear()
 
-    def report(self, *, awaits_returns: bool) -> list[Effect]:
+    def report(self, *, awaits_reconnects: bool) -> list[Effect]:
         """Return an event for each loss that has become certain."""
         if self._rounds.is_closed:
             self.forget()
         is_replaced = self._round.stage is Stage.HOSTING
-        is_restorable = awaits_returns or self._rounds.deserted is not None
+        is_restorable = awaits_reconnects or self._rounds.deserted is not None
         out: list[Effect] = []
         for node_id, loss in list(self._losses.items()):
-            is_uncertain = loss.has_left or (loss.may_return and is_restorable)
+            is_uncertain = loss.has_left or (loss.may_reconnect and is_restorable)
             have_all_left = loss.has_left and not self._roster.nodes
             if node_id in self._round.ranks or have_all_left:
                 del self._losses[node_id]

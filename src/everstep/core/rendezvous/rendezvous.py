@@ -67,7 +67,7 @@ from everstep.core.rendezvous.rendezvous_nodes import (
     NodeRoster,
     RendezvousConfig,
 )
-from everstep.core.rendezvous.restoration import Restoration, ReturnWindow
+from everstep.core.rendezvous.restoration import ReconnectWindow, Restoration
 from everstep.core.rendezvous.rounds import Rounds
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import Cause, Log, RendezvousRound
@@ -112,7 +112,7 @@ class RendezvousMachine:
         self._has_had_spares = False
         # After an outage or a restart of the lighthouse, the machine waits for nodes to reconnect.
         # The window's `deadline` is set during that wait.
-        self._return_window = ReturnWindow()
+        self._reconnect_window = ReconnectWindow()
         # `_closure.message` tells nodes why the rendezvous is closed. It is None while it is open.
         self._closure = Closure(self._roster, config.closed_kept_s)
         # Only a job that has restarted as groups has assignments.
@@ -120,7 +120,7 @@ class RendezvousMachine:
         self._own_pauses = OwnPauses()
 
     def start(self, now: float) -> list[Effect]:
-        self._return_window.open(self._config, now)
+        self._reconnect_window.open(self._config, now)
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
@@ -151,16 +151,16 @@ class RendezvousMachine:
             if isinstance(lost, Suspicion):
                 out += self._declare_dead(lost, now)
         out += self._expire_host_deadline(now)
-        if self._return_window.deadline is not None and now >= self._return_window.deadline:
-            out += self._stop_waiting_for_return(now)
+        if self._reconnect_window.deadline is not None and now >= self._reconnect_window.deadline:
+            out += self._stop_waiting_for_reconnect(now)
         if self._closure.reopen_at is not None and now >= self._closure.reopen_at:
             self._reopen()
         if self._may_change_rounds:
             out += self._rounds.form(now)
             out += self._redirect_waiting_node(now)
-        if not self._awaits_returns and self._assignments is not None:
+        if not self._awaits_reconnects and self._assignments is not None:
             out += self._assignments.assign(now)
-        out += self._lost_nodes.report(awaits_returns=self._awaits_returns)
+        out += self._lost_nodes.report(awaits_reconnects=self._awaits_reconnects)
         self._has_had_spares |= self._spare_count > 0
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
         return out + self._rounds.announce_waiting()
@@ -169,12 +169,12 @@ class RendezvousMachine:
         deadlines = [
             self._roster.detector.next_deadline(),
             self._round.host_deadline,
-            self._return_window.deadline,
+            self._reconnect_window.deadline,
             self._closure.reopen_at,
         ]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
-        if not self._awaits_returns and self._assignments is not None:
+        if not self._awaits_reconnects and self._assignments is not None:
             deadlines.append(self._assignments.next_deadline())
         earliest = min((at for at in deadlines if at is not None), default=None)
         # If the next `tick` or `receive` comes well after this deadline, the lighthouse itself was
@@ -240,12 +240,12 @@ class RendezvousMachine:
     @property
     def _may_change_rounds(self) -> bool:
         """Whether the rendezvous is open, and waits for no nodes to come back."""
-        return not self._awaits_returns and self._closure.message is None
+        return not self._awaits_reconnects and self._closure.message is None
 
     @property
-    def _awaits_returns(self) -> bool:
+    def _awaits_reconnects(self) -> bool:
         """Whether lost nodes, or those from before a restart of the lighthouse, are awaited."""
-        return self._return_window.deadline is not None
+        return self._reconnect_window.deadline is not None
 
     # ---- deadlines
 
@@ -259,8 +259,8 @@ class RendezvousMachine:
             self._assignments.extend_deadlines(extension_s)
         if self._round.host_deadline is not None:
             self._round.host_deadline += extension_s
-        if self._return_window.deadline is not None:
-            self._return_window.deadline += extension_s
+        if self._reconnect_window.deadline is not None:
+            self._reconnect_window.deadline += extension_s
         if self._closure.reopen_at is not None:
             self._closure.reopen_at += extension_s
 
@@ -272,10 +272,10 @@ class RendezvousMachine:
         detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
         return self._declare_dead(Suspicion(self._round.host, Cause.NO_READY, detail), now)
 
-    def _stop_waiting_for_return(self, now: float) -> list[Effect]:
-        is_after_restart = self._return_window.is_after_restart
+    def _stop_waiting_for_reconnect(self, now: float) -> list[Effect]:
+        is_after_restart = self._reconnect_window.is_after_restart
         after = "a restart of the lighthouse" if is_after_restart else "contact with them was lost"
-        self._return_window.end(now)
+        self._reconnect_window.end(now)
         for rank, machine in self._restoration.take_missing().items():
             self._lost_nodes.note_missing(rank, machine)
         out: list[Effect] = []
@@ -433,7 +433,7 @@ class RendezvousMachine:
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         if self._is_from_before_restart(hello):
-            self._return_window.note_restart(now)
+            self._reconnect_window.note_restart(now)
             # A spare may be needed at once, so that this lighthouse never sees one node too many.
             has_assignment = hello.wish is not None and hello.wish.assignment is not None
             self._has_had_spares |= hello.last is None and not has_assignment
@@ -444,15 +444,15 @@ class RendezvousMachine:
         assert self._assignments is not None
         return out + self._assignments.come(spec, hello.wish)
 
-    def _wait_for_the_others(self, returned: Node, hello: NodeHello, now: float) -> None:
+    def _wait_for_the_others(self, reconnected: Node, hello: NodeHello, now: float) -> None:
         """Keep the places of lost nodes, now that one is back. An outage may just have ended."""
         until = now + self._config.heartbeat_timeout_s
-        # If the node is a spare, the groups that seem to lack a node may be about to return too.
-        returned.stays_until = until
+        # If the node is a spare, the groups that seem to lack a node may be about to reconnect too.
+        reconnected.stays_until = until
         is_first_back = len(self._roster.nodes) == 1
-        may_assigned_nodes_return = hello.wish is not None and is_first_back
-        if may_assigned_nodes_return or self._restoration.may_nodes_return:
-            self._return_window.wait_until(until)
+        may_assigned_nodes_reconnect = hello.wish is not None and is_first_back
+        if may_assigned_nodes_reconnect or self._restoration.may_nodes_reconnect:
+            self._reconnect_window.wait_until(until)
 
     def _restore_node(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
@@ -471,7 +471,7 @@ class RendezvousMachine:
                 node,
                 last_round,
                 claims_membership=hello.is_member,
-                awaits_returns=self._return_window.is_after_restart,
+                awaits_reconnects=self._reconnect_window.is_after_restart,
             )
 
         if hello.is_joining and last_round is not None:
@@ -479,21 +479,21 @@ class RendezvousMachine:
         elif hello.is_joining:
             out += self._join(node, None)
 
-        if self._awaits_returns and self._is_nobody_left_to_await():
-            self._return_window.end(now)
+        if self._awaits_reconnects and self._is_nobody_left_to_await():
+            self._reconnect_window.end(now)
         # `_check_round` does nothing while nodes are still awaited.
         return out + self._check_round("its nodes are back")
 
     def _is_nobody_left_to_await(self) -> bool:
-        if self._return_window.is_after_restart:
+        if self._reconnect_window.is_after_restart:
             return self._restoration.are_all_back
         # Nobody knows how many assigned nodes are still to come, so their window runs to its end.
-        return self._assignments is None and not self._restoration.may_nodes_return
+        return self._assignments is None and not self._restoration.may_nodes_reconnect
 
     # ---- a node goes
 
     def _declare_dead(self, lost: Suspicion[str], now: float) -> list[Effect]:
-        """Remove a lost node. If it lives, it learns at its return if it still has a place."""
+        """Remove a lost node. If it lives, it learns on reconnecting if it still has a place."""
         node = self._roster.nodes.get(lost.member)
         if node is None:
             return []
@@ -517,8 +517,8 @@ class RendezvousMachine:
         keeps_place = self._keeps_place(node, lost.cause, now)
         # A wait that is under way is not extended. Otherwise one node whose link closes again and
         # again would keep every spare from getting an assignment.
-        if keeps_place and not self._awaits_returns:
-            self._return_window.wait_until(now + self._config.heartbeat_timeout_s)
+        if keeps_place and not self._awaits_reconnects:
+            self._reconnect_window.wait_until(now + self._config.heartbeat_timeout_s)
         why = f"{lost.cause.value}, {lost.detail}"
         out += self._remove(node, why, now, keeps_place=keeps_place)
         if keeps_place and is_in_round:

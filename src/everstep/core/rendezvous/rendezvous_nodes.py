@@ -40,7 +40,8 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     group: str
     # A random id of this rendezvous, by which a node notices that the lighthouse has restarted.
     life: str
-    # The lighthouse has just restarted and knows the job, so nodes of an earlier round may return.
+    # The lighthouse has just restarted and knows the job, so nodes of an earlier round may
+    # reconnect.
     has_run_before: bool = False
     heartbeat_interval_s: float = 1.0
     # A node that is silent for this long is lost. It may then keep its place for as long again.
@@ -48,7 +49,7 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     # A node whose link has closed has this long to connect again.
     link_grace_s: float = 0.02
     # The timeout for the nodes of an earlier round to reconnect after the lighthouse has restarted.
-    return_timeout_s: float = 5.0
+    reconnect_timeout_s: float = 5.0
     # Rank 0 has this long to open the round's store.
     host_timeout_s: float = 10.0
     # A closed rendezvous stays closed for this long after its last node has left, for latecomers.

@@ -15,8 +15,8 @@ place for a while, and a round that has lost all its nodes is restored until ano
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.
 
-rendezvous.py has one object of each class here. `ReturnWindow` says how long to wait for the nodes,
-and `Restoration` handles their reports.
+rendezvous.py has one object of each class here. `ReconnectWindow` says how long to wait for the
+nodes, and `Restoration` handles their reports.
 """
 
 from collections.abc import Iterable
@@ -34,10 +34,10 @@ _CONTINUED_WITHOUT = "the others continued without this node, because it was unr
 EXCUSE_TIMEOUTS = 3
 
 
-class ReturnWindow:
+class ReconnectWindow:
     """Gives the nodes time to reconnect after an outage or a restart of the lighthouse.
 
-    The window opens when the lighthouse sets up the rendezvous, and lasts `return_timeout_s`. If
+    The window opens when the lighthouse sets up the rendezvous, and lasts `reconnect_timeout_s`. If
     the rendezvous learns in this time that the lighthouse has restarted, it waits for its earlier
     nodes until they are all back or the window ends. It learns of a restart from
     `config.has_run_before`, or from a node's hello.
@@ -55,7 +55,7 @@ class ReturnWindow:
         self.is_after_restart = False
 
     def open(self, config: RendezvousConfig, now: float) -> None:
-        self._ends_at = now + config.return_timeout_s
+        self._ends_at = now + config.reconnect_timeout_s
         if config.has_run_before:
             self.note_restart(now)
 
@@ -93,18 +93,18 @@ class Restoration:
         self._pre_restart_reports: dict[int, RoundInfo] = {}
 
     def take_report(
-        self, node: Node, last: RoundInfo, *, claims_membership: bool, awaits_returns: bool
+        self, node: Node, last: RoundInfo, *, claims_membership: bool, awaits_reconnects: bool
     ) -> list[Effect]:
         """Handle a hello's report that the node's last round is `last`.
 
         With `claims_membership`, the node believes that it is still in that round. With
-        `awaits_returns`, the lighthouse still waits for the nodes from before its restart.
+        `awaits_reconnects`, the lighthouse still waits for the nodes from before its restart.
         """
         self._rounds.note_round_number(last.round)
-        if awaits_returns:
+        if awaits_reconnects:
             self._note_pre_restart_report(last)
         if not claims_membership:
-            if awaits_returns:
+            if awaits_reconnects:
                 # The node was between two rounds when the lighthouse restarted.
                 self._remember_rank(node, last)
             return []
@@ -114,7 +114,7 @@ class Restoration:
             return self._rounds.resend_waiting(node)
         if node.spec.is_of_replica_group and last.round == self._rounds.deserted:
             self._rounds.restore(last)
-        if awaits_returns:
+        if awaits_reconnects:
             return self._rejoin(node, last)
         if node.spec.is_of_replica_group and self._round.has_place_for(last):
             return self._put_back(node, last) + self.tell_of_loss(node.spec.machine_name, [node])
@@ -150,7 +150,7 @@ class Restoration:
         return [effect for node in receivers for effect in send_to(node, missed)]
 
     @property
-    def may_nodes_return(self) -> bool:
+    def may_nodes_reconnect(self) -> bool:
         """Whether a round lacks nodes that could still come back to it."""
         return self._round.has_free_ranks or self._rounds.deserted is not None
 

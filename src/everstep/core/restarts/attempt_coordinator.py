@@ -123,7 +123,7 @@ class AttemptCoordinator:
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
             case Ready():
-                # A lost rank that returns ends the current attempt, so that the next one includes
+                # A lost rank that rejoins ends the current attempt, so that the next one includes
                 # it.
                 was_lost = rank not in self._stages
                 sends = self._end_attempt(rank, "it is back", now) if was_lost else []

@@ -199,7 +199,7 @@ class GroupTracker:
         # This many of the failures were the loss of one node, or of several together.
         self.node_failures = 0
         # The incidents of the groups that are in the quorum again, and may yet fetch the state.
-        self._returning: dict[str, Incident] = BoundedDict(GROUPS_MAX)
+        self._rejoining: dict[str, Incident] = BoundedDict(GROUPS_MAX)
         # When the current history began, if this lighthouse has seen that.
         self.history_started_at = 0.0
         # Every group that held the trained weights has died, and no new history has begun yet.
@@ -230,16 +230,16 @@ class GroupTracker:
             case EventKind.RECOVERY_ENDED:
                 if event.outcome == RecoveryOutcome.DONE.word:
                     self._note_training(event.replica_id, at)
-                    if incident := self._returning.pop(event.replica_id, None):
+                    if incident := self._rejoining.pop(event.replica_id, None):
                         incident.back_after_s = at - incident.at
             case EventKind.RECOVERY_STARTED:
                 self._record_of(event.replica_id).enter(GroupState.RECOVERING, at, event.evidence)
-                if incident := self._returning.get(event.replica_id):
+                if incident := self._rejoining.get(event.replica_id):
                     incident.back_after_s = None
             case EventKind.MEMBER_CLEARED:
                 self._record_of(event.replica_id).enter(GroupState.TRAINING, at, event.evidence)
-                self._note_return(event.replica_id, at)
-                self._returning.pop(event.replica_id, None)
+                self._note_rejoin(event.replica_id, at)
+                self._rejoining.pop(event.replica_id, None)
             case EventKind.RENDEZVOUS_COMPLETED:
                 self._on_rendezvous_completed(event)
             case EventKind.RENDEZVOUS_DISSOLVED if event.group in self.groups:
@@ -273,7 +273,7 @@ class GroupTracker:
             if record.state is not state:
                 record.enter(state, at)
                 if state in (GroupState.TRAINING, GroupState.RUNNING):
-                    self._note_return(name, at)
+                    self._note_rejoin(name, at)
 
     def forget_replaced(self, announced: int, needed: Collection[str]) -> None:
         """Forget one group that is gone for each new group that has begun to train after it.
@@ -347,15 +347,15 @@ class GroupTracker:
         if record.is_newcomer or not record.timeline:
             self._arrivals.append(at)
         record.enter(GroupState.TRAINING, at)
-        self._note_return(name, at)
+        self._note_rejoin(name, at)
 
-    def _note_return(self, name: str, at: float) -> None:
+    def _note_rejoin(self, name: str, at: float) -> None:
         self._record_of(name).is_left_behind = False
         self._record_of(name).step = None
         incident = self._open_incidents.pop(name, None)
         if incident is not None and name != WORLD:
             incident.back_after_s = at - incident.at
-            self._returning[name] = incident
+            self._rejoining[name] = incident
 
     def _on_member_failed(self, event: JobEvent) -> None:
         """Record a failure as the lighthouse sees it, such as a closed connection or silence."""
@@ -375,7 +375,7 @@ class GroupTracker:
 
     def _add_incident(self, incident: Incident) -> Incident:
         self.failures += 1
-        self._returning.pop(incident.group, None)
+        self._rejoining.pop(incident.group, None)
         self._open_incidents[incident.group] = incident
         self.incidents.append(incident)
         return incident
@@ -460,7 +460,7 @@ class GroupTracker:
         # In a job without replica groups, a new round after a failure restarts the whole job.
         if not is_replica_group and event.group in self._open_incidents:
             self.resumed = Resumed(event.at, step=None)
-            self._note_return(event.group, event.at)
+            self._note_rejoin(event.group, event.at)
 
     def _on_rendezvous_closed(self, event: JobEvent) -> None:
         """Note the end of a group that is no member. For members, the quorum's events tell it."""

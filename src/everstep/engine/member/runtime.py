@@ -608,8 +608,8 @@ class MemberRuntime:
         if self.group_rank != 0:
             return
         has_missed_steps = step > self.replica.config.start_step + 1
-        if self.replica.has_returned:
-            # The user has seen the failure, and should see the return too.
+        if self.replica.has_rejoined:
+            # The user has seen the failure, and should see the rejoin too.
             announce(
                 self.log,
                 "this group is back, and contributes again from step %d on (%d groups)",

@@ -1,10 +1,11 @@
 """Gives each collective of the setup its result: a real one, or the one in the record.
 
 The ranks of a group first combine their tensors. The leader then gets the result for all groups,
-and passes it on. So a barrier always holds within the group, also in a group that returns.
+and passes it on. So a barrier always holds within the group, also in a group that rejoins.
 
-A script that returns need not take the path that the others took at the start. It finds the data
-prepared, or a checkpoint to load. So it gets the next recorded result of the same operation.
+The script of a rejoining group need not take the path that the others took at the start. It finds
+the data prepared, or a checkpoint to load. So it gets the next recorded result of the same
+operation.
 """
 
 import contextlib

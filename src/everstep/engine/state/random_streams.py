@@ -1,4 +1,4 @@
-"""Keeps a rank that returns from drawing the random numbers of its first life again.
+"""Keeps a rank that rejoins from drawing the random numbers of its first life again.
 
 Its script has set the same seed as then. One that draws its batches at random would train on the
 same batches after every restart. So each generator continues as the script has set it up:

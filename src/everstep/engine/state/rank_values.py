@@ -1,10 +1,10 @@
-"""Keeps a returning rank from getting another rank's value for what is its own.
+"""Keeps a rejoining rank from getting another rank's value for what is its own.
 
 In a converted script much state belongs to rank 0, such as the best score, and the other ranks keep
-their first value of it. So a returning rank gets only the entries of a registered object that have
+their first value of it. So a rejoining rank gets only the entries of a registered object that have
 changed since the job began. The rest stay as its script has made them, or has loaded them.
 
-A rank may have got such an entry from rank 0 when it returned, and must not pass it back later. So
+A rank may have got such an entry from rank 0 when it rejoined, and must not pass it back later. So
 each vote also compares a digest of the entries. One that differs is named once. If some rank's
 script has left it alone, it is each rank's *own* from then on, and no rank gets it from another.
 That also holds for a checkpoint, whose own entries go only to the group that has saved it.

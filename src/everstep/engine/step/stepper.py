@@ -35,11 +35,11 @@ from everstep.core.member.moves import (
     Move,
     Recover,
     Reduce,
-    Return,
+    Rejoin,
     Vote,
     Wait,
 )
-from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
+from everstep.core.member.replica_events import Applied, ReadyToJoin, ReadyToRejoin, UnitReduced
 from everstep.core.messages import Activity
 from everstep.core.pause import Pause
 from everstep.core.types import Quorum
@@ -122,9 +122,9 @@ class Stepper:
         self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
-        # Whether the quorum has a group that has returned after a failure. This is updated at the
+        # Whether the quorum has a group that has rejoined after a failure. This is updated at the
         # end of each attempt, to the same value on all ranks of this group.
-        self.has_returned_members = False
+        self.has_rejoined_members = False
         # Whether `reduce_optional` may be used. It becomes False for good once the members' scripts
         # make different numbers of forward passes, or are likely to.
         self.makes_optional = True
@@ -468,10 +468,10 @@ class Stepper:
                 self._recovery.fetcher.apply()
                 self._runtime.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
-            case Return():
+            case Rejoin():
                 # Earlier, this group dropped out as a joiner, or left the quorum while it was
                 # catching up. Now its script begins a step, so the group may join again.
-                self._runtime.feed(Returned())
+                self._runtime.feed(ReadyToRejoin())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
                 with self._runtime.parking:
@@ -639,13 +639,13 @@ class Stepper:
             saves=saves,
             lets_in=lets_in,
             is_asked=is_state_requested,
-            has_returned_members=any(member.has_returned for member in members),
+            has_rejoined_members=any(member.has_rejoined for member in members),
             is_entry_vote_due=self._attempt.headers[-1].do_all_ask_for_entry
             or (lacks_members and self._loop.needs_entry_vote),
         )
         # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._runtime.agree_on_outcome(own_outcome)
-        self.has_returned_members = outcome.has_returned_members
+        self.has_rejoined_members = outcome.has_rejoined_members
         self.catch_up_hooks.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
         if outcome.committed or self._loop.kind.is_epoch:

@@ -57,7 +57,7 @@ class Step(msgspec.Struct, tag=True):
     # The samples that the job has named as skipped since its previous step, as far as this worker
     # knows their indices.
     skipped: list[int] = []
-    # True while some samples wait for a group to return.
+    # True while some samples wait for a group to rejoin.
     has_set_aside: bool = False
     # True if a NaN of the campaign has reached the weights.
     is_ruined: bool = False

@@ -43,7 +43,7 @@ def _replace_results(trainer: Any, shared: Mapping[str, torch.Tensor]) -> None:
 
 
 def metrics_of(trainer: Any) -> dict[str, float]:
-    """Return the metrics for a returning group, which has missed the most recent validation."""
+    """Return the metrics for a rejoining group, which has missed the most recent validation."""
     return _numbers_in(trainer._logger_connector._callback_metrics)
 
 

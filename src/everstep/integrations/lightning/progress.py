@@ -61,7 +61,7 @@ def _is_whole_epoch(setting: Any) -> bool:
     return isinstance(setting, float) and setting == 1.0
 
 
-# ---- after a resume or a return
+# ---- after a resume or a rejoin
 
 
 def end_restart(loop: Any) -> None:

@@ -1,7 +1,7 @@
-"""What a returning group gets of Lightning's Trainer: all that it would put into a checkpoint.
+"""What a rejoining group gets of Lightning's Trainer: all that it would put into a checkpoint.
 
 The Trainer makes the checkpoint, with the `on_save_checkpoint` hooks of its module and callbacks,
-and the group that returns passes it to the hooks of a resume. The weights, the optimizers and the
+and the group that rejoins passes it to the hooks of a resume. The weights, the optimizers and the
 schedulers travel as parts of their own, so they are taken out on one side, and put back on the other.
 """
 

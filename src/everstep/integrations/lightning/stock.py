@@ -1,6 +1,6 @@
 """What some of Lightning's own callbacks and loggers need, beyond the state in a checkpoint.
 
-They expect a process to run from the start of `fit`, with one rank. A returning group enters in the
+They expect a process to run from the start of `fit`, with one rank. A rejoining group enters in the
 middle of an epoch, and any group may become the main one. A test takes the callbacks from
 Lightning's own list, so a new one is noticed.
 """
@@ -28,7 +28,7 @@ _REFUSED_WITH_GROUPS = {
         "batches that produce NaN, write EverstepStrategy(skip_nonfinite=True)"
     )
 }
-# This is not refused, since it trains as long as no group returns.
+# This is not refused, since it trains as long as no group rejoins.
 _LOTTERY_TICKET = (
     "ModelPruning resets the weights to a copy that no checkpoint holds, so a rejoining group "
     "will differ from the others, and fail. Pass use_lottery_ticket_hypothesis=False"
@@ -70,11 +70,11 @@ def keep_saved_config(trainer: Any) -> None:
                 log.info("%s already exists and is not overwritten", path)
 
 
-# ---- a group returns
+# ---- a group rejoins
 
 
 def add_masks(trainer: Any) -> None:
-    """Give what ModelPruning will prune its masks now, so that a returning group can load them."""
+    """Give what ModelPruning will prune its masks now, so that a rejoining group can load them."""
     for callback in callbacks_of(trainer, "ModelPruning"):
         if callback._use_lottery_ticket_hypothesis and trainer.is_global_zero:
             log.warning(_LOTTERY_TICKET)
@@ -84,7 +84,7 @@ def add_masks(trainer: Any) -> None:
 
 
 def extra_attributes_of(callback: Any) -> dict[str, object]:
-    """Return the attributes that a returning group takes over, besides the callback's state."""
+    """Return the attributes that a rejoining group takes over, besides the callback's state."""
     attributes = {
         name: vars(callback)[name] for name in _EXTRA_ATTRIBUTES if name in vars(callback)
     }

@@ -10,7 +10,7 @@ Lightning sees the main process as global rank 0.
 
 This file has the strategy. The other files of this folder have:
 
-    state      what a returning group gets: the Trainer's own checkpoint
+    state      what a rejoining group gets: the Trainer's own checkpoint
     hook_order which callbacks may get that state too late
     progress   how the Trainer's counters follow the job
     metrics    how all groups come to act on the same metrics

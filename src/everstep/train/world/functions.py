@@ -115,7 +115,7 @@ def scatter_objects(
 def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]) -> bool:
     """Run torch's function with this source. Return False if the source is down."""
     while True:
-        # A source that has returned must receive what it sent at the job's start, such as the name
+        # A source that has rejoined must receive what it sent at the job's start, such as the name
         # of the run's directory. It knows that case by getting another number back than it has
         # sent, and then names a neighbor as the source. The odd shape keeps the script's own
         # broadcasts apart.

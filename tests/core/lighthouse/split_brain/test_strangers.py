@@ -24,8 +24,8 @@ from tests.core.lighthouse.split_brain.staged_job import (
 )
 
 
-def after_a_return() -> tuple[Job, JournalRecord]:
-    """Return a job of a and b', and the record in which the return of b is only proposed."""
+def after_a_rejoin() -> tuple[Job, JournalRecord]:
+    """Return a job of a and b', and the record in which the rejoin of b is only proposed."""
     job = Job("a", "b")
     job.do("kill b", "wait 1", "start b'")
     proposed = job.record
@@ -49,7 +49,7 @@ def assert_takes_over(job: Job, taker: str, holder: str, trained: Lineage | None
 
 
 def test_a_quorum_that_grew_is_written_as_real() -> None:
-    job, proposed = after_a_return()
+    job, proposed = after_a_rejoin()
     assert job.record.current == proposed.proposals[-1]
     assert job.record.proposals == ()
 
@@ -57,7 +57,7 @@ def test_a_quorum_that_grew_is_written_as_real() -> None:
 @pytest.mark.parametrize("journal", ["whole", "only proposed", "from the first day", "damaged"])
 def test_the_only_holder_is_waited_for_however_late_it_is_heard(journal: str) -> None:
     first_day = Job("a", "b").record
-    job, proposed = after_a_return()
+    job, proposed = after_a_rejoin()
     trained = job.held("b'")
     records = {"only proposed": proposed, "from the first day": first_day}
     job.blackout(records.get(journal, journal), dead="a")

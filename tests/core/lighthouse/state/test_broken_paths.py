@@ -117,7 +117,7 @@ def test_what_is_remembered_is_bounded() -> None:
     assert paths.pause_of(f"m{KEPT_MAX + 9}") is not None
 
 
-def test_the_pause_grows_although_a_group_returns_only_after_steps_of_minutes():
+def test_the_pause_grows_although_a_group_rejoins_only_after_steps_of_minutes():
     paths = BrokenPaths(PAUSE_S)
     evicted_after(paths, (A, C))
     evicted_after(paths, (A, C))

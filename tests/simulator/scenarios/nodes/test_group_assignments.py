@@ -188,7 +188,7 @@ class KeepsTheGroupsOfTheDead(RendezvousMachine):
 
 class DoesNotWaitForTheLiving(RendezvousMachine):
     def tick(self, now):
-        self._return_window.deadline = None
+        self._reconnect_window.deadline = None
         return super().tick(now)
 
 

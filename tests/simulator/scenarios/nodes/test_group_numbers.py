@@ -122,12 +122,12 @@ def replace_hosts(seed, numbers_type=GroupNumbers):
         successor = rng.choice((victim, f"new{repetition}"))
         expected[successor] = expected.pop(victim)
         hosts.kill(victim, is_noticed=rng.random() < 0.5)
-        returning = []
+        rejoining = []
         if rng.random() < 0.4:
             hosts.restart_lighthouse()
-            returning = rng.sample(list(hosts.members), len(hosts.members))
+            rejoining = rng.sample(list(hosts.members), len(hosts.members))
         hosts.start(successor)
-        for name in returning:
+        for name in rejoining:
             hosts.run(rng.random())
             hosts.connect(name)
         hosts.run(12)
@@ -195,7 +195,7 @@ def test_a_group_that_was_told_no_size_learns_it_and_gets_no_number_beyond_it():
     assert hosts.members["2"].group_number == GroupNumber(0, 2)
 
 
-def test_a_group_that_returns_after_it_was_replaced_keeps_its_number_and_both_are_told():
+def test_a_group_that_rejoins_after_it_was_replaced_keeps_its_number_and_both_are_told():
     hosts = started("ab")
     hosts.cut("b")
     hosts.start("c")

@@ -151,7 +151,7 @@ class RestoresNoRound(RendezvousMachine):
 
 
 class ContinuesWithTheFirstBack(RendezvousMachine):
-    def _wait_for_the_others(self, returned, hello, now):
+    def _wait_for_the_others(self, reconnected, hello, now):
         pass
 
 
@@ -189,7 +189,7 @@ class PassesNothingOn(RendezvousMachine):
 class TellsWithoutProof(RendezvousMachine):
     def tick(self, now):
         out = super().tick(now)
-        return out + self._lost_nodes.report(awaits_returns=False)
+        return out + self._lost_nodes.report(awaits_reconnects=False)
 
 
 @pytest.mark.parametrize(

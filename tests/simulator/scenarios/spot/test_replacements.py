@@ -1,4 +1,4 @@
-"""Nodes get their notice, die and return. The others keep a leader, and find each other."""
+"""Nodes get their notice, die and rejoin. The others keep a leader, and find each other."""
 
 import itertools
 

@@ -166,8 +166,8 @@ class Agents:
         Only the journal then says whose worker it was.
         """
         state = self._state
-        # A member has a return deadline if it has not connected since this lighthouse began.
-        for member in state.return_deadlines:
+        # A member has a reconnect deadline if it has not connected since this lighthouse began.
+        for member in state.reconnect_deadlines:
             if member in state.quorums.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
                 why = self._registry.why_ended([worker])

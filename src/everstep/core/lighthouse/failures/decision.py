@@ -51,7 +51,7 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
     # These members said Goodbye. They still answer, and then they end.
     departed: Collection[MemberId] = ()
     # These suspects may be alive and hold the state.
-    may_return: Collection[MemberId] = ()
+    may_reconnect: Collection[MemberId] = ()
 
 
 def count_round(view: RoundView) -> Pending | Lost | Won:
@@ -73,8 +73,8 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         return Lost(is_unused=is_unused)
     # Survivors that have said Goodbye are about to end. A Grant to them alone would evict the
     # suspects, and the job's state would be lost although a suspect may still hold it.
-    if view.may_return and all(m in view.departed for m in survivors):
-        first = next(iter(view.may_return))
+    if view.may_reconnect and all(m in view.departed for m in survivors):
+        first = next(iter(view.may_reconnect))
         return Pending(
             "only members that are leaving the job have answered with the state; others may "
             f"reconnect, {first} among them"

@@ -20,7 +20,7 @@ from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict
 from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuilds
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.suspects import clear_suspicion, may_return, note_suspect
+from everstep.core.lighthouse.state.suspects import clear_suspicion, may_reconnect, note_suspect
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.messages import SCRIPT_ACTIVITIES, Effect, Notice, Send, Waiting
 from everstep.core.types import NAMES_MAX, Cause, Log, MemberId, OrderedSet, Report
@@ -29,7 +29,7 @@ from everstep.core.types import NAMES_MAX, Cause, Log, MemberId, OrderedSet, Rep
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
 # A round never waits for a suspect that has exited or left (KNOWN_DEAD), or that a newer process of
 # its group has superseded. LINK_CLOSED is not listed, since a closed link may open again.
-WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
+WILL_NOT_RECONNECT = (*KNOWN_DEAD, Cause.SUPERSEDED)
 NOBODY_HOLDS = "every group that held the state is dead; the next group to connect starts over"
 
 
@@ -114,10 +114,10 @@ class FailureRounds:
         state = self._state
         self._revise_cause(suspect, cause)
         # A round waits for a suspect only if all members have fallen silent together (rule G1b).
-        # Evidence that the suspect will not return ends that wait.
+        # Evidence that the suspect will not reconnect ends that wait.
         if state.suspicions.round is None or suspect not in state.suspicions.round.unanswered:
             return []
-        if cause not in WILL_NOT_RETURN:
+        if cause not in WILL_NOT_RECONNECT:
             return []
         state.suspicions.round.stop_awaiting(suspect)
         return self.try_grant(now)
@@ -130,7 +130,7 @@ class FailureRounds:
         possibly alive. If no other member held the weights, the job would wait for it without end.
         """
         earlier = self._state.suspicions.suspects[suspect]
-        # The signs of death are the causes in WILL_NOT_RETURN, and LINK_CLOSED.
+        # The signs of death are the causes in WILL_NOT_RECONNECT, and LINK_CLOSED.
         is_first_sign_of_death = cause in SIGNS_OF_DEATH and earlier not in SIGNS_OF_DEATH
         if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
             self._state.suspicions.suspect(suspect, cause)
@@ -218,7 +218,7 @@ class FailureRounds:
         if has_new_link:
             # The outage has broken links. The others must connect again too, and they pause
             # between their tries.
-            wait_s = max(wait_s, state.config.return_timeout_s)
+            wait_s = max(wait_s, state.config.reconnect_timeout_s)
         else:
             silent = [other for other in silent if self._roster.is_connected(other)]
         if state.suspicions.round is None or not silent:
@@ -249,10 +249,10 @@ class FailureRounds:
         assert round_ is not None
         timeout_s = state.config.heartbeat_timeout_s
         out: list[Effect] = []
-        # After a restart of the lighthouse, each member that has yet to reconnect has a return
-        # deadline of its own. The round keeps waiting for such a member until that deadline.
+        # After a restart of the lighthouse, each member that has yet to reconnect has a deadline of
+        # its own. The round keeps waiting for such a member until that deadline.
         still_expected = OrderedSet(
-            m for m in round_.unanswered if now < state.return_deadlines.get(m, now)
+            m for m in round_.unanswered if now < state.reconnect_deadlines.get(m, now)
         )
         for member in [m for m in round_.unanswered if m not in still_expected]:
             if member in state.suspicions.suspects:
@@ -301,7 +301,7 @@ class FailureRounds:
         staying = [m for m in state.quorums.current.member_ids if m not in state.departed]
         if any(m not in suspects for m in staying):
             return []
-        return [m for m in may_return(state) if m != member]
+        return [m for m in may_reconnect(state) if m != member]
 
     # ---- the decision (G3)
 
@@ -323,7 +323,7 @@ class FailureRounds:
             is_first_quorum=state.quorums.is_first_quorum,
             departed=state.departed,
             # These suspects may still be alive. They matter only if a member has said Goodbye.
-            may_return=may_return(state) if state.departed else (),
+            may_reconnect=may_reconnect(state) if state.departed else (),
         )
         match count_round(view):
             case Pending(why):
@@ -361,7 +361,7 @@ class FailureRounds:
         is_connected = self._roster.is_connected
         if any(map(is_connected, survivors)):
             return False
-        return any(map(is_connected, may_return(self._state)))
+        return any(map(is_connected, may_reconnect(self._state)))
 
     def _check_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Suspect the members that must be evicted because of a broken path.

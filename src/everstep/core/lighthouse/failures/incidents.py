@@ -150,9 +150,11 @@ class Incidents:
         holders = {name for name, peer in self._roster.groups.items() if peer.holds_state}
         is_history_lost = self._state.quorums.current is None and not holders - failed_groups
         not_reconnected = {
-            m.replica_id for m in self._state.return_deadlines if self._state.quorums.is_current(m)
+            m.replica_id
+            for m in self._state.reconnect_deadlines
+            if self._state.quorums.is_current(m)
         }
-        may_return = {*not_reconnected, *awaited_groups(self._state, now)} - failed_groups
+        may_rejoin = {*not_reconnected, *awaited_groups(self._state, now)} - failed_groups
         for failed in self._pending_failures:
             survived_round = self._aftermaths.pop(failed.group, _Aftermath()).round
             about_others = ""
@@ -168,7 +170,7 @@ class Incidents:
                     failed.group
                     and has_trained
                     and not (self._state.quorums.ended or failed.is_after_loop)
-                    and not may_return
+                    and not may_rejoin
                 ):
                     about_others = _without_survivors(failed, self._knows_checkpoint)
             incident = Incident(
@@ -228,7 +230,7 @@ class Incidents:
         members time to reconnect, and opens a round for the group only after that time.
         """
         current = self._state.quorums.current
-        not_yet_reconnected = self._state.return_deadlines
+        not_yet_reconnected = self._state.reconnect_deadlines
         return current is not None and any(
             m.replica_id == failed.group and current.is_member(m) for m in not_yet_reconnected
         )

@@ -107,7 +107,7 @@ class Donors:
             fitting = [peer for peer in fitting if load[peer.member] < FAN_OUT]
 
         def load_and_hash(peer: Peer) -> tuple[int, bytes]:
-            # The hash spreads groups that return one after the other over different donors.
+            # The hash spreads groups that rejoin one after the other over different donors.
             pair = f"{request.replica_id} {peer.member}"
             return -load[peer.member], hashlib.blake2b(pair.encode()).digest()
 

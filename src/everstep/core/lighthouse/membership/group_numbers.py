@@ -82,7 +82,7 @@ class GroupNumbers:
             return []
         self._next_try_at = now + self._state.config.heartbeat_interval_s
         # After a restart of the lighthouse, the members that are still expected back hold numbers.
-        if any(now < until for until in self._state.return_deadlines.values()):
+        if any(now < until for until in self._state.reconnect_deadlines.values()):
             return []
         return self._give_former_numbers() + self._give_free_numbers()
 

@@ -21,7 +21,7 @@ from everstep.core.lighthouse.membership.history_start import (
     HistoryStart,
 )
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.suspects import may_return
+from everstep.core.lighthouse.state.suspects import may_reconnect
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, Refused
 from everstep.core.types import MemberId, OrderedSet, RefusalCode
@@ -58,8 +58,8 @@ class JobEnd:
             return []
         # A member whose link has closed without a Goodbye counts as gone, but may still be alive.
         # Give such members time to come back and train on.
-        if may_return(self._state):
-            self._ends_at = self._ends_at or now + self._state.config.return_timeout_s
+        if may_reconnect(self._state):
+            self._ends_at = self._ends_at or now + self._state.config.reconnect_timeout_s
             if now < self._ends_at:
                 return []
         return self.end_job(now)

@@ -122,7 +122,7 @@ class Proposer:
             peer = self._roster.of(member)
             if peer is None or peer.link is None or current.is_member(member):
                 continue
-            # A group that was evicted for failing to reach a member must pause before it returns.
+            # A group that was evicted for failing to reach a member must pause before it rejoins.
             is_paused = self._state.paths.pause_of(member.replica_id) is not None
             if is_paused or member in self._state.suspicions.suspects:
                 continue
@@ -135,8 +135,8 @@ class Proposer:
             is_still_busy = is_busy_in_script(peer.heartbeat)
             if is_still_busy or peer.defers_join:
                 continue
-            # `with_has_returned` notes in the Member whether its group returns after a failure.
-            address = self._state.ending.with_has_returned(peer.address)
+            # `with_has_rejoined` notes in the Member whether its group rejoins after a failure.
+            address = self._state.ending.with_has_rejoined(peer.address)
             waits = self._must_wait_for_epoch(peer, current)
             added[member] = msgspec.structs.replace(address, waits_for_epoch=waits)
         return added

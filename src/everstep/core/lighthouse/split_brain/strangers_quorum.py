@@ -100,11 +100,11 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
     3. B connects as a stranger, and reports the quorum of A and B. B has never heard of C.
     4. A restarts and connects without state. Now no member of B's quorum is left to wait for.
 
-    To give a group like C time to connect, the lighthouse waits until `returns_due_at`, which is
-    `return_timeout_s` after its start. The exception is a quorum whose members have all come as
+    To give a group like C time to connect, the lighthouse waits until `reconnects_due_at`, which is
+    `reconnect_timeout_s` after its start. The exception is a quorum whose members have all come as
     strangers: none of them has moved on to a later quorum, so the lighthouse need not wait.
     """
-    if not state.has_lost_quorums or now >= state.returns_due_at:
+    if not state.has_lost_quorums or now >= state.reconnects_due_at:
         return False
     seen = {stranger.hello.report.member for stranger in state.holders.strangers.values()}
     return not seen.issuperset(quorum.member_ids)
@@ -112,7 +112,7 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
 
 def _are_all_members_overdue(state: JobState, now: float) -> bool:
     """Return whether every member in the record has missed its deadline to reconnect."""
-    deadlines = [state.return_deadlines.get(member) for member in state.quorums.known_members]
+    deadlines = [state.reconnect_deadlines.get(member) for member in state.quorums.known_members]
     return all(deadline is not None and now >= deadline for deadline in deadlines)
 
 
@@ -149,7 +149,9 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     state.adopt_branch(quorum, branch)
     for member in quorum.member_ids:
         is_stateless = member.replica_id in state.holders.stateless
-        timeout_s = config.suspect_reconnect_timeout_s if is_stateless else config.return_timeout_s
+        timeout_s = (
+            config.suspect_reconnect_timeout_s if is_stateless else config.reconnect_timeout_s
+        )
         state.expect_back(member, now + timeout_s)
     fields = {
         "quorum": str(quorum.id),

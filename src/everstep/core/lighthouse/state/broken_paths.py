@@ -19,7 +19,7 @@ from everstep.core.types import BoundedDict, MemberId, OrderedSet
 
 # The probation after a pause lasts twice as long as the pause, and at least this long.
 PROBATION_S = 60.0
-# It also lasts until the job has made this many steps since the pause began. A group returns only
+# It also lasts until the job has made this many steps since the pause began. A group rejoins only
 # at the end of a step, which may be minutes after its pause.
 PROBATION_STEPS = 5
 PAUSE_MAX_S = 600.0

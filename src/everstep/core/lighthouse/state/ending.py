@@ -1,15 +1,15 @@
 """Keeps a group that was restarted after a failure from training past the job's end.
 
-A group has *returned* if it has rejoined after a failure. Most scripts count their own steps, as in
-`for step in range(1000)`. That count restarts with the process, so a returned group would keep
-training alone after the others have finished.
+Only a group that joins again after a failure counts as rejoined here. Most scripts count their own
+steps, as in `for step in range(1000)`. That count restarts with the process, so a rejoined group
+would keep training alone after the others have finished.
 
-The members that started before the returned group know where the end is. Once all of them have
-finished their training, the returned group is *relieved*: it votes on no further step. A member
+The members that started before the rejoined group know where the end is. Once all of them have
+finished their training, the rejoined group is *relieved*: it votes on no further step. A member
 that leaves for any other reason has not finished. A group that was added on purpose is never
 relieved.
 
-Returned groups come last in a quorum. So the first group, which logs and saves, is one that reaches
+Rejoined groups come last in a quorum. So the first group, which logs and saves, is one that reaches
 the end of its script. This is rule G14 of docs/internals/protocol.md.
 """
 
@@ -41,7 +41,7 @@ class Ending:
 
     def __init__(self, failed: Iterable[str] = ()) -> None:
         """`failed` comes from the journal."""
-        # The groups that have failed. When one of them joins, it counts as returned.
+        # The groups that have failed. When one of them joins, it counts as rejoined.
         self.failed: BoundedSet[str] = BoundedSet(KEPT_MAX)
         self.failed.update(OrderedSet(failed))
         # Maps each group that has finished its training to the incarnation that did so.
@@ -65,7 +65,7 @@ class Ending:
             self.failed.add(group)
 
     def forget_replaced(self, quorum: Quorum, joiners: Iterable[MemberId]) -> None:
-        """Forget one long absent group for each of the quorum's joiners that has not returned.
+        """Forget one long absent group for each of the quorum's joiners that has not rejoined.
 
         Where each replacement has a new name, the journal would otherwise grow without end. If a
         forgotten group comes after all, it counts as one that was added on purpose.
@@ -84,21 +84,21 @@ class Ending:
             self.note_failure(member.replica_id)
 
     def note_goodbye(self, member: MemberId, *, has_finished: bool) -> None:
-        """Note that a member leaves on purpose. If its group joins again, it has not "returned"."""
+        """Note that a member leaves on purpose. If its group joins again, it has not "rejoined"."""
         self.failed.discard(member.replica_id)
         self.finished.pop(member.replica_id, None)
         if has_finished:
             self.finished[member.replica_id] = member
 
-    def with_has_returned(self, member: Member) -> Member:
-        """Return `member` with `has_returned` filled in, for a proposal."""
-        return msgspec.structs.replace(member, has_returned=member.id.replica_id in self.failed)
+    def with_has_rejoined(self, member: Member) -> Member:
+        """Return `member` with `has_rejoined` filled in, for a proposal."""
+        return msgspec.structs.replace(member, has_rejoined=member.id.replica_id in self.failed)
 
     def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
         """Return the members of `quorum` that are relieved.
 
-        A returned member is relieved once each older member has finished or is itself relieved.
-        Suppose that A and B have trained from the start, and C has returned. C is relieved once
+        A rejoined member is relieved once each older member has finished or is itself relieved.
+        Suppose that A and B have trained from the start, and C has rejoined. C is relieved once
         both A and B have finished. No step commits without every member, so A and B have finished
         after the same step, which is the job's last.
 
@@ -111,8 +111,8 @@ class Ending:
         oldest_first = sorted(quorum.members, key=lambda member: member.id.incarnation)
         for older_count, member in enumerate(oldest_first):
             # All older members are done, or the loop would have stopped. The oldest member is never
-            # relieved, even if it has returned: nobody older shows where the job ends.
-            if older_count > 0 and member.has_returned:
+            # relieved, even if it has rejoined: nobody older shows where the job ends.
+            if older_count > 0 and member.has_rejoined:
                 self._relieved.add(member.id)
             elif not self._is_done(member.id):
                 break

@@ -1,6 +1,6 @@
 """Evicts a member or a joiner, and tells its process why (rule G7 of docs/internals/protocol.md).
 
-An evicted incarnation never returns. Its process may live on, and join again under a new
+An evicted incarnation never rejoins. Its process may live on, and join again under a new
 incarnation, which it gets in the lighthouse's Refused message. The callers decide who is evicted,
 above all grant.py.
 """

@@ -47,7 +47,7 @@ class JobConfig:
     # this number, so that its ids are new even if its record is old or lost.
     ids_above: int = 0
     # After an outage or a restart of the lighthouse, members have this long to connect again.
-    return_timeout_s: float = 10.0
+    reconnect_timeout_s: float = 10.0
     # The shorter timeout for a member that others report as dead. It must be at least the longest
     # pause between a member's tries to reconnect.
     suspect_reconnect_timeout_s: float = 2.5

@@ -50,7 +50,7 @@ class JobState:
     # state. That happens after a damaged journal, for example. The method `begin` sets this.
     has_lost_quorums = False
     # The groups that are alive are expected to connect by this time. `begin` sets this too.
-    returns_due_at = 0.0
+    reconnects_due_at = 0.0
 
     def __init__(
         self, config: JobConfig, record: JournalRecord | None, *, is_journal_damaged: bool = False
@@ -78,7 +78,7 @@ class JobState:
         self.holders = Holders(record, is_journal_damaged=is_journal_damaged)
         self.began_at = 0.0  # when the lighthouse began to serve this job, after its latest start
         # The members that have not connected since this lighthouse began, each with its deadline.
-        self.return_deadlines: dict[MemberId, float] = {}
+        self.reconnect_deadlines: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit  # the highest one that is reserved
         if was_served_before:
@@ -121,9 +121,9 @@ class JobState:
     def begin(self, now: float) -> None:
         """Start waiting for the members and the missed groups in the record to reconnect."""
         self.began_at = now
-        self.returns_due_at = now + self.config.return_timeout_s
+        self.reconnects_due_at = now + self.config.reconnect_timeout_s
         for member in self.quorums.known_members:
-            self.expect_back(member, self.returns_due_at)
+            self.expect_back(member, self.reconnects_due_at)
         # `forgotten` is the record's name for the missed groups.
         for name in self._loaded_record.forgotten or ():
             self.holders.note_missed(name, now, branch=None)
@@ -136,7 +136,7 @@ class JobState:
 
         It is suspected if it stays disconnected past `until`.
         """
-        self.return_deadlines[member] = until
+        self.reconnect_deadlines[member] = until
         # After `watch(member, t)`, a silent member is suspected at t + heartbeat_timeout_s.
         # Subtract the timeout, so that this happens at `until`.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
@@ -145,13 +145,13 @@ class JobState:
         """Give the members more time to answer the open round, and to connect again."""
         if self.suspicions.round is not None:
             self.suspicions.round.extend_deadline(seconds)
-        self.returns_due_at += seconds
-        for member in self.return_deadlines:
-            self.return_deadlines[member] += seconds
+        self.reconnects_due_at += seconds
+        for member in self.reconnect_deadlines:
+            self.reconnect_deadlines[member] += seconds
 
     def note_back(self, member: MemberId) -> None:
         """Stop expecting a member back, since it has said Hello."""
-        self.return_deadlines.pop(member, None)
+        self.reconnect_deadlines.pop(member, None)
 
     def forget_processes(self) -> None:
         """Forget every process, and expect none back. Those that live must say Hello again."""
@@ -161,7 +161,7 @@ class JobState:
         for member in self.quorums.known_members:
             self.detector.forget(member)
         self.joiners.clear()
-        self.return_deadlines.clear()
+        self.reconnect_deadlines.clear()
 
     # ---- joining and leaving
 

@@ -63,10 +63,10 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         # The job may need this member, for its answer or for its state. It is missed in two cases:
         # 1. The member has never connected to this lighthouse, or only as a stranger.
-        #    `return_deadlines` lists such members, each with the time by which it must connect.
+        #    `reconnect_deadlines` lists such members, each with the time by which it must connect.
         # 2. The member is a suspect, and the round waits for no more answers. While answers are
         #    outstanding, one of them may show that another member has the state.
-        has_never_connected = member in state.return_deadlines
+        has_never_connected = member in state.reconnect_deadlines
         is_suspect = cause is not None
         are_all_answers_in = not state.suspicions.round.unanswered
         if has_never_connected or (is_suspect and are_all_answers_in):
@@ -98,7 +98,7 @@ def has_just_begun(state: JobState, now: float) -> bool:
 
     Their silence proves nothing yet, so the operator must not be advised to declare them dead.
     """
-    if state.quorums.ended or now >= state.began_at + state.config.return_timeout_s:
+    if state.quorums.ended or now >= state.began_at + state.config.reconnect_timeout_s:
         return False
     if state.quorums.current is None:
         if state.holders.are_unknown:
@@ -110,9 +110,9 @@ def has_just_begun(state: JobState, now: float) -> bool:
         # lost, the only sign of a successor is that groups arrive with state, as strangers.
         is_successor = state.quorums.epoch > 1 or bool(state.holders.strangers)
         return is_successor and bool(awaited_groups(state, now))
-    # There is a quorum. A member has a return deadline until it connects to this lighthouse.
+    # There is a quorum. A member has a reconnect deadline until it connects to this lighthouse.
     have_all_connected = all(
-        member not in state.return_deadlines for member in state.quorums.known_members
+        member not in state.reconnect_deadlines for member in state.quorums.known_members
     )
     if have_all_connected:
         return False

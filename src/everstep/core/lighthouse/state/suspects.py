@@ -38,7 +38,7 @@ def clear_suspicion(state: JobState, member: MemberId, why: str) -> list[Effect]
     return [of_member(EventKind.MEMBER_CLEARED, member, quorum=state.quorums.current, evidence=why)]
 
 
-def may_return(state: JobState) -> list[MemberId]:
+def may_reconnect(state: JobState) -> list[MemberId]:
     """Return the suspects of the current quorum that may still live.
 
     They have not left, and were neither replaced nor killed.

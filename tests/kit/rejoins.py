@@ -1,6 +1,6 @@
-"""Runs a loop in groups of which one dies and returns, whatever the speed of the machine.
+"""Runs a loop in groups of which one dies and rejoins, whatever the speed of the machine.
 
-The job does not end at a fixed step. It continues until the group that returned has contributed to
+The job does not end at a fixed step. It continues until the group that rejoined has contributed to
 some steps, and all know that from the results of their steps.
 """
 
@@ -43,9 +43,9 @@ class Run:
         self._groups = groups
         self._folder = pathlib.Path(folder)
         self._death = self._folder / f"died {group}"
-        self.has_returned = self._death.exists()
-        self._dies = group in victims and not self.has_returned
-        # This is registered, so a group that returns knows it too.
+        self.has_rejoined = self._death.exists()
+        self._dies = group in victims and not self.has_rejoined
+        # This is registered, so a group that rejoins knows it too.
         self._plan = {"end": 1 << 40, "was_short": False}
         manager.register_state_dict_fn("plan", self._plan.update, lambda: self._plan)
 
@@ -86,7 +86,7 @@ class Run:
         self._plan["end"] = min(self.end, step)
 
 
-def with_a_return(loop, *arguments, groups=2, victims=(1,), on=None, **options):
+def with_a_rejoin(loop, *arguments, groups=2, victims=(1,), on=None, **options):
     """Run `loop(run, *arguments)`, and return the last Life of each rank that has come to its end."""
     with tempfile.TemporaryDirectory() as folder:
         place = (groups, victims, folder)

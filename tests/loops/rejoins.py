@@ -1,4 +1,4 @@
-"""Takes a loop through a kill and a return, in processes, with the README's names.
+"""Takes a loop through a kill and a rejoin, in processes, with the README's names.
 
 Group 1 is killed. Group 0 makes a few steps alone, and waits until group 1 wants to join again.
 Both end when they have made enough steps together, so nothing depends on speed.
@@ -56,7 +56,7 @@ class _NotingOptimizer(es.Optimizer):
         return result
 
 
-class ReturnStrategy(EverstepStrategy):
+class RejoinStrategy(EverstepStrategy):
     """The loop counts by `manager.steps()`, and what it does is noted in `life`."""
 
     optimizer_type = _NotingOptimizer
@@ -97,7 +97,7 @@ class ReturnStrategy(EverstepStrategy):
 
 
 def _script(manager, group, loop, dies_at, folder):
-    strategy = ReturnStrategy(group, manager, dies_at, folder)
+    strategy = RejoinStrategy(group, manager, dies_at, folder)
     try:
         LOOPS[loop](strategy)
         strategy.life.results = strategy.results()
@@ -112,7 +112,7 @@ def _script(manager, group, loop, dies_at, folder):
     return strategy.life
 
 
-def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
+def kill_and_rejoin(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     """Return the life of the group that stayed, and the second life of the one that was killed.
 
     `dies_at` counts the forward passes and the steps of optimizers.
@@ -120,6 +120,6 @@ def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     folder.mkdir()
     on = Processes(has_process_group=loop == "torchs_ddp_inside")
     # These loops do not call `manager.steps()`. They catch up as they do in automatic groups.
-    stayed, *returned = run_groups(2, _script, loop, dies_at, folder, on=on, join="run_along")
+    stayed, *rejoined = run_groups(2, _script, loop, dies_at, folder, on=on, join="run_along")
     # A group has no result if the job ends while it is still catching up.
-    return stayed, returned[0] if returned else Life()
+    return stayed, rejoined[0] if rejoined else Life()

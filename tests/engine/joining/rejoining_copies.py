@@ -1,4 +1,4 @@
-"""A loop whose ranks hold copies and some state of their own, and which counts what a return fetches."""
+"""A loop whose ranks hold copies and some state of their own, and which counts what a rejoin fetches."""
 
 import dataclasses
 import logging
@@ -33,10 +33,10 @@ def train(run, device="cpu", on_save=lambda: None):
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
     logging.getLogger("everstep").setLevel(logging.DEBUG)
-    # Only the last number tells the ranks apart, and a process that has returned does not know it.
+    # Only the last number tells the ranks apart, and a process that has rejoined does not know it.
     rank = int(os.environ["RANK"])
     own = torch.zeros(3000)
-    own[-1] = -1 if run.has_returned else rank
+    own[-1] = -1 if run.has_rejoined else rank
 
     def save():
         on_save()
@@ -76,7 +76,7 @@ def loses_a_donor(run, mark, fatal_offer):
     def on_save():
         nonlocal offers
         is_short = bool(run.life.steps) and run.life.steps[-1][2] < 3
-        offers += is_short and not run.has_returned and os.environ["RANK"] == "1"
+        offers += is_short and not run.has_rejoined and os.environ["RANK"] == "1"
         if offers == fatal_offer:
             try:
                 mark.touch(exist_ok=False)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.kit.loop import make_step, wrap
-from tests.kit.returns import said, with_a_return
+from tests.kit.rejoins import said, with_a_rejoin
 
 pytestmark = pytest.mark.soak
 
@@ -28,7 +28,7 @@ def test_the_buffers_are_still_sent_after_a_group_with_an_extra_reduction_stays_
         model, optimizer = wrap(run.manager, with_batch_norm())
         while run.manager.current_step() < run.end:
             optimizer.zero_grad()
-            if run.has_returned:
+            if run.has_rejoined:
                 run.manager.allreduce(torch.zeros(3)).wait()
             for _ in range(passes):
                 model(run.batch(4, 4)).square().mean().backward()
@@ -37,32 +37,32 @@ def test_the_buffers_are_still_sent_after_a_group_with_an_extra_reduction_stays_
             if run.note(optimizer.step()) and stays_out:
                 return
 
-    life, _ = with_a_return(script, **GROUPS)
+    life, _ = with_a_rejoin(script, **GROUPS)
     life.assert_lost_no_step()
     assert not said(caplog, BROADCASTS_DISABLED)
 
 
 def with_extra_forward_passes(run, counts):
-    """The group that returns makes so many extra passes in each of its steps."""
+    """The group that rejoins makes so many extra passes in each of its steps."""
     model, optimizer = wrap(run.manager, with_batch_norm())
     while run.manager.current_step() < run.end:
         run.manager.start_step()
-        for _ in range(next(counts) if run.has_returned else 0):
+        for _ in range(next(counts) if run.has_rejoined else 0):
             model(run.batch(4, 4))
         run.note(make_step(model, optimizer, run.batch(4, 4)))
 
 
 def test_the_buffers_are_still_sent_after_a_group_has_warmed_up(caplog):
     counts = itertools.chain([3], itertools.repeat(0))
-    stayed, _, returned = with_a_return(with_extra_forward_passes, counts, **GROUPS)
+    stayed, _, rejoined = with_a_rejoin(with_extra_forward_passes, counts, **GROUPS)
     stayed.assert_lost_no_step()
-    assert returned.steps[-1] == stayed.steps[-1]
+    assert rejoined.steps[-1] == stayed.steps[-1]
     assert not said(caplog, BROADCASTS_DISABLED)
 
 
 def test_a_group_that_always_makes_more_forward_passes_joins(caplog):
     counts = itertools.repeat(1)
-    stayed, _, returned = with_a_return(with_extra_forward_passes, counts, **GROUPS)
+    stayed, _, rejoined = with_a_rejoin(with_extra_forward_passes, counts, **GROUPS)
     stayed.assert_lost_no_step()
-    assert returned.steps[-1] == stayed.steps[-1]
+    assert rejoined.steps[-1] == stayed.steps[-1]
     assert len(said(caplog, BROADCASTS_DISABLED)) == 1

@@ -1,4 +1,4 @@
-"""What does the return of a group cost the others? For live_recovery.py.
+"""What does a rejoining group cost the others? For live_recovery.py.
 
 Three groups train with AdamW and an average of the weights. One is killed and started again, once
 for each length of the transfer. The donors' HTTP servers are slowed down so that the state needs
@@ -33,7 +33,8 @@ STATE_BYTES = LAYERS * WIDTH * WIDTH * 4 * 4
 DEVICE_S = 0.4
 BLOCK_BYTES = 64 << 10
 STEPS_CALM = 5
-# On a busy machine a return takes long. So this limit is for a job that has stopped, or never heals.
+# On a busy machine a rejoin takes long. So this limit is for a job that has stopped, or never
+# heals.
 PATIENCE_S = 900.0
 TORCHFT = "torchft"
 
@@ -46,9 +47,9 @@ def measure(ways: Sequence[str], transfers: Sequence[int]) -> dict[str, dict[int
     found = {}
     for way in ways:
         with Job(PATIENCE_S) as job:
-            returns = Returns(job, way, _start_lighthouse(job, way))
-            usual_s = returns.start()
-            found[way] = {steps: returns.one_return(steps, usual_s) for steps in transfers}
+            rejoins = Rejoins(job, way, _start_lighthouse(job, way))
+            usual_s = rejoins.start()
+            found[way] = {steps: rejoins.one_rejoin(steps, usual_s) for steps in transfers}
     return found
 
 
@@ -58,8 +59,8 @@ def tell(found: dict[str, dict[int, Any]]) -> None:
         f"{'transfer, steps':>16} {'way':>10} {'longest':>8} {'lost in all':>12} {'back after':>11}"
     )
     for steps in next(iter(found.values())):
-        for way, returns in found.items():
-            it = returns[steps]
+        for way, rejoins in found.items():
+            it = rejoins[steps]
             print(
                 f"{steps:>16} {way:>10} {it['longest']:>8.2f} {it['lost']:>12.1f} "
                 f"{it['back_after']:>11.0f}"
@@ -73,7 +74,7 @@ def _start_lighthouse(job: Job, way: str) -> str:
     return job.start_lighthouse()
 
 
-class Returns:
+class Rejoins:
     """Lets the last group of a job return again and again, and times the others' steps."""
 
     def __init__(self, job: Job, way: str, address: str) -> None:
@@ -93,7 +94,7 @@ class Returns:
             step["seconds"] for step in self._groups[0].reports[-2 * STEPS_CALM :]
         )
 
-    def one_return(self, transfer_steps: int, usual_s: float) -> dict[str, float]:
+    def one_rejoin(self, transfer_steps: int, usual_s: float) -> dict[str, float]:
         # A group that the others wait for fetches from both of them at once.
         donors = GROUPS - 1 if self._way == "wait" else 1
         self._rate.value = STATE_BYTES / (transfer_steps * usual_s) / donors

@@ -1,7 +1,7 @@
-"""A trainer's script whose group 0 dies and returns several times: `returning_job.py TRAINER FOLDER`.
+"""A trainer's script whose group 0 dies and rejoins several times: `rejoining_job.py TRAINER FOLDER`.
 
-It gives Everstep no argument, so the other group trains on, and the one that returns catches up.
-Epochs, validations and checkpoints come every few steps, so that each return meets some of them.
+It gives Everstep no argument, so the other group trains on, and the one that rejoins catches up.
+Epochs, validations and checkpoints come every few steps, so that each rejoin meets some of them.
 """
 
 import gc
@@ -21,7 +21,7 @@ import everstep as es
 SAMPLES = 72
 BATCH = 4
 ACCUMULATION = 2
-RETURNS = 3
+REJOINS = 3
 # Each life of group 0 contributes to so many steps.
 STEPS_OF_A_LIFE = 12
 ENDLESS = 1_000_000
@@ -88,7 +88,7 @@ class Watch:
 
     def _end_life(self, step: int) -> None:
         deaths = len([*self.folder.glob("death *")])
-        if deaths < RETURNS:
+        if deaths < REJOINS:
             (self.folder / f"death {deaths}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         # The other group is at most one step ahead, so it reads this in time.
@@ -183,7 +183,7 @@ def with_lightning(watch: Watch) -> None:
                 watch.write(evaluated=self.global_step, loss=loss)
 
         def on_save_checkpoint(self, checkpoint):
-            # The hook also runs for a group that returns, perhaps in the step of a file.
+            # The hook also runs for a group that rejoins, perhaps in the step of a file.
             if self.trainer.is_global_zero and getattr(self, "saved_at", 0) != self.global_step:
                 self.saved_at = self.global_step
                 watch.write(saved=self.global_step)
