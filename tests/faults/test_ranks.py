@@ -76,7 +76,12 @@ def test_a_rank_killed_while_its_group_recovers_costs_nobody_a_step() -> None:
         job.until_steps(job.everyone(), 5)
         job.kill(job.team[1][1])
         job.until_team_fails(1)
-        for rank, point in [(1, "fetch"), (1, "meet"), (0, "meet"), (0, "apply")]:
+        for rank, point in [
+            (1, "fetch"),
+            (1, "transfer_barrier"),
+            (0, "transfer_barrier"),
+            (0, "apply"),
+        ]:
             team = job.start_team(1, {rank: {"die_in": point, "at_configure": 1}})
             job.until_team_fails(1)
             assert team[rank].process.exitcode == -signal.SIGKILL
@@ -121,7 +126,9 @@ def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together
         job.kill(job.team[1][1])
         job.until_team_fails(1)
         for _ in range(3):
-            job.start_team(1, {1: {"die_in": "meet", "at_configure": 1}}, forward_file=next(files))
+            job.start_team(
+                1, {1: {"die_in": "transfer_barrier", "at_configure": 1}}, forward_file=next(files)
+            )
             job.until_team_fails(1)
             job.until_steps(survivors, max(member.step for member in survivors) + 5)
         job.until_all_recover(job.start_team(1, forward_file=next(files)))

@@ -30,7 +30,7 @@ class RankParty(GroupRank):
         self._number = 0  # of batches that ended
         self._fetched: tuple[Lineage, Weights]
         # those who served what was fetched: before it is applied
-        self._meets_in: Quorum | None = None
+        self._barrier_quorum: Quorum | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -149,7 +149,7 @@ class RankParty(GroupRank):
     def _fetched_all(self, move: Recover, fetched: Weights) -> None:
         self._has_fetched(move.quorum)
         self._take(move.lineage, fetched)
-        self._meets_in = move.quorum
+        self._barrier_quorum = move.quorum
         self._report(StateRecovered(move.quorum.id))
 
     def _take(self, lineage: Lineage, weights: Weights) -> None:
@@ -158,12 +158,12 @@ class RankParty(GroupRank):
 
     def _apply(self) -> None:
         """Having let go of those who served it, or lost them."""
-        quorum, self._meets_in = self._meets_in, None
+        quorum, self._barrier_quorum = self._barrier_quorum, None
         if quorum is not None and (
             self._aborted_quorum is None or self._aborted_quorum < quorum.id
         ):
             self._mark(Activity.RECOVERING)
-            self._issue(quorum, "meet", None, lambda _: self._advance())
+            self._issue(quorum, "transfer_barrier", None, lambda _: self._advance())
             return
         self._world.faults.reached("Apply", self)
         lineage, weights = self._fetched

@@ -110,12 +110,14 @@ class Trainer(Party):
     ) -> None:
         token = (kind, str(quorum.id))
         self._busy = token
-        if kind != "meet" or self.offer is not None:  # a joiner is recovering until then
+        if (
+            kind != "transfer_barrier" or self.offer is not None
+        ):  # a joiner is recovering until then
             self._mark(Activity.WAITING)
 
         def done(values: Outcome) -> None:
             if self._busy is token:
-                if kind == "meet" and isinstance(values, Sequence):
+                if kind == "transfer_barrier" and isinstance(values, Sequence):
                     self.say(TransfersEnded(quorum.id))
                 self._busy = None
                 if values is None or isinstance(values, NoAnswer):
@@ -156,8 +158,10 @@ class Trainer(Party):
 
         if self._world.climate.has_default_limits:
             # The barrier after a transfer has no timeout.
-            if kind != "meet" or not self.replica.config.proactive_recovery:
-                transfer_s = 2 * self._world.delays.transfer[1] if kind == "meet" else 0.0
+            if kind != "transfer_barrier" or not self.replica.config.proactive_recovery:
+                transfer_s = (
+                    2 * self._world.delays.transfer[1] if kind == "transfer_barrier" else 0.0
+                )
                 self._world.after(self.replica.config.collective_timeout_s + transfer_s, time_out)
         elif not self.replica.config.proactive_recovery:
             self._world.after(COLLECTIVE_TIMEOUT_S, time_out)
@@ -205,7 +209,10 @@ class Trainer(Party):
         it, have none.
         """
         assert self._busy is not None
-        return self.replica.departure.has_left and self._busy[0] not in ("meet", "transfer")
+        return self.replica.departure.has_left and self._busy[0] not in (
+            "transfer_barrier",
+            "transfer",
+        )
 
     def _build(self, quorum: Quorum, claim: Claim) -> None:
         self._stop_relaying()
@@ -465,7 +472,7 @@ class Trainer(Party):
                 self._take(move.lineage, fetched)
                 self._report(StateRecovered(move.quorum.id))
 
-        self._issue(move.quorum, "meet", None, lambda _: met())
+        self._issue(move.quorum, "transfer_barrier", None, lambda _: met())
 
     def _has_fetched(self, quorum: Quorum) -> None:
         self.fetched_in.add(quorum.id)
@@ -530,7 +537,7 @@ class Trainer(Party):
             self._world.checkers.let_go(self.name, quorum.id, have_all=have_all)
             self._advance()
 
-        self._issue(quorum, "meet", None, lambda _: let_go())
+        self._issue(quorum, "transfer_barrier", None, lambda _: let_go())
         return True
 
     def _revoke(self) -> None:

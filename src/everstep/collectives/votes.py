@@ -213,7 +213,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         if self.size > 1:
             self._inner.wires.exchange("the confirmation of the gradients", ())
 
-    def meet(self, *, is_patient: bool) -> None:
+    def wait_at_barrier(self, *, is_patient: bool) -> None:
         """Wait until all members have come to this barrier."""
         self.least("the barrier", (), is_patient=is_patient)
 

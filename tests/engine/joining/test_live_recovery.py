@@ -65,7 +65,7 @@ def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_t
         # The first quorum is the first group of each; the one with the joiner is the second.
         job.start_all(
             {
-                0: {"width": WIDTH, "die_in": "meet", "at_configure": 2},
+                0: {"width": WIDTH, "die_in": "transfer_barrier", "at_configure": 2},
                 1: {"width": WIDTH},
                 2: {"width": WIDTH},
             }
@@ -85,7 +85,7 @@ def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_t
 @pytest.mark.soak
 def test_with_all_donors_but_one_killed_the_joiner_gets_the_state_from_that_one() -> None:
     with Job(3) as job:
-        dying = {"width": WIDTH, "die_in": "meet", "at_configure": 2}
+        dying = {"width": WIDTH, "die_in": "transfer_barrier", "at_configure": 2}
         job.start_all({0: dying, 1: dying, 2: {"width": WIDTH}})
         *victims, survivor = job.running.values()
         job.until_steps([survivor], 3)
@@ -103,7 +103,9 @@ def test_a_joiner_that_is_killed_when_it_has_just_read_the_state_comes_back() ->
         job.start_all({group: {"width": WIDTH} for group in range(2)})
         survivors = list(job.running.values())
         job.until_steps(survivors, 3)
-        job.until_exited(job.start(2, seed=2, width=WIDTH, die_in="meet", at_configure=1))
+        job.until_exited(
+            job.start(2, seed=2, width=WIDTH, die_in="transfer_barrier", at_configure=1)
+        )
         rejoined = job.start(2, seed=4, width=WIDTH)
         _until_joined(job, [*survivors, rejoined], 3)
         job.stop()

@@ -189,9 +189,9 @@ class FaultyGroup(ProcessGroupWithVotes):
     def allgather(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._real.allgather(tensor)
 
-    def meet(self, *, is_patient: bool) -> None:
-        self._strike("meet")
-        self._real.meet(is_patient=is_patient)
+    def wait_at_barrier(self, *, is_patient: bool) -> None:
+        self._strike("transfer_barrier")
+        self._real.wait_at_barrier(is_patient=is_patient)
 
     @property
     def membership(self) -> Membership | None:

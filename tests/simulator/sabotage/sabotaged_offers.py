@@ -41,13 +41,13 @@ class RevokesAfterwards(Process):
             super()._revoke()
 
 
-class MeetsWithoutEnd(Process):
+class NeverAbortsTheBarrier(Process):
     """The Notice of a failure does not abort the barrier."""
 
     def _abort_collectives(self, up_to: QuorumId) -> None:
         busy = self._busy
         super()._abort_collectives(up_to)
-        if busy is not None and busy[0] == "meet":
+        if busy is not None and busy[0] == "transfer_barrier":
             self._busy = busy
 
 
@@ -114,7 +114,7 @@ class _LetsGoAtOnce(RankParty):
             self._take(move.lineage, fetched)
             self._report(StateRecovered(move.quorum.id))
 
-        self._issue(move.quorum, "meet", None, lambda _: met())
+        self._issue(move.quorum, "transfer_barrier", None, lambda _: met())
 
 
 class LeaderLetsGoAtOnce(_LetsGoAtOnce, LeaderParty):

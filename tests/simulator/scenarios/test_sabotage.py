@@ -303,7 +303,7 @@ CASES = {
         process=sabotaged_offers.RevokesAfterwards, expect="R2", **_OFFER
     ),
     "a notice does not end the barrier": Sabotage(
-        process=sabotaged_offers.MeetsWithoutEnd, expect="STUCK", **(_OFFER | {"groups": 4})
+        process=sabotaged_offers.NeverAbortsTheBarrier, expect="STUCK", **(_OFFER | {"groups": 4})
     ),
     "a joiner believes what it read before the look at the offer": Sabotage(
         transfer=sabotaged_offers.BelievesWithoutALook,

@@ -100,7 +100,9 @@ def test_a_joiner_that_misses_the_end_of_a_tree_waits_for_the_end_of_the_step(re
                 return super()._fetched_all(move, fetched)
             FailsInTheBarrier.has_failed = True
             self._has_fetched(move.quorum)
-            return self._issue(move.quorum, "meet", None, lambda _: self.fail_fetch(move, "late"))
+            return self._issue(
+                move.quorum, "transfer_barrier", None, lambda _: self.fail_fetch(move, "late")
+            )
 
     world = world_of(1, replica_type=replica, process_type=FailsInTheBarrier)
     assert result in world.run().result

@@ -98,7 +98,9 @@ class QuorumTransfers:
           *patient*: it has no timeout, since a transfer may take any time.
         - If False, a Notice does not abort the barrier, so the barrier has a timeout.
         """
-        self._runtime.process_group.meet(is_patient=self._runtime.view().config.proactive_recovery)
+        self._runtime.process_group.wait_at_barrier(
+            is_patient=self._runtime.view().config.proactive_recovery
+        )
         assert self.quorum is not None
         self._runtime.feed(TransfersEnded(self.quorum.id))
 

@@ -197,7 +197,7 @@ class CatchUpHooks(NoLearners):
         # first. A round that another member opened would name the wrong cause, and would not count
         # the drop-out. The round aborts the barrier. `is_patient=False` gives the barrier a
         # timeout.
-        group.meet(is_patient=False)
+        group.wait_at_barrier(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 
     def _donor_address(self, begun: Beginning) -> str:
