@@ -149,7 +149,7 @@ class FailoverNode:
         self._loop.call_soon_threadsafe(self._receive, Resign())
 
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
-        """Have `on_yield` called if the job yields to a duplicate (core/failover/duplicate_jobs.py).
+        """Have `on_yield` called if the job yields to a duplicate (duplicate_jobs.py).
 
         The node's workers then hold a state that is discarded, under names that the duplicate uses
         too. So the proxy refuses their links until this is called again.
