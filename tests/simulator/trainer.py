@@ -110,9 +110,8 @@ class Trainer(Party):
     ) -> None:
         token = (kind, str(quorum.id))
         self._busy = token
-        if (
-            kind != "transfer_barrier" or self.offer is not None
-        ):  # a joiner is recovering until then
+        # A joiner counts as recovering until it has passed the transfer barrier.
+        if kind != "transfer_barrier" or self.offer is not None:
             self._mark(Activity.WAITING)
 
         def done(values: Outcome) -> None:
