@@ -21,7 +21,7 @@ LATENESS_MIN_S = 0.05
 
 
 class SilenceWarning(msgspec.Struct, Generic[MemberT], frozen=True):
-    """This member is about to be suspected for its silence, unless `record_contact` is called first."""
+    """This silent member is about to be suspected, unless `record_contact` is called first."""
 
     member: MemberT
 
