@@ -29,7 +29,7 @@ from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
 # A newly started lighthouse waits `JobConfig.suspect_reconnect_timeout_s` for a member that the
-# others report as gone. This shorter time applies if there are *standbys*: lighthouses that are
+# others report as dead. This shorter time applies if there are *standbys*: lighthouses that are
 # ready to take over. It suffices because members then try to reconnect more often
 # (link/websocket/retries.py).
 SUSPECT_RECONNECT_WITH_STANDBYS_S = 0.5

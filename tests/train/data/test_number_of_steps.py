@@ -14,7 +14,7 @@ from tests.kit.groups import Processes, run_groups
 EPOCHS = 2
 
 
-class Gone(Counting):
+class LeftTheJob(Counting):
     """Its group leaves in the middle of a step, and stays down."""
 
     def die(self):
@@ -25,7 +25,7 @@ def run_job(samples, leaves_at, global_batch_size=12, workers=0):
     """Train three groups. Return the steps after each epoch, each step's size, and the counts."""
 
     def run(manager, group):
-        script = Gone(manager, samples, [leaves_at[group]] if group in leaves_at else None)
+        script = LeftTheJob(manager, samples, [leaves_at[group]] if group in leaves_at else None)
         dataset = TensorDataset(torch.arange(samples))
         sampler = es.DistributedSampler(
             manager, dataset, batch_size=2, global_batch_size=global_batch_size

@@ -1,4 +1,4 @@
-"""Tracks which agents of a job answer, which are willing to vote, and which are gone.
+"""Tracks which agents of a job answer, which are willing to vote, and which are lost.
 
 The leader keeps this list (raft_cluster.py).
 

@@ -10,7 +10,7 @@ The rules are V1 to V13 of docs/internals/protocol.md. This file adds what Raft 
     giving way    If two clusters meet, one whose job holds no state yet merges into the other.
     duplicates    If both hold state, one yields, or both halt (duplicate_jobs.py).
     other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
-    the voters    A leader replaces voters that are gone or leaving (voters.py).
+    the voters    A leader replaces voters that are lost or leaving (voters.py).
     forcing       One agent takes the lead of a cluster that has lost its majority (forcing.py).
 
 Agents send each other the messages of messages.py. To poll an agent is to send it a `View`, which

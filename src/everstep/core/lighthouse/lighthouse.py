@@ -88,7 +88,7 @@ from everstep.core.status.stragglers import Stragglers
 from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import Cause, MemberId, QuorumId
 
-# A process that is gone stays in the roster for at least this long after its last message, since
+# A disconnected process stays in the roster for at least this long after its last message, since
 # its agent's report of the death may still come. The time does not depend on the job.
 DISCONNECTED_KEPT_S = 60.0
 

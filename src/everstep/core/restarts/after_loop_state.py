@@ -76,7 +76,7 @@ class AfterLoopState:
             self._change(has_rank_zero_quit=True)
 
     def note_attempt_ended(self, workers: Sequence[WorkerExited], *, was_stopped: bool) -> None:
-        """Note how the latest attempt has ended, now that all its workers on this node are gone."""
+        """Note how the latest attempt has ended, once its workers on this node have exited."""
         notes = [exited.note for exited in workers]
         is_clean = not was_stopped and all(exited.is_clean for exited in workers)
         if not any(note.has_joined for note in notes):

@@ -39,6 +39,6 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     drain_timeout_s: float | None = None
     # If workers still live this long after SIGKILL, their group ends without waiting for them.
     abandon_after_s: float = 30.0
-    # A group whose workers are gone waits for the lighthouse's report on the group's other nodes.
-    # The group ends if the lighthouse has been unreachable for this long.
+    # A group whose workers have exited waits for the lighthouse's report on the group's other
+    # nodes. The group ends if the lighthouse has been unreachable for this long.
     lighthouse_timeout_s: float = 60.0

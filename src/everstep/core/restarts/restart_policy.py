@@ -701,7 +701,7 @@ class RestartMachine:
         return []
 
     def _outcome_without_lighthouse(self, group: GroupState) -> Outcome:
-        """Return how a group ends whose workers are gone, if it cannot learn of the other nodes."""
+        """Return how a group without workers ends, if it cannot learn of the other nodes."""
         if group.stage is GroupStage.FINISHED:
             return SUCCESS
         if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.exits):

@@ -8,7 +8,7 @@ from everstep.core.messages import JournalRecord
 from everstep.core.types import Lineage
 from tests.core.stage import Stage
 
-WHOLE, GONE, DAMAGED = "whole", "gone", "damaged"
+WHOLE, DELETED, DAMAGED = "whole", "gone", "damaged"
 
 
 class Job(Stage):
@@ -44,7 +44,7 @@ class Job(Stage):
             del self.actors[name]
         self._clock += 100
         self._config = dataclasses.replace(self._config, ids_above=self._clock)
-        if journal in (GONE, DAMAGED):
+        if journal in (DELETED, DAMAGED):
             name = f"another{self._clock}"
             self._config = dataclasses.replace(self._config, record_id=name, history=name)
             self._disk = None

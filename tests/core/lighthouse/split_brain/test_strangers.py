@@ -17,7 +17,7 @@ from everstep.core.rendezvous.node_messages import WorkerEnded
 from everstep.core.types import Lineage, RefusalCode
 from tests.core.lighthouse.split_brain.staged_job import (
     DAMAGED,
-    GONE,
+    DELETED,
     WHOLE,
     Job,
     evicted_and_the_record_is_lost,
@@ -97,7 +97,7 @@ def test_the_record_of_an_earlier_jobs_end_does_not_end_a_healthy_job(end: tuple
     assert not job.status["ended"]
 
 
-@pytest.mark.parametrize("journal", [WHOLE, GONE])
+@pytest.mark.parametrize("journal", [WHOLE, DELETED])
 def test_a_group_that_was_cut_off_while_the_others_trained_on_gives_way(journal: str) -> None:
     job = Job("a", "b")
     job.do("disconnect b", "wait 1")
@@ -194,7 +194,7 @@ def test_a_member_that_has_answered_a_round_of_a_later_epoch_is_not_deaf_to_the_
 def test_a_group_that_a_living_member_has_named_is_waited_for_over_a_restart() -> None:
     job = Job("a", "b")
     trained = job.held("b")
-    job.blackout(GONE)
+    job.blackout(DELETED)
     job.do("connect a")
     job.blackout(dead="a")
     job.do("start a'", "wait 600")
@@ -206,7 +206,7 @@ def test_a_process_without_state_names_the_groups_that_it_was_to_get_it_from() -
     job = Job("a")
     job.do("start b")
     job.train("a")
-    job.blackout(GONE)
+    job.blackout(DELETED)
     job.do("connect b", "wait 600")
     assert not job.is_let_in("b")
     assert [missed["group"] for missed in job.status["missed"]] == ["a"]
@@ -267,7 +267,7 @@ def test_a_joiner_is_not_advised_to_discard_state_while_groups_may_still_connect
 
 def test_a_stranger_is_not_advised_to_abandon_peers_that_may_still_connect() -> None:
     job = Job("a", "b")
-    job.blackout(GONE)
+    job.blackout(DELETED)
     job.ask("a")
     assert "has just started or moved" in job.actors["a"].replica._link.stranger_because
     job.do("wait 10")
@@ -295,7 +295,7 @@ def a_new_history_beside_trained_state() -> Job:
     """The lighthouse knew of nobody, so a' has begun anew before b was heard."""
     job = Job("a", "b")
     job.train("a", "b", steps=9)
-    job.blackout(GONE, dead="a")
+    job.blackout(DELETED, dead="a")
     job.do("start a'", "wait 6")
     job.train("a'", steps=2)
     job.do("wait 1", "fail b")
@@ -330,7 +330,7 @@ def test_conflicting_states_are_both_named_and_neither_is_overwritten(split_brai
     ]
     for group in "ab":
         assert f"`everstep keep {group} --job job --lighthouse host:1`" in job.status["choice"]
-    for journal in (WHOLE, GONE):
+    for journal in (WHOLE, DELETED):
         job.blackout(journal)
         job.ask("a'", "b")
         job.do("wait 3")
@@ -380,7 +380,7 @@ def test_new_history_wins_over_a_group_that_is_heard_only_later(journal: str) ->
 def hello_from_elsewhere(name: str) -> Hello:
     """Return the Hello of a group that has trained under a lighthouse of its own."""
     elsewhere = Job(name)
-    elsewhere.blackout(GONE, dead=name)
+    elsewhere.blackout(DELETED, dead=name)
     elsewhere.do(f"start {name}'")
     elsewhere.train(f"{name}'", steps=9)
     return elsewhere.actors[f"{name}'"].replica.hello()
@@ -546,7 +546,7 @@ def test_a_leaver_whose_last_vote_never_returns_ends_with_its_grace_period():
 def test_a_replacement_in_its_setup_ends_the_wait_for_its_group() -> None:
     job = Job("a", "b")
     trained = job.held("b")
-    job.blackout(GONE, dead="a")
+    job.blackout(DELETED, dead="a")
     job.do("wait 11")
     job.ask("b")
     assert job.status["quorum"] is None

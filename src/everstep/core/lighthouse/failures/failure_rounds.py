@@ -90,7 +90,7 @@ class FailureRounds:
         return out + self.try_grant(now)
 
     def _note_death(self, member: MemberId) -> None:
-        """Mark a dead member's group as gone, so that it is not waited for.
+        """Mark a dead member's group as stateless, so that it is not waited for.
 
         Exception: a different process may have said Hello under the group's name, with weights of
         its own. That process is a stranger, and the group is then not marked.

@@ -41,7 +41,7 @@ class JobEnd:
         self._detector = state.detector
         self._history_start = history_start
         self._workers = workers
-        # Once every member has left or is gone, the job ends at this time unless one comes back.
+        # Once every member has left or is absent, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
 
     def next_deadline(self) -> float | None:
@@ -56,7 +56,7 @@ class JobEnd:
         if not self._is_everybody_absent():
             self._ends_at = None
             return []
-        # A member whose link has closed without a Goodbye counts as gone, but may still be alive.
+        # A member whose link has closed without a Goodbye counts as absent, but may still be alive.
         # Give such members time to come back and train on.
         if may_reconnect(self._state):
             self._ends_at = self._ends_at or now + self._state.config.reconnect_timeout_s
@@ -82,8 +82,8 @@ class JobEnd:
             return False
         members = state.quorums.current.member_ids
         is_job_finished = any(map(self._has_finished, members))
-        # A member is gone if it has said Goodbye, or shows a sign of death. Silence is not such a
-        # sign. In a finished job, a member that still waits for the weights counts as gone too,
+        # A member is absent if it has said Goodbye, or shows a sign of death. Silence is not such a
+        # sign. In a finished job, a member that still waits for the weights counts as absent too,
         # since it has nothing left to train.
         return all(
             m in state.departed
@@ -93,9 +93,10 @@ class JobEnd:
         )
 
     def _absent_at_most(self) -> int:
-        """Return an upper bound on the number of members that are gone.
+        """Return an upper bound on the number of members that are absent.
 
-        Every member that is gone is in at least one of the three collections that are counted here.
+        Every member that is absent is in at least one of the three collections that are counted
+        here.
         """
         state = self._state
         reports = state.suspicions.round.reports if state.suspicions.round is not None else ()

@@ -119,7 +119,7 @@ def _are_all_members_overdue(state: JobState, now: float) -> bool:
 def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | None:
     """Return the first group of the quorum that the lighthouse must still wait for, or None.
 
-    It waits until a group is here as a stranger, or is gone.
+    It waits until a group is here as a stranger, or is known to hold no state.
     """
     for member in quorum.member_ids:
         stranger = state.holders.strangers.get(member.replica_id)
