@@ -214,7 +214,7 @@ def listen(address: str) -> socket.socket:
 
 
 class _Server:
-    """Passes the ranks' messages to the rules of attempt_coordinator.py, and sends out their answers."""
+    """Passes the ranks' messages to the AttemptCoordinator, and sends out its answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
         credentials = PeerCredentials(secret=bytes.fromhex(secret), purpose=PURPOSE)

@@ -269,7 +269,7 @@ class _Run:
                     raise
 
     def _make_attempt(self) -> tuple[bool, object]:
-        """Make one attempt. Return whether it has succeeded on all ranks, and this rank's result."""
+        """Make one attempt. Return whether it succeeded on all ranks, and this rank's result."""
         self._send(Ready())
         begin = self._receive(Begin)
         self._explain_restart(begin)

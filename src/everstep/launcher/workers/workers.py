@@ -269,7 +269,7 @@ class GroupWorkers:
             worker.process.why_ended = why
 
     def kill_worker(self, name: str) -> None:
-        """Kill the named worker, if it belongs to this attempt: the job has continued without it."""
+        """Kill the named worker, if it is of this attempt: the job has continued without it."""
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("killing worker=%s: the others continued without it", name)
