@@ -111,7 +111,7 @@ CHECKS = (
     ),
     Check(
         name="step",
-        claim="two groups train; a group killed in a reduction, and in the vote, returns, and nobody loses a step",
+        claim="two groups train; a group killed in a reduction, and in the vote, rejoins, and nobody loses a step",
         limit_s=120,
         command=(
             "bench/recovery.py",

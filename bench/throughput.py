@@ -11,7 +11,7 @@ The last line is JSON, with these figures for each:
     tokens_per_s               before the kill
     tokens_per_s_through_kill  in three times --seconds after it; a step made again does not count
     next_step_after_s          from the kill to the first step that the job had not made before
-    pause_of_return_s          the time between two steps of the job, as the killed worker returns
+    pause_of_return_s          the time between two steps of the job, as the killed worker rejoins
     whole_after_s              from the kill until all workers train again
     steps_made_again           the work that was lost
 

@@ -75,7 +75,7 @@ def _start_lighthouse(job: Job, way: str) -> str:
 
 
 class Rejoins:
-    """Lets the last group of a job return again and again, and times the others' steps."""
+    """Lets the last group of a job rejoin again and again, and times the others' steps."""
 
     def __init__(self, job: Job, way: str, address: str) -> None:
         self._job = job

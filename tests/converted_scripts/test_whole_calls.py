@@ -134,7 +134,7 @@ def test_a_group_of_several_ranks_dies_within_a_gather_of_objects(tmp_path):
 
 def before_the_loop(_, group, call, marker):
     manager = es.init_process_group("gloo")
-    # The victim returns with a longer value than the one whose size it has sent.
+    # The victim rejoins with a longer value than the one whose size it has sent.
     has_rejoined = group == 2 and not dies_once(marker)
     gathered = [None] * SIZE
     objects = ["long" * 20 if has_rejoined else "short"]

@@ -67,7 +67,7 @@ def test_it_ends_after_the_last_checkpoint_and_leaves_the_final_model_to_another
 
 
 def lingers_on_rank_0(manager, group, folder):
-    """Group 0 returns, and leaves first. Rank 0 of group 1 ends only after that, rank 1 before."""
+    """Group 0 rejoins, and leaves first. Rank 0 of group 1 ends only after that, rank 1 before."""
     rank, _ = manager._engine.participant.group_place()
     model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
     es.Checkpointer(manager, folder / "checkpoints", timeout_s=DEADLINE_S)

@@ -71,7 +71,7 @@ def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_
         assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
 
 
-class Return:
+class Rejoin:
     """Group 1 dies at one point, and is ready to join when group 0 is at a later one."""
 
     def __init__(self, habits, dies_at=None, is_ready_at=None, **options):
@@ -120,9 +120,9 @@ class Return:
 def test_a_group_that_rejoins_has_each_update_once(seed):
     habits = Habits.of(seed)
     choose = random.Random(seed)
-    undisturbed = Return(habits)
+    undisturbed = Rejoin(habits)
     dies_at, is_ready_at = sorted(choose.sample(range(1, undisturbed.points * 2 // 3), 2))
-    job = Return(habits, dies_at, is_ready_at, join=choose.choice(("wait", "run_along")))
+    job = Rejoin(habits, dies_at, is_ready_at, join=choose.choice(("wait", "run_along")))
     survivor, *rejoined = job.results
     assert rejoined in ([survivor], []), (habits, dies_at, is_ready_at)
     expected = undisturbed.results[0]

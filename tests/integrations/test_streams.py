@@ -1,4 +1,4 @@
-"""The loaders that people stream with, each through deaths, returns and groups that join: every sample counts once."""
+"""The loaders that people stream with, each through deaths, rejoins and groups that join: every sample counts once."""
 
 import io
 import tarfile

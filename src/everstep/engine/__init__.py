@@ -8,8 +8,6 @@ Manager, and decides its steps. script_loop.py begins them. Each folder says its
   where state is sent to joiners, or fetched.
 - A step is *open* once the script has reduced gradients or a tensor of its own in it. An open step
   ends only with a vote.
-- A group has *returned* once it has joined
-  again after a failure.
 - A *machine* is a state machine of core/: the member's (core/member/), or the loop's (core/loop/).
 """
 

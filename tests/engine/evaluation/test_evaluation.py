@@ -1,4 +1,4 @@
-"""What becomes of `manager.evaluate()` when a group dies, leaves or returns."""
+"""What becomes of `manager.evaluate()` when a group dies, leaves or rejoins."""
 
 import itertools
 import threading

@@ -1,4 +1,4 @@
-"""A group whose ranks hold copies returns."""
+"""A group whose ranks hold copies rejoins."""
 
 import pytest
 

@@ -70,7 +70,7 @@ class HangingReads(_OutageWorld):
 
     def __init__(self, seed, **rules):
         super().__init__(seed, groups_min=4, **rules)
-        # A damaged file holds a batch for most groups, and those that it ends return together.
+        # A damaged file holds a batch for most groups, and those that it ends rejoin together.
         self.fatal = set(range(SAMPLES - (len(self.members) - 1) * BATCH, SAMPLES))
         self.absence = (5, 5)
         self.first, self.spared = self.rng.sample(self.members, 2)

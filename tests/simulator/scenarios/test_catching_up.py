@@ -25,7 +25,7 @@ THE_DONOR_DIES = (*A_REJOIN, at("Checked", "kill", "g0", seconds=0.05))
 THE_DONOR_LEAVES = (*A_REJOIN, at("StateRecovered", "drain", "g0", nth=2, by="g1"))
 THE_LIGHTHOUSE_DIES = (*A_REJOIN, at("Checked", "lighthouse", seconds=0.1))
 SCHEDULES = {
-    "two returns at once": TWO_REJOINS,
+    "two rejoins at once": TWO_REJOINS,
     "the joiner dies": THE_JOINER_DIES,
     "the donor dies": THE_DONOR_DIES,
     "the donor leaves": THE_DONOR_LEAVES,

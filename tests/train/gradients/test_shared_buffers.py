@@ -1,4 +1,4 @@
-"""Whose buffers a group has where torch's DDP is no yardstick: aborts, returns, passes of one group."""
+"""Whose buffers a group has where torch's DDP is no yardstick: aborts, rejoins, passes of one group."""
 
 import threading
 

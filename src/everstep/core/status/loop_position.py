@@ -23,7 +23,7 @@ class LoopPosition:
         self._fewest_to_replay = math.inf
 
     def record_progress(self, loop: LoopProgress | None, *, is_new_step: bool) -> None:
-        # A group that has just returned may not know its position yet.
+        # A group that has just rejoined may not know its position yet.
         if loop is not None or is_new_step:
             self._loop = loop
 

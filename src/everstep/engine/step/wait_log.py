@@ -3,7 +3,7 @@
 from everstep.logs import JobLog, announce
 
 SAY_AFTER_S = 1.0
-# A group that starts or returns waits for a few steps of the others, and each may take a minute.
+# A group that starts or rejoins waits for a few steps of the others, and each may take a minute.
 WARN_AFTER_S = 300.0
 
 

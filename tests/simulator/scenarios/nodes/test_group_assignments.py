@@ -1,6 +1,6 @@
 """Nodes that are replica groups get numbers, keep them while they live, and hand them on.
 
-The real machines of the rendezvous and of the nodes run through deaths, returns, broken links,
+The real machines of the rendezvous and of the nodes run through deaths, rejoins, broken links,
 partitions and restarts of the lighthouse, from a seed.
 """
 

@@ -144,7 +144,7 @@ class HistoryStart:
         if self._initial_donor is None:
             return ""
         group, step = self._initial_donor
-        # The initial donor may return with less than it had, as when its checkpoint proved damaged.
+        # The initial donor may rejoin with less than it had, as when its checkpoint proved damaged.
         is_back = any(joiner.replica_id == group for joiner in self._joiners)
         if is_back or any(hello.start_step >= step for hello in hellos):
             return ""

@@ -307,7 +307,7 @@ class JobState:
     # ---- incarnations
 
     def evict(self, member: MemberId) -> None:
-        """Bar this incarnation, and every earlier one of its group, from returning."""
+        """Bar this incarnation, and every earlier one of its group, from rejoining."""
         name = member.replica_id
         self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
 
