@@ -37,7 +37,7 @@ def kill_evicted(
     for member, cause in state.suspicions.take_evicted().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
-        registry.late_restarts.evicted.add(member.replica_id)
+        registry.late_restarts.evicted_groups.add(member.replica_id)
         if cause in NOT_KILLED:
             continue
         workers = _workers_to_kill(state, registry, member)

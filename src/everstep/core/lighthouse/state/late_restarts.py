@@ -29,7 +29,7 @@ class LateRestarts:
         # The links of agents that connected after the job's end, but before that run was over.
         self._late_agents: BoundedSet[int] = BoundedSet(REMEMBERED_MAX)
         # The groups that a Grant has evicted at some time during the present run.
-        self.evicted: BoundedSet[str] = BoundedSet(REMEMBERED_MAX)
+        self.evicted_groups: BoundedSet[str] = BoundedSet(REMEMBERED_MAX)
         # The keys are the groups that the job finished without. Each value is the nonce (the id) of
         # the group's first process to connect without an agent, or "" while there is none.
         self._absent_at_finish: dict[str, str] = {}
@@ -55,10 +55,10 @@ class LateRestarts:
         `connected` has the links of all agents.
         """
         self._finishers = frozenset(finishers)
-        missing = self.evicted if self._finishers else ()
+        missing = self.evicted_groups if self._finishers else ()
         self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
         self._late_restart_deadline = now + LATE_RESTART_S
-        self.evicted.clear()
+        self.evicted_groups.clear()
         self._agents_at_finish = frozenset(connected) if self._finishers else frozenset()
         self._late_agents.clear()
 
