@@ -84,30 +84,31 @@ def wait_until_free(directory: Path, job: str, report_wait: Callable[[str], None
     This deletes the claims of dead agents. It also waits for agents that are leaving, even those of
     this job, since they may be writing the newest checkpoint.
     """
-    began_at = time.monotonic()
     seen: dict[Path, tuple[_Renewal | None, float]] = {}
+    # Only the sleeps count. While the storage stalls, a live agent cannot renew its claim either.
+    slept_s = 0.0
     while True:
-        now = time.monotonic()
         claims = _claims(directory)
         # Of two jobs that start together, each looks after it has made its own claim.
-        must_wait = job not in claims.values() and now < began_at + EXPIRES_S
+        must_wait = job not in claims.values() and slept_s < EXPIRES_S
         for path, owner in claims.items():
             renewal = _read(path)
             is_leaving = renewal is not None and renewal.is_leaving
             if owner == job and not is_leaving:
                 continue
             must_wait = True
-            earlier, changed_at = seen.setdefault(path, (renewal, now))
+            earlier, changed_at = seen.setdefault(path, (renewal, slept_s))
             if renewal is not None and renewal != earlier:
                 if not is_leaving:
                     return renewal.holder
-                seen[path] = (renewal, now)
+                seen[path] = (renewal, slept_s)
                 report_wait(renewal.holder)
-            elif now > changed_at + EXPIRES_S:
+            elif slept_s > changed_at + EXPIRES_S:
                 path.unlink(missing_ok=True)
         if not must_wait:
             return ""
         time.sleep(POLL_S)
+        slept_s += POLL_S
 
 
 def _claims(directory: Path) -> dict[Path, str]:
