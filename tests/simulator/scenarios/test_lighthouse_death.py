@@ -138,7 +138,7 @@ def test_a_lighthouse_that_lost_its_journal_continues_from_the_quorum_of_those_t
         world._run_until(lambda: False, world.now + 8.0)
         told = [log.event for log in node.logs]
         assert told.index("stranger refused") < told.index("job taken over")
-        assert not {"founded", "member evicted", "member failed"} & set(told)
+        assert not {"job founded", "member evicted", "member failed"} & set(told)
         assert min(process.replica.step for process in world.living()) > newest + 10, (
             "the newcomer is among them"
         )
