@@ -1,8 +1,11 @@
-"""The names in a checkpoint directory, and the operations on whole checkpoints.
+"""Lists, publishes and deletes the checkpoints in `es.MemoryCheckpointer(directory=...)`.
 
-The nodes write into a folder whose name begins with "incomplete-". Whichever finds all files there
-*publishes* the checkpoint, by renaming the folder. The nodes do not coordinate, so several may do
-any of these operations at once.
+Agents write there, and the workers of a resuming job read. Each checkpoint is a folder with one
+file per *part*: a rank's own state, or a slice of the state that all ranks share.
+
+The nodes write into a folder whose name begins with "incomplete-". Whichever node finds all files
+there *publishes* the checkpoint, by renaming the folder. The nodes do not coordinate, so several
+may do any of these operations at once.
 """
 
 import contextlib
@@ -44,7 +47,7 @@ class CheckpointRecord(msgspec.Struct, frozen=True, kw_only=True):
     slices: int = 0
     saved_at: float  # seconds since the epoch
     arguments: tuple[str, ...] = ()
-    # This is as in StageHistory.
+    # The number at which the script's loop began when nothing was restored.
     first_start: int = 0
 
 
@@ -113,7 +116,7 @@ class Directory:
         )
 
     def written_parts(self, checkpoint: CheckpointId) -> tuple[set[PartId], set[PartId]]:
-        """Return the durable parts of an incomplete checkpoint, and those that are being written."""
+        """Return an incomplete checkpoint's durable parts, and those still being written."""
         durable: set[PartId] = set()
         begun: set[PartId] = set()
         for found in map(_OWN_FILE.fullmatch, os.listdir(self.folder(checkpoint, INCOMPLETE))):
@@ -143,7 +146,7 @@ class Directory:
         sync_folder(self.path)
 
     def reject(self, before: CheckpointId, job: str) -> list[Path]:
-        """Set the checkpoints before this one aside, and return their new folders.
+        """Rename older checkpoints to `rejected-*`, so none is resumed. Return the new folders.
 
         Another node may not know of this, and publish such a checkpoint later. So an empty file
         tells that node to set it aside too.

@@ -1,8 +1,9 @@
-"""Keeps two running jobs from using one directory.
+"""Keeps two running jobs from using the same `es.MemoryCheckpointer(directory=...)`.
 
-Two agents of a job each rewrite a small file every second. A new job watches whether such files
-change. That needs neither equal clocks nor file locks, which some shared file systems apply only
-within one node.
+Two agents of a job each rewrite a small file, their *claim*, every second. Before a new job uses
+the directory, its worker calls `wait_until_free`, which watches whether such files change. That
+needs neither equal clocks nor file locks, which some shared file systems apply only within one
+node.
 """
 
 import contextlib
@@ -64,7 +65,7 @@ class DirectoryClaim:
     def _run(self) -> None:
         holder = f"process {os.getpid()} on {socket.gethostname()}"
         for count in itertools.count():
-            # The writer reports a storage that fails.
+            # The DirectoryWriter reports storage errors, so they are ignored here.
             with contextlib.suppress(OSError):
                 self.check()
                 # Overwriting the file in place also works on a full disk.
@@ -89,7 +90,7 @@ def wait_until_free(directory: Path, job: str, report_wait: Callable[[str], None
     slept_s = 0.0
     while True:
         claims = _claims(directory)
-        # Of two jobs that start together, each looks after it has made its own claim.
+        # Wait for this job's own claim first, so that two jobs that start together see each other.
         must_wait = job not in claims.values() and slept_s < EXPIRES_S
         for path, owner in claims.items():
             renewal = _read(path)

@@ -1,6 +1,7 @@
-"""Runs one agent's writes to a directory on a thread, and reports how they go.
+"""Writes an agent's in-memory checkpoints to `es.MemoryCheckpointer(directory=...)`, on a thread.
 
-The storage may block a call for hours, so no other thread of the agent touches it.
+A write is due periodically and when the agent exits, so that the next job can resume. The storage
+may block a call for hours, so no other thread of the agent touches it.
 """
 
 import collections
@@ -18,7 +19,8 @@ from everstep.storage.directory_claim import DirectoryClaim
 from everstep.storage.files import write_record
 from everstep.storage.node_write import NodeWrite, WriteCanceled
 
-# A task that fails is tried again after a pause. The user is warned after the second time below.
+# A failed task is retried after TRY_PAUSE_S. The user is warned once it has failed for
+# WARN_AFTER_S.
 TRY_PAUSE_S = 1.0
 WARN_AFTER_S = 2.0
 # A periodic write then ends, and a newer checkpoint is due after this time. Any other task is tried
@@ -29,12 +31,13 @@ SLOW_S = 600.0
 # An agent that exits stops waiting for a write that has made no progress for this long.
 STALLED_S = 600.0
 
-# A CheckpointId asks to set aside the checkpoints before it.
+# A task writes this node's files of a checkpoint, records that the training loop has ended, or
+# rejects all checkpoints before the given one.
 Task = NodeWrite | StageCompletion | CheckpointId
 
 
 class DirectoryWriter:
-    """Any thread may call the public methods, which do not block."""
+    """A queue of tasks for one directory. The public methods are thread-safe and do not block."""
 
     def __init__(
         self, settings: UseDirectory, node: str, report: Callable[[LogOnce], None]
@@ -54,7 +57,7 @@ class DirectoryWriter:
         self._is_full = False
         # The latest task has failed.
         self.has_failed = False
-        # The lock guards the tasks. The first one is running, and without any there is no thread.
+        # The lock guards the tasks. The first task is running. An empty queue has no thread.
         self._lock = threading.Lock()
         self._tasks: collections.deque[Task] = collections.deque()
 
@@ -157,7 +160,7 @@ class DirectoryWriter:
 
     def _write(self, write: NodeWrite) -> bool:
         checkpoint = write.checkpoint
-        # Two nodes hold rank 0's part. They clean up, so that a thousand do not.
+        # Two nodes hold rank 0's part. Only they delete old files, to limit the storage's load.
         cleans_up = PartId(checkpoint, 0) in write.files
         if self._is_full:
             self._is_full = False

@@ -1,4 +1,7 @@
-"""Writes and verifies the files of a stored checkpoint.
+"""Writes and verifies the files in the directory of an `es.MemoryCheckpointer`.
+
+Agents write them, and resuming workers read them. A *part* holds a piece of the training state, and
+a *record* is a small JSON value.
 
 Each file begins with a line of JSON that has the format's version, and the size and checksum of
 the data that follows.

@@ -1,8 +1,11 @@
-"""Writes one node's share of a checkpoint, and publishes the checkpoint if that completes it.
+"""Writes one node's share of an in-memory checkpoint to the MemoryCheckpointer's directory.
+
+This runs on the agent's storage thread. The node that finds all files (*parts*) written *publishes*
+the checkpoint, by renaming its folder. A node's *partner* is the node whose parts it replicates.
 
 A node writes the parts of its own ranks, and the node of rank 0 also the shared state. It then
-watches the folder. If its partner's parts do not appear, it writes them from its replicas. Two nodes
-that write the same part do no harm, so a slow partner may be taken for a lost one.
+watches the folder. If its partner's parts do not appear, it writes them from its replicas. Writing
+a part twice does no harm, so it is safe to mistake a slow partner for a lost one.
 """
 
 import contextlib
@@ -30,6 +33,7 @@ PARTNER_START_S = 5.0
 # times the duration of its own write. A partner's unfinished parts are written after half of that.
 PATIENCE_S = 60.0
 PATIENCE_FACTOR = 4
+# A node waits at least this long while another node's file is unfinished.
 FLUSH_S = 300.0
 # Each waiting node lists the folder, so the interval grows with the job: to 8 s at 8,000 ranks.
 POLL_S = 0.05
@@ -70,7 +74,7 @@ class NodeWrite:
         self.files = {}
 
     def _is_published(self) -> bool:
-        """Return whether this checkpoint is, or a newer one that replaces it."""
+        """Return whether this checkpoint is published or rejected, or a newer one replaces it."""
         own = self.checkpoint
         has_newer = any(it >= own and it.kind is own.kind for it in self.directory.checkpoints())
         return has_newer or own in self.directory.checkpoints(REJECTED)
@@ -81,6 +85,7 @@ class NodeWrite:
         # Missing parents are not created, since they mean that the storage is not mounted.
         self.directory.folder(checkpoint, INCOMPLETE).mkdir(exist_ok=True)
         durable, begun = self.directory.written_parts(checkpoint)
+        # A part with `slices` is shared state, which counts as rank 0's.
         own = {it for it in self._missing(durable) if (0 if it.slices else it.index) in self.ranks}
         self._write(own)
         self._advance()
