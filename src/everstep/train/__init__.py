@@ -1,7 +1,7 @@
 """What a training script uses: the Manager, DistributedDataParallel, Optimizer and the samplers.
 
-Begin with manager.py. The files here hold those names, and the folders what each needs of its own.
-Steps are made in engine/.
+Begin with manager.py. The files here define the public classes, and the subpackages hold their
+internals. engine/ runs the steps.
 """
 
 import torch

@@ -60,8 +60,8 @@ FAILURE_CHARS_MAX = 400
 
 # The name of the history in any script that trains without a lighthouse.
 _ALONE = "alone"
-# The user and password in a URL. They must not reach the status, or a notification.
 _TO_READ = "to create their Checkpointer, or to read their part of a checkpoint"
+# The user and password in a URL. They must not reach the status, or a notification.
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
@@ -150,6 +150,7 @@ class Checkpointer(Checkpoints):
         # The data of this many steps are skipped once the checkpoint that was read is loaded.
         self._skip_steps = 0
         self._resumed_subfolder = ""
+        # This object also writes the emergency saves, which the released API calls rescues.
         self.rescuer = self
         engine.set_checkpoints(self)
 
@@ -463,7 +464,8 @@ class Checkpointer(Checkpoints):
     ) -> Exchange | None:
         """Return how the ranks compare their tensors for this save, if they hold copies.
 
-        Other ranks share little, and a pipeline's stages may come here only one after the other.
+        Ranks that hold shards or stages have few tensors in common, and a pipeline's stages may
+        come here only one after the other.
         """
         if not self._engine.checkpoint_tools().has_copies:
             return None
@@ -485,7 +487,8 @@ class Checkpointer(Checkpoints):
             previous = None
         default_s = TIMEOUT_BASE_S + copy.size / TIMEOUT_BYTES_PER_S
         default_s *= 2 ** min(self._timeouts_in_a_row, TIMEOUT_DOUBLINGS_MAX)
-        # No comparison follows the job's last checkpoint.
+        # A checkpoint is *unproven* until the groups have found their weights equal at a later
+        # step. No such comparison follows the job's last checkpoint.
         unproven: frozenset[int] = frozenset()
         if not is_last:
             mark_as_bad = functools.partial(bad_marks.mark_as_bad, self._storage, writer.ownership)
@@ -525,8 +528,7 @@ class Checkpointer(Checkpoints):
         if self._latest_save is not None:
             self._latest_save.cancel()
             self._latest_save = None
-        # An earlier save of this step may have left files, so each emergency save has a name of its
-        # own.
+        # An earlier save of this step may have left files, so each emergency save gets a new name.
         self._emergency_saves_begun += 1
         name = files.digest_of(f"{self._writer.name} {self._emergency_saves_begun}".encode())
         writer = dataclasses.replace(self._writer, name=name, pruner=None)

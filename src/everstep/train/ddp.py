@@ -95,6 +95,7 @@ class DistributedDataParallel(TorchsWrapper):
         refuse_shards_across_groups(module.parameters())
         _warn_of_ignored_parameters(engine, module)
         if engine.has_world:
+            # In a converted script, every rank holds the whole model.
             ranks = ranks or "copies"
         if name == "model":
             name = engine.default_name(name, module)
@@ -196,7 +197,7 @@ class DistributedDataParallel(TorchsWrapper):
         local_state = self._save_state()
         keys_only_in_module = local_state.keys() - state
         if keys_only_in_module:
-            # This is no error yet: the script may be about to change the module, as by pruning.
+            # This is not an error yet: the script may be about to change the module, as by pruning.
             # Setting `differing` makes the next forward pass call `_load` again, and report the
             # keys that still differ then.
             self._reducer.differing = sorted(state.keys() ^ local_state.keys())

@@ -122,8 +122,8 @@ class DiLoCo:
         self._agreed = torch.nn.ParameterList(
             parameter.detach().clone() for parameter in self._local
         )
-        # The local weights move on with each inner step. An emergency save writes the agreed ones
-        # instead.
+        # The local weights change with each inner step, so an emergency save writes the agreed
+        # ones.
         engine.add_rollback(name, lambda: zip(self._local, self._agreed, strict=True))
         self._local_buckets = make_buckets(self._local)
         self.outer_optimizer = outer_optimizer([*self._agreed])
@@ -221,7 +221,7 @@ class DiLoCo:
             fragment.apply(self.outer_optimizer, self._alpha)
         fragment.discard()
         if self._delay:
-            # The steps since the sending may have spoilt what a checkpoint or a joiner gets now.
+            # The steps since `send` may have produced NaN, which no checkpoint or joiner must get.
             self._finite.fall_back_if_spoilt()
         self._finite.average_decided(decision)
         return decision

@@ -1,8 +1,8 @@
-"""Keeps a group whose weights are not finite from spoiling DiLoCo's average (diloco.py).
+"""Keeps one group's NaN or infinite weights out of the average of `es.DiLoCo` or `es.LocalSGD`.
 
-Such a group falls back to the agreed weights, and counts for nothing in the average that follows.
-That average then gives it the others' weights. Its batches are not drawn again, since nobody knows
-which of them is bad.
+Such a group falls back to the *agreed* weights, which are the result of the last average, and is
+excluded from the average that follows. That average then gives it the others' weights. Its batches
+are not drawn again, since nobody knows which of them is bad.
 """
 
 import logging
@@ -18,7 +18,7 @@ from everstep.engine.suspects.probes import are_finite
 from everstep.errors import CannotTrain, SuspectMachine
 from everstep.train.diloco_fragment import Weight
 
-# A group ends once it has lost its work in this many averages in a row.
+# A group raises an error once it has lost its work in this many averages in a row.
 LOST_IN_A_ROW_MAX = 10
 
 _FALLS_BACK = (
@@ -54,7 +54,8 @@ class FiniteWeights:
         # Copies of the module's buffers, from the latest time at which the weights were finite.
         self._buffers: dict[str, Tensor] = {}
         self._has_lost_work = False
-        # In how many of the latest averages this group has lost its work, and all groups have.
+        # How many averages in a row have dropped this group's work but not all others', and how
+        # many have dropped every group's work.
         self._own_losses = 0
         self._common_losses = 0
 
@@ -101,13 +102,13 @@ class FiniteWeights:
             for name, value in state.items():
                 if not isinstance(value, Tensor):
                     continue
-                # Other single numbers are factors, such as NAdam's `mu_product`.
+                # Other scalars are factors, such as NAdam's `mu_product`.
                 own = local_part(value)
                 if name == "step" or value.dim() > 0 or not are_finite([own]):
                     own.zero_()
 
     def average_decided(self, decision: StepResult) -> None:
-        """Raise CannotTrain or SuspectMachine if falling back has become the rule."""
+        """Raise CannotTrain or SuspectMachine after LOST_IN_A_ROW_MAX fallbacks in a row."""
         has_lost_work, self._has_lost_work = self._has_lost_work, False
         if not has_lost_work:
             self._own_losses = self._common_losses = 0

@@ -1,8 +1,9 @@
-"""Takes one fragment of DiLoCo's model through an average (diloco.py).
+"""Averages one fragment (a part of the model) over the replica groups, for `es.DiLoCo.step()`.
 
-A group's *changes* are the agreed weights minus its own. Those of one dtype and device are thought
-of as one *row* of numbers, which never exists in memory as a whole. It is cut into *segments*, and
-each segment is one reduction (engine/reductions/weight_changes.py).
+A group's *changes* are the *agreed* weights, which the last average produced, minus its own
+weights. The changes of one dtype and device are thought of as one *row* of numbers, which never
+exists in memory as a whole. It is cut into *segments*, and each segment is one reduction
+(engine/reductions/weight_changes.py).
 
 If the group's ranks hold copies, they all have the same changes. So each rank averages only its
 *slice* of a segment with the other groups, and the ranks gather the slices after the commit.
@@ -90,7 +91,7 @@ class _Row:
             weight.flat(weight.agreed.grad)[part].copy_(numbers)
 
     def _overlaps(self, start: int, numbers: Tensor) -> Iterator[tuple[Weight, slice, Tensor]]:
-        """Lay `numbers` on the row at `start`. Yield each weight there, its part, and theirs."""
+        """For `numbers` placed at `start`, yield (weight, slice of it, view of `numbers`)."""
         end = start + len(numbers)
         first = bisect.bisect_right(self._starts, start) - 1
         for index in range(first, bisect.bisect_left(self._starts, end)):
@@ -204,8 +205,7 @@ class Fragment:
             self._gather(*self._sent.popleft())
         for _, agreed in self._weights:
             if agreed.grad is None:
-                # This rank's shard is empty. Its optimizer still needs the same state as the
-                # others.
+                # This rank's shard is empty. Its optimizer still needs the same state keys.
                 agreed.grad = torch.zeros_like(agreed)
 
     def _gather(self, segment: _Segment, reduction: ChangeReduction) -> None:

@@ -1,4 +1,9 @@
-"""`es.init_process_group()`: the Manager of a script that keeps torchrun's world (train/world/)."""
+"""`es.init_process_group()`, which a converted script calls in place of torch's function.
+
+It starts a Manager, and installs a default process group that spans the whole job and survives
+failures. Until the Manager ends, it also patches the functions of torch.distributed that would
+break while a rank is down.
+"""
 
 import datetime
 from typing import Any
@@ -111,7 +116,7 @@ def _seconds(timeout: object) -> float:
 
 
 def _choose_gpu(device: torch.device | int | None) -> None:
-    """Set the current GPU, which the Manager reduces on. Many scripts do so only after this call."""
+    """Set the GPU that the Manager reduces on. Many scripts call `set_device` only later."""
     if device is None and torch.cuda.current_device() == 0:
         device = local_rank() % torch.cuda.device_count()
     if device is not None:

@@ -50,7 +50,7 @@ def _replace_entries(own: dict[str, Any], loaded: Mapping[str, Any]) -> None:
 
 
 def _saved(key: str, state_dict: Callable[[], Any]) -> Mapping[str, object]:
-    """Return what the script's `state_dict()` does. Raises ConfigError if that has no keys."""
+    """Call the script's `state_dict()`. Raises ConfigError if the result is not dict-like."""
     values = state_dict()
     try:
         return values if isinstance(values, Mapping) else dict(values)
@@ -78,7 +78,7 @@ def engine_of(manager: "Manager", call: str = "") -> EngineApi:
 
 
 def _checked_range(name: str, first: int, stop: int | None) -> range:
-    """Return `range(first)` or `range(first, stop)`. Raises ConfigError for other than counts."""
+    """Return `range(first)` or `range(first, stop)`. Raises ConfigError for an invalid bound."""
     bounds = [first] if stop is None else [first, stop]
     # `range` also takes NumPy's integers and tensors, which a script may get from its checkpoint.
     bounds = [it.item() if hasattr(it, "item") else it for it in bounds]

@@ -71,7 +71,7 @@ _unawaited: "dict[int, Work]" = BoundedDict(16)
 
 @dataclasses.dataclass
 class _WholeCall:
-    """A call of several collectives, whose results fit together only if they have the same senders."""
+    """A call such as `all_gather_object`, whose collectives must all have the same senders."""
 
     # The headers of the rows in the call's first gather.
     senders: Tensor | None = None
@@ -238,7 +238,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         )
 
     def try_broadcast(self, tensor: Tensor, root: int) -> bool:
-        """Broadcast the tensor and wait. Return False, and change nothing, if the root is missing."""
+        """Broadcast the tensor and wait. If the root is down, change nothing and return False."""
         table = _make_rows(1, tensor, filled_row=0 if self.rank() == root else None)
         self._reduce(table, "sum", f"broadcast of {tensor.dtype} {list(tensor.shape)}").wait()
         if not _is_filled(table[0]):
@@ -462,7 +462,7 @@ def does_default_group_span_job() -> bool:
 
 
 def refuse_shards_across_groups(parameters: Iterable[Tensor]) -> None:
-    """Raise ConfigError if FSDP has sharded parameters while such a group is torch's default."""
+    """Raise ConfigError if FSDP has sharded parameters while a MembersGroup is the default."""
     if does_default_group_span_job() and any(map(_is_shard, parameters)):
         raise ConfigError(_SHARDED + SHARD_WITHIN_A_GROUP)
 

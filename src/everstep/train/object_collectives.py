@@ -1,8 +1,10 @@
-"""Keeps torch's collectives for objects whole, when they run on a process group of Everstep's.
+"""Patches `dist.all_gather_object` and torch's other object collectives to survive a failure.
 
-Each of them sends the sizes first, and then the bytes. A member may die between the two, and
+The patches take effect on `manager.process_group`, and on the groups of a converted script. Each
+such collective sends the sizes first, and then the bytes. A member may die between the two, and
 torch would then unpickle bytes that do not belong to their size. A process group sees only single
-collectives, and cannot make its caller begin again. So these four functions come here first.
+collectives, and cannot make its caller begin again. So the patch runs torch's function through
+`try_whole`, which interrupts it and returns False if a sender changes. A gather is then repeated.
 torch's own code encodes the objects, as it does under torchrun.
 """
 

@@ -130,8 +130,7 @@ class Optimizer(torch.optim.Optimizer):
                 look_for_more=self._scheduler_states.look,
             )
         )
-        # A script may step several optimizers. The step kind tells the engine which one is
-        # stepping.
+        # The step kind tells the engine which of the script's optimizers is stepping.
         self._step_kind = engine.add_optimizer(name, WrappedOptimizer(optimizer, self._prepare))
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
@@ -279,7 +278,6 @@ class Optimizer(torch.optim.Optimizer):
             "kind": self._kind,
             "schedulers": self._scheduler_states.required_states(),
             **self._scheduler_states.further_state(),
-            # Whether the script steps its schedulers after every step.
             # How often the script steps its schedulers.
             "scheduler_pace": self._script_schedulers.interval_state(),
             "optimizer": state_of(self._optimizer),
@@ -314,8 +312,8 @@ class Optimizer(torch.optim.Optimizer):
         fits = is_same_optimizer and self._scheduler_states.fits(job_state)
         self._has_refused_job_state = not fits
         if not fits:
-            # This is no error yet: the script may be about to change this optimizer, or to make a
-            # new one. If the state still does not fit in `step()`, `_check_kind` reports it.
+            # This is not an error yet: the script may be about to change this optimizer, or to make
+            # a new one. If the state still does not fit in `step()`, `_check_kind` reports it.
             return
         is_from_checkpoint = self._engine.is_from_checkpoint
         # A warning below lists the settings in which the script differs from the loaded state. Find
@@ -391,9 +389,9 @@ class Optimizer(torch.optim.Optimizer):
         fused optimizer has True, because it skips such an update by itself. The wrapper must hide
         that. Otherwise the GradScaler would call `step()`, which would commit without an update.
 
-        Nothing tells of a skip until the next step begins, and by then the script may have
+        A skip cannot be observed until the next step begins, and by then the script may have
         validated or saved its buffers. But a NaN in a forward pass reaches nearly all gradients. So
-        if the first one shows that the GradScaler will skip, the buffers are restored at once.
+        if the first gradient shows that the GradScaler will skip, the buffers are restored at once.
         """
         for parameter in self._parameters():
             if parameter.grad is not None:

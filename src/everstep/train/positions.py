@@ -1,7 +1,10 @@
 """Puts the positions of all samplers and loaders into `manager.state_dict()`, and resumes there.
 
-They are stored as one string. `torch.distributed.checkpoint.load` fills only the keys that a state
-has already, and the script has made no sampler by then. A string also fits into JSON.
+The script calls `manager.load_state_dict()` before it creates these *sources* of data. So a
+position stays *unclaimed* until a source with its name is created.
+
+The positions are stored as one string. `torch.distributed.checkpoint.load` fills only the keys that
+a state has already, and the script has made no sampler by then. A string also fits into JSON.
 """
 
 import base64

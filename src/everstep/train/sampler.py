@@ -8,7 +8,8 @@ are in other files:
 - sample_order.py: which index of the dataset a sample has in each epoch.
 - exactness.py, batch_seeds.py and exact_limits.py: what `exact=True` adds.
 
-data/__init__.py explains blocks, slots and shares.
+A *block* is the samples of one batch. A step deals its blocks out to numbered *slots*, usually one
+for each rank of the job. data/__init__.py has the details.
 
 Two epochs must be told apart. The *job's epoch* is the one that the committed samples have reached.
 The *loop's epoch* is the one that the script is in, and its loop over batches ends with that epoch.
@@ -232,7 +233,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         engine.declare(Trait.FOLLOWS_JOB)
         engine.begin_work()
         self._blocks.update_slot()
-        # A checkpoint may be from the script's own lines at the end of an epoch.
+        # A checkpoint may have been saved during the script's end-of-epoch code. That epoch is then
+        # yielded again (*replayed*), so that the code runs.
         replayed = engine.number_to_replay(SAMPLER_EPOCHS, self._name)
         epoch = self._progress.epoch if replayed is None else replayed
         self._epoch_count = count
@@ -278,7 +280,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches_of_epoch(loader)
-        # `local_blocks` is the number of blocks that this rank takes in the step at hand.
+        # `local_blocks` is the number of blocks that this rank takes in the current step.
         steps = in_steps(
             self._engine, batches, wants_more=lambda taken: taken < self._blocks.local_blocks
         )
@@ -403,7 +405,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._is_iterating = False
 
     def _iterate_in_order(self, loader: Any) -> Iterator[Any]:
-        """Only its place in the order tells which samples a batch has."""
+        """Override `in_order=False`, since batches are matched to samples by their order."""
         if getattr(loader, "in_order", True):
             return iter(loader)
         self._engine.warn_once(_IN_ORDER_WARNING)
@@ -479,8 +481,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _needs_one_step(self) -> bool:
         """Whether the loop draws from the job's epoch, if the job has left the loop's.
 
-        The script may have yet to run the lines at its epoch's end. Those may need a loss. So the
-        script first makes one step, which has no effect.
+        After a resume or a rejoin, the script may have yet to run its end-of-epoch code, which may
+        need a loss. So the script first makes one step, which has no effect.
         """
         if self._epoch_count:
             return not self._has_stepped_in_epoch and self._engine.iteration.discards_step
@@ -572,12 +574,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the step at hand has too few batches for all ranks, so this one's do not count."""
+        """Whether this step has too few batches for all ranks, so this rank's do not count."""
         return self._blocks.local_blocks == 0
 
     @property
     def batches_drawn(self) -> int:
-        """How many batches this group has drawn for the step at hand."""
+        """How many batches this group has drawn for the current step."""
         return len(self._blocks.used)
 
     # ---- the state that joiners and checkpoints get
@@ -600,7 +602,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # The members that made the checkpoint's last step are gone, and need no slot.
             self.load_state_dict(state | {"contributors": []})
         else:
-            # This is no error, since a script may shuffle anew for each of its starts.
+            # This is not an error, since a script may shuffle anew for each of its starts.
             self._engine.positions.note_warning()
             log.warning(_OTHER_SEED_WARNING, self._seed, state["seed"])
 
@@ -643,7 +645,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return bool(self._blocks.used)
 
     def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand, for the other members."""
+        """Return what this rank has drawn for the current step, for the other members."""
         return self._blocks.contribution()
 
     def before_vote(self) -> None:
@@ -684,6 +686,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def step_decided(self, decision: StepResult) -> None:
         self._has_stepped_in_epoch = True
+        # This is True if the group was evicted, or made the step without the other groups.
         was_apart = decision.is_left_out or self._engine.iteration.is_apart
         if self._exactness is not None and not was_apart:
             has_blocks = bool(self._blocks.reduced)
@@ -699,7 +702,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._recent_sizes.append(len(block_numbers) * self._progress.batch_size)
         elif self._progress.may_be_last_step(self._epoch_count) and not was_apart:
             # The step has aborted, and it may be the job's final step. Its retry must deal all
-            # blocks to living members, because `check` refuses a final step that lacks blocks.
+            # blocks to living members, because `objection_to` refuses a final step that lacks
+            # blocks.
             #
             # `contributors` reserves a slot for each member of the most recent committed step, even
             # for one that has died since. Drop these reservations. Every member sees the abort and

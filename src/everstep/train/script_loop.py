@@ -1,4 +1,8 @@
-"""The objects that `manager.steps()`, `epochs()`, `enumerate()` and `is_main` return."""
+"""The objects that `manager.steps()`, `epochs()`, `enumerate()` and `is_main` return.
+
+The iterators report each iteration to the engine, which may then save a checkpoint or admit a
+joining group. In a restarted group, they begin at the job's current position.
+"""
 
 import logging
 import threading
@@ -57,6 +61,7 @@ class Steps:
     def _start_iteration(self) -> int:
         """Return the number to yield, and begin its step unless the job has made all of them."""
         engine = self._engine
+        # If the loaded state is from the middle of an iteration, that iteration runs again.
         replayed = engine.number_to_replay(STEPS)
         if replayed is not None and replayed < self._count:
             engine.iteration_starts(Start(STEPS, replayed))

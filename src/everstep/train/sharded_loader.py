@@ -4,13 +4,15 @@ shard_queue.py says who reads which shard, shard_readers.py gets this group's sh
 loader_states.py shares what is needed to read on in another group's shard. This file hands the
 batches to the script, and tells the other groups what this group has read.
 
-A group never keeps the others waiting for a seek, or for a read that fails. It gets stand-ins
-instead, and has no weight in the step. All its ranks must do that in the same steps. A rank learns
-of a failure alone, though. So it continues with as many stand-ins as it would have had batches, and
-the step aborts if its group peers have fared better. After any step that was not plain, the ranks
-tell each other which shards are ready.
+A group never keeps the others waiting for a seek, or for a read that fails. It gets *stand-ins*
+instead: repeated batches whose gradients are ignored. All its ranks must do that in the same steps.
+A rank learns of a failure alone, though. So it continues with as many stand-ins as it would have
+had batches, and the step aborts if the group's other ranks had real batches. After a step that
+aborted, or in which the group waited or was catching up, the ranks tell each other which shards are
+ready.
 
-data/__init__.py explains slots, paths and batch sets.
+A group's *slot* is its number among a step's readers, and its *path* is the shards that it may read
+in that step. A *batch set* is one batch for each reading rank of a group.
 """
 
 import collections
@@ -317,7 +319,7 @@ class ShardedLoader(Generic[Shard]):
             self._plan_as_learner(members)
 
     def _plan_as_learner(self, members: Sequence[str]) -> None:
-        """Draw only stand-ins, as many as the member that this group poses as has batches.
+        """While catching up, draw one stand-in for each batch of the member this group mirrors.
 
         Meanwhile, seek in the shard that this group will probably get as a full member.
         """
@@ -422,14 +424,14 @@ class ShardedLoader(Generic[Shard]):
         return self._is_interrupted
 
     def _interrupt(self) -> None:
-        """Take back the draws that are not reduced, since their gradients get a stand-in's too."""
+        """Undo the unreduced draws, since a stand-in's gradients will be added to theirs."""
         self._is_interrupted = True
         self._drawn = [*self._reduced]
         self._ended_shards = 1 if self._reduced[1] else 0
 
     @property
     def is_idle(self) -> bool:
-        """Whether this group has stand-ins in the step at hand, so that its gradients do not count."""
+        """Whether this group has stand-ins in this step, so that its gradients do not count."""
         return self._is_interrupted or not any(self._drawn)
 
     def _place(self) -> tuple[int, int]:
@@ -467,7 +469,7 @@ class ShardedLoader(Generic[Shard]):
         return self._path is not None
 
     def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand, which all members will learn.
+        """Return what this rank has drawn for the current step, which all members will learn.
 
         The result is sent with a reduction, so this also marks the batches drawn so far as reduced.
 
@@ -557,7 +559,7 @@ class ShardedLoader(Generic[Shard]):
         self._was_plain = decision.committed and not decision.ran_along and not self._is_waiting
         self._has_outage_ended = decision.committed and self._is_job_idle
         if self._has_outage_ended:
-            # Another group can read again. It would train alone until this one's pause is over.
+            # Another group can read again. It would train alone until this group's next retry.
             for reader in self._shard_readers.by_shard.values():
                 reader.end_pause()
         if decision.committed:
@@ -572,6 +574,7 @@ class ShardedLoader(Generic[Shard]):
                 if reduced:
                     self._shard_readers.by_shard[shard].commit(reduced)
             if self._queue.waiting:
+                # Have the groups exchange their reports of unreadable data in the next step.
                 self._compare_notes()
         # A script may draw batches after its last backward pass, to train on them in the next step.
         prefetched = self._unreduced_batches if decision.committed else 0

@@ -1,4 +1,4 @@
-"""Tells the user of a script that runs without fault tolerance how to start it with that."""
+"""Logs how to enable fault tolerance, when a script starts its Manager without a lighthouse."""
 
 import logging
 
