@@ -1,4 +1,4 @@
-"""Runs one save while training continues, and logs when it is late, fails, or times out."""
+"""Runs one save of an `es.Checkpointer` while training continues, and logs delays and failures."""
 
 import logging
 import time

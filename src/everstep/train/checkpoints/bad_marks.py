@@ -1,4 +1,7 @@
-"""Marks checkpoints as bad, after their writer's weights were found to differ.
+"""Marks an `es.Checkpointer`'s checkpoints as bad, so that no job resumes from them.
+
+A group does this when its weights turn out to differ from the other groups', for the checkpoints
+that it has saved since they were last found equal.
 
 The mark is an empty file, which fits on a full disk. It names the history, so it also holds for a
 save that is still under way, and not for a later history's save of the same step.

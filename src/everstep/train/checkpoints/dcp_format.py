@@ -148,7 +148,7 @@ class _SmallValuePickler(pickle.Pickler):
 
 
 def serialized_leaf(value: object) -> bytes:
-    """Return a part for a leaf that is no tensor. A state may have very many of those.
+    """Return a part for a leaf that is not a tensor. A state may have very many of those.
 
     `torch.save` makes a zip archive, which takes a hundred times as long as pickling a number. But
     `torch.load` also reads torch's older format, in which the value's pickle stands between fixed

@@ -5,8 +5,9 @@ Groups make emergency saves when the lighthouse is gone, or when all of them are
 thousand of them must not each write the same checkpoint.
 
 So a group looks into the step's folder. If no other group has applied there, it applies with an
-empty file, `everstep-HISTORY.rescue-POSITION`, and looks again. The lowest position wins. Groups
-with a higher position look a little later, so most of them find an application, and write nothing.
+empty file, `everstep-HISTORY.rescue-POSITION`, and looks again. Each group has its own number, its
+*position*, and the lowest wins. Groups with a higher position look a little later, so most of them
+find an application, and write nothing.
 
 Two groups can both win, if the lower one applies just after the higher one has looked again. That
 only costs bandwidth: no writer overwrites another's files (files.py).
@@ -29,14 +30,14 @@ STAGGER_S = 0.2
 # If a folder has not changed for this long, the groups that have applied in it count as dead. An
 # object store shows a file only once it is complete, so this must cover a large upload.
 ABANDONED_S = 300.0
-# The training thread waits during an election, so one on a storage that hangs is abandoned.
+# The training thread waits during an election, so the election times out if the storage hangs.
 TIMEOUT_S = 15.0
 
 log = logging.getLogger("everstep")
 
 
 class Elections:
-    """One leader's part in the elections of one history."""
+    """Runs the elections of one history for a group, on its rank 0."""
 
     def __init__(self, storage: Storage, ownership: Ownership) -> None:
         self._storage = storage

@@ -2,13 +2,14 @@
 
     python -m everstep.train.checkpoints.final FOLDER [FILE...]
 
-The files are those in which an agent has kept its ranks' state (engine/state/kept_file.py). FOLDER
-becomes a Checkpointer's directory with one step. It also has links to that step's files, so torch's
-tools open it as it is.
+Each FILE holds one rank's final state, which the agent has kept, and `Facts` such as its step and
+rank (engine/state/kept_file.py). FOLDER becomes a Checkpointer's directory with one step. It also
+has links to that step's files, so torch's tools open it as it is.
 
 A group may be sharded over several nodes, of which none waits for another. Each leaves its ranks'
-data and Receipts, and the one that finds them all completes the checkpoint. If the nodes share no
-disk, the user puts their folders together, and runs this without files.
+data and Receipts (lists of what each rank wrote), and the node that finds them all completes the
+checkpoint. If the nodes share no disk, the user puts their folders together, and runs this without
+files.
 """
 
 import contextlib
@@ -48,7 +49,7 @@ class _Plan(msgspec.Struct, frozen=True):
     writer: str
     ranks: int
     key_paths: dict[str, dcp_format.KeyPath]
-    # This is as in Facts.
+    # The epoch at which the script resumed from its own checkpoint, or 0.
     resumed_epoch: int = 0
 
 
@@ -61,9 +62,10 @@ def write(folder: Path, paths: list[str]) -> str:
     facts = kept[0][1]
     writer = files.digest_of(facts.history.encode())
     if len(kept) < facts.writers:
-        # The nodes' clocks would not agree on a name.
+        # The group spans several nodes, which would not agree on a name that contains the time.
         folder = folder.with_name(f"everstep-final-{writer}")
     if facts.is_partial:
+        # The file holds only the state that belongs to rank 0 alone.
         folder = folder.with_name(f"{folder.name}-rank0-only")
     storage = Storage(folder, RETRY_S)
     storage.open()

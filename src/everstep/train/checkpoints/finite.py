@@ -1,8 +1,8 @@
-"""Tells whether a state's weights show that the training has diverged.
+"""Finds diverged weights in a checkpoint, so that an `es.Checkpointer` resumes from an older one.
 
-A wrong "yes" would take a job back by days, so only parameters count, and in them only NaN and plus
-infinity. A mask holds minus infinity, and a buffer or a best loss may hold anything. A NaN in an
-optimizer's state reaches the parameters in the same step.
+A false positive would take a job back by days, so only parameters count, and in them only NaN and
+plus infinity. A mask holds minus infinity, and a buffer or a best loss may hold anything. A NaN in
+an optimizer's state reaches the parameters in the same step.
 """
 
 from collections.abc import Collection, Mapping

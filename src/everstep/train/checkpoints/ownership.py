@@ -1,6 +1,7 @@
 """Decides who may write and delete in a folder of checkpoints, when several jobs use the same one.
 
-The owner is a history.
+The folder is that of an `es.Checkpointer`. Its owner is a history: one run of a job, since it last
+started from step 0 or from a checkpoint.
 
 A restarted job must not have to wait. So a new history takes the folder over, unless the owner's
 lighthouse confirms that the owner still trains. In that case the new history saves into a subfolder
@@ -131,7 +132,7 @@ class Ownership:
         is_first_rank: bool,
         whereabouts: Whereabouts | None = None,
     ) -> None:
-        """Without `whereabouts`, a claim takes the folder even from a job that trains."""
+        """`whereabouts` asks if the owner still trains. Without it, the folder is always taken."""
         self._whereabouts = whereabouts
         # What this process has last written into its history's claim.
         self._published = b""
@@ -236,7 +237,8 @@ class Ownership:
         is_taken_over = has_other_owner and (has_ever_claimed or not may_claim)
         # If the subfolder exists, another process of this history has already noticed a takeover.
         if is_taken_over or self.fallback_subfolder in names:
-            # A job with a lighthouse would have kept the folder, had the other one reached it.
+            # A job with a lighthouse is displaced only if the new owner could not confirm that it
+            # trains, or by a rollback. Claim the subfolder, so that a later start may resume there.
             if self._note():
                 numbers = (claim.number for claim in claims if claim.history == self.history)
                 self._claim_subfolder(min(numbers, default=0))

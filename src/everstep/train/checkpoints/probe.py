@@ -40,7 +40,7 @@ def write_probe(storage: Storage, start_id: str, rank: int = 0) -> bool:
         if is_full(cause):
             log.warning("the storage is full: %s", error)
             return False
-        # An outage may pass, so it raises StorageFailed. A wrong folder raises a plain ConfigError.
+        # A transient error raises StorageFailed. A wrong folder raises a plain ConfigError.
         is_unsupported = isinstance(cause, OSError) and cause.errno in _UNSUPPORTED
         is_wrong_folder = is_unsupported or isinstance(cause, _WRONG_FOLDER_ERRORS)
         error_type = ConfigError if is_wrong_folder else StorageFailed

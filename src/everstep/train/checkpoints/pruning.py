@@ -1,10 +1,12 @@
-"""Deletes old checkpoints: all but the newest `keep`, and more when the disk is full.
+"""Deletes an `es.Checkpointer`'s old checkpoints after each save, and more when the disk is full.
 
 - A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. It
   stays if it is damaged, of a newer version, or of unknown origin.
-- So does one that is kept for good, by `keep_every` or as the target of a rollback.
+- The newest `keep` checkpoints stay. So do those that are kept permanently, by `keep_every` or as
+  the target of a rollback.
 - So do the *fallbacks*: the checkpoint that a resume would choose now, and the one that it would
-  choose if the unproven ones were marked as bad (engine/divergence/).
+  choose if the unproven ones were marked as bad. A checkpoint is *unproven* until the groups have
+  found their weights equal at a later step (engine/divergence/).
 - An unfinished save is deleted if it is this job's. Any other unfinished save is deleted only if
   this job has `keep` complete checkpoints of later steps.
 - A file that a user has added is never deleted.
@@ -56,7 +58,8 @@ class Pruner:
         self._keep_every = keep_every
         # The steps of the unproven checkpoints. The Checkpointer replaces this before each save.
         self.unproven: frozenset[int] = frozenset()
-        # The folders that `make_room` has found damaged. A full disk may take no note of that.
+        # The folders that `make_room` has found damaged. A full disk may have no room for
+        # damaged.txt.
         self._damaged: set[str] = set()
         # A cache of the folders that are kept for good, of which a long job has thousands.
         self._kept_for_good: set[str] = set()
@@ -112,7 +115,8 @@ class Pruner:
 
         unproven = self.unproven
         proven = (step for step in steps if step not in unproven)
-        # A proof may take longer than `keep` checkpoints. One of them must live to get it.
+        # Comparing all weights may take longer than `keep` saves. Keep the oldest unproven
+        # checkpoint, or none would survive until it is proven.
         next_to_be_proven = min(unproven.intersection(steps), default=None)
         return {step for step in (best(steps), best(proven), next_to_be_proven) if step is not None}
 

@@ -152,7 +152,7 @@ class Checkpoint:
 
     @functools.cached_property
     def rollback(self) -> Rollback | None:
-        """What an operator has asked for who chose this checkpoint, or None if nobody has."""
+        """The record of an `everstep rollback` to this checkpoint, or None."""
         if files.ROLLBACK not in self.size_by_file:
             return None
         url = f"{self.url}/{files.ROLLBACK}"
@@ -161,7 +161,7 @@ class Checkpoint:
 
     @functools.cached_property
     def standing(self) -> Standing:
-        """What the small files say for or against this checkpoint. Raises Damaged."""
+        """The Standing, read without opening the data files. Raises Damaged."""
         proof = self.unverified_proof
         if self.rollback is not None:
             return Standing(proof.nonfinite if proof else None, is_kept=True, is_chosen=True)
@@ -199,7 +199,7 @@ class Checkpoint:
         return self._index.metadata.state_dict_metadata.keys()
 
     def check_sizes(self) -> None:
-        """Raise Damaged if the index is corrupt, or a data file is missing or cut short."""
+        """Raise Damaged if the index is corrupt, or a data file is missing or truncated."""
         for place in self._index.metadata.storage_data.values():
             if self.size_by_file.get(place.relative_path, 0) < place.offset + place.length:
                 raise Damaged(f"{place.relative_path} is missing or truncated")

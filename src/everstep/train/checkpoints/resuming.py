@@ -1,4 +1,4 @@
-"""Finds the checkpoint that a job resumes from.
+"""Finds and reads the checkpoint from which an `es.Checkpointer` resumes a job that is starting.
 
 That is the newest one that is undamaged on every rank, finite, and not marked as bad. Rank 0
 proposes one after the other, and all ranks read each. A checkpoint that is skipped stays where it
@@ -153,7 +153,7 @@ class _Choice:
         return _Proposal()
 
     def note(self, step: int, findings: list[_Findings]) -> None:
-        """Take note of what the ranks hold against the checkpoint that they have read."""
+        """Record the damage, or the non-finite weights, that the ranks found in a checkpoint."""
         if damage := next((each.damage for each in findings if each.damage), ""):
             del self._seen[step]
             self._note_damage(step, damage)

@@ -1,13 +1,13 @@
-"""Changes a folder of checkpoints so that its job resumes from an earlier one.
+"""Changes a Checkpointer's folder for `everstep rollback`, so the job resumes at an earlier step.
 
 The job may be saving meanwhile, and some of its groups may be out of reach. So the order matters:
 
 1. The chosen checkpoint gets a Rollback (files.py). From then on no job deletes it.
 2. The rollback takes the folder over, as a new job would (ownership.py). Whatever the job saves
-   after that goes into a subfolder, which no start follows.
+   after that goes into a subfolder, from which no job resumes automatically.
 3. The later checkpoints move into `set-aside-N`, which is a folder of checkpoints like any other.
 
-A rollback that is broken off loses nothing, and the same command completes it.
+An interrupted rollback loses nothing, and the same command completes it.
 """
 
 import itertools
@@ -157,7 +157,7 @@ class CheckpointFolder:
                     )
 
     def _move(self, checkpoint: Checkpoint, new_folder: str) -> None:
-        """Move a checkpoint so that it is whole in one of the two places at every moment."""
+        """Move a checkpoint so that it is complete in one of the two places at every moment."""
         storage = self._storage
         if storage.rename_folder(checkpoint.folder, new_folder):
             return

@@ -26,8 +26,8 @@ class Schedule:
         # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
         # stays due over several steps if the previous save still runs.
         self._overdue_since: float | None = None
-        # When the checkpoint before the one that came due most recently was to be taken. That one
-        # has had a whole interval, so it should exist by now, whichever group was to write it.
+        # When a checkpoint becomes due, this is set to the time of the previous one. That save has
+        # had a whole interval, so it should exist by now, whichever group was to write it.
         self.expects_save_since: float | None = None
 
     @property
@@ -50,7 +50,7 @@ class Schedule:
         if self._overdue_since is None:
             return False
         # A checkpoint is due. But while the previous save runs, it is put off to a later step.
-        # No later step can stand in for one that is kept for good.
+        # A multiple of `keep_every` cannot be put off, since exactly that step must be saved.
         if is_kept or latest_save is None or latest_save.is_over:
             return True
         if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:

@@ -224,7 +224,7 @@ class Storage:
         self._retry("moved", name, move)
 
     def rename_folder(self, folder: str, new_folder: str) -> bool:
-        """Rename a folder at one stroke. Return False if this storage cannot do that."""
+        """Rename a folder atomically. Return False if this storage cannot do that."""
         if type(self._fs) is not LocalFileSystem:
             return False
         self.move(folder, new_folder)
@@ -326,7 +326,7 @@ class Storage:
             request["UploadIdMarker"] = page["NextUploadIdMarker"]
 
     def abort(self, upload: Upload) -> None:
-        """Delete the upload's parts. It is no error if the upload has ended meanwhile."""
+        """Delete the upload's parts. It is not an error if the upload has ended meanwhile."""
         bucket, _, key = self._path(upload.name).partition("/")
         request = {"Bucket": bucket, "Key": key, "UploadId": upload.id}
 

@@ -1,17 +1,20 @@
-"""Finds the checkpoints that a start may resume from, in the folder and in its subfolders.
+"""Finds the checkpoints that a starting job may resume from, if several jobs have shared a folder.
 
-The job that lives on is not always the folder's owner. It may have been started shortly before the
+One job owns a Checkpointer's folder, and each other job saves into a subfolder.
+
+The surviving job is not always the folder's owner. It may have been started shortly before the
 owner was cancelled, or have lost the folder to a duplicate job that has yielded since. So a
 subfolder takes precedence if its newest checkpoint has a later step than the folder's, and was also
 saved later. ownership.py says which subfolders count. But the subfolder may also be that of a
 different job, which was given the same folder by mistake. The jobs' commands tell the two cases
 apart.
 
-Nobody asks whether the subfolder's job still runs. All groups must come to the same result, and a
-job that is about to replace a running one needs that one's checkpoint.
+This does not check whether the subfolder's job still runs. All groups must come to the same result,
+and a job that is about to replace a running one needs that one's checkpoint.
 
 A job that resumes from a subfolder takes the subfolder's name as its own (files.py). So it deletes
-none of the former owner's checkpoints, and its own say where those before them are.
+none of the former owner's checkpoints, and its own checkpoints name the subfolder that has their
+predecessors.
 """
 
 import contextlib
@@ -65,7 +68,7 @@ def subfolder_by_step(storage: Storage) -> dict[int, str]:
 
 
 def _is_same_job(storage: Storage, other: _Newest, leading: _Newest) -> bool:
-    """Return whether `other` continues the job that this start would otherwise take from `leading`."""
+    """Return whether `other` is this job's, by the commands that saved it and `leading`."""
     own_command = command_digest()
     if other.command and other.command in (own_command, leading.command):
         return True

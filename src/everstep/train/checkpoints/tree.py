@@ -175,7 +175,7 @@ class StateCopy:
         self._values.clear()
 
     def _export_plain_values(self, manifest: Manifest) -> dict[str, object]:
-        """Return the values that are no tensors, by name, and fill `key_paths`.
+        """Return the values that are not tensors, by name, and fill `key_paths`.
 
         Everstep takes these values from the tree, but torch's tools need each under its own name.
         The state is rebuilt from the tree, so that the training need not wait for this work.
