@@ -19,6 +19,6 @@ The loader's words:
 - A group's *slot* is its number among the readers of a step.
 - Its *path* is the shards that it may read in that step: its current one, and the one that follows
   if that ends.
-- A *stand-in* is a batch whose gradients do not count. A group gets one while it has no batch ready.
+- A *stand-in* is a batch whose gradients do not count. A group gets one if no batch is ready.
 - A *batch set* is one batch for each reading rank of a group.
 """

@@ -1,4 +1,4 @@
-"""Gives each batch of an exact sampler random numbers of its own, wherever it is computed.
+"""Seeds each batch of `es.DistributedSampler(exact=True)` alike, whichever rank computes it.
 
 A batch has two seeds: one for reading it, which covers the dataset and `collate_fn`, and one for
 its forward and backward pass. Both follow from the position of its first sample. The manual gives
@@ -27,7 +27,7 @@ class BatchSeeds:
         self._blocks = blocks
         self._seed = seed
         self.limits = ExactLimits(engine)
-        # Where each batch begins that the script has taken in the step at hand.
+        # Where each batch begins that the script has taken in the current step.
         self._positions: list[int] = []
 
     def _seed_for(self, purpose: str, position: int) -> int:
@@ -44,7 +44,7 @@ class BatchSeeds:
         return indices
 
     def read(self, batches: Iterator[Any], default: object) -> Any:
-        """Return the loader's next batch, and undo the seeding that `for_loader` has done for it."""
+        """Return the loader's next batch, and undo the seeding by `for_loader`."""
         # Between two batches of a step the generators stay seeded: saving their state is slow.
         was_seeded = self._generators.is_active
         try:

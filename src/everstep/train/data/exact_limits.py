@@ -1,4 +1,7 @@
-"""Warns of what `exact=True` does not cover, as far as that can be seen in a process's first step."""
+"""Warns of what `es.DistributedSampler(exact=True)` cannot reproduce, such as BatchNorm.
+
+Each worker checks this once, in its first committed step.
+"""
 
 import logging
 

@@ -1,11 +1,12 @@
 """Keeps a job with `exact=True` exact, and says so when it no longer is.
 
 A job is *exact* if its weights are those of an undisturbed run, up to rounding. That takes two
-rules. A step commits only with all its blocks, and is otherwise repeated. So no block is ever owed,
-and the n-th step always has the same blocks. And each batch has its own seeds (batch_seeds.py).
+rules. A step commits only with all its *blocks* (the sampler's batches), and is otherwise repeated.
+So no later step makes up for a block, and the n-th step always has the same blocks. And each batch
+has its own seeds (batch_seeds.py).
 
 An *iteration* may step several optimizers. Only the first of those steps has blocks, and the others
-must share its fate.
+must commit or abort as it did.
 """
 
 import enum
@@ -61,7 +62,7 @@ class _Outcome(enum.Enum):
     UNKNOWN = enum.auto()
     COMMITTED = enum.auto()
     ABORTED = enum.auto()
-    # The state that the job has resumed from had it already.
+    # The loaded state already includes that step, so it ran again without an update.
     REPLAYED = enum.auto()
 
 

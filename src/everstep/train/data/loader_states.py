@@ -19,7 +19,7 @@ class LoaderStates:
         self._engine = engine
         # For each shard in progress, the newest loader state that its reader has shared.
         self.by_shard: dict[int, LoaderState] = {}
-        # The packed states that the step at hand has gathered.
+        # The packed states that the current step has gathered.
         self._gathered: list[bytes] = []
 
     def forget_gathered(self) -> None:

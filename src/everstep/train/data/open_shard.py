@@ -1,7 +1,7 @@
 """Reads one shard of a ShardedLoader, from the first batch that the job has not trained on.
 
 recovery/seeker.py gets the loader to that batch. The ranks of a group take the loader's batches in
-turn. So all positions here count batch sets.
+turn. So all positions here count *batch sets*, which have one batch for each rank.
 """
 
 import contextlib

@@ -1,4 +1,10 @@
-"""Reads the script's own loader for `manager.enumerate()`, from any batch on (recovery/seeker.py).
+"""Reads the script's own loader for `manager.enumerate()`, starting at any batch.
+
+A group that rejoins or resumes must continue in the middle of an epoch. `seek` gets there by
+loading a bookmark, by advancing the sampler, or else by reading forward. A *bookmark* is the
+loader's `state_dict()` at a known batch, with checksums of batches to verify it. A state is
+*complete* if loading it really restores the position. The Seeker (recovery/seeker.py) performs
+these operations.
 
 Each rank's loader has a state of its own, which must outlive its node. So the groups share their
 bookmarks from time to time.
@@ -45,7 +51,7 @@ class OwnLoader:
         self._takes_bookmarks = self.is_stateful and not self.has_indices
         # The script has given torchdata's loader a state from its own checkpoint.
         self._is_resumed_by_script = getattr(self._loader, "next_iter_state", None) is not None
-        # This is None until the state has had its trial.
+        # This is None until `_try_state` has tested the loader's `state_dict()`.
         self._is_state_complete: bool | None = None
 
     @property
@@ -61,6 +67,7 @@ class OwnLoader:
             self._takes_bookmarks = not self.has_indices
 
     def jumps(self) -> bool:
+        """Return whether `seek` can reach a batch without reading all earlier ones."""
         if self.has_indices:
             return True
         self._seeker.begin()
@@ -69,7 +76,7 @@ class OwnLoader:
         return bool(self._is_state_complete)
 
     def _try_state(self) -> bool:
-        """Find out if the state is complete. Return False if it is not, and rewinding has failed."""
+        """Test if the state is complete. Return False if it is not, and rewinding has failed."""
         seeker = self._seeker
         if not seeker.can_verify:
             self._is_state_complete = False
@@ -97,7 +104,7 @@ class OwnLoader:
         return self._is_state_complete or not seeker.may_be_random
 
     def _try_in_place_of_checksums(self) -> None:
-        """Find out if a state of release 0.6 is complete. It could not hash all kinds of batches."""
+        """Test if a state of release 0.6 is complete. That release could not hash all batches."""
         is_untried = self._is_state_complete is None and not self._is_resumed_by_script
         if self.is_stateful and is_untried and self._seeker.can_hash() and not self._try_state():
             # The loader cannot be rewound, so only the state is left.

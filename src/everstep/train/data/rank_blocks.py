@@ -1,6 +1,7 @@
 """Follows this rank's batches of a DistributedSampler, from the DataLoader to their commit.
 
-A DataLoader's workers fetch ahead, so this rank's blocks pass through these places:
+A *block* lists one batch's samples, by their positions in the order of all epochs. A DataLoader's
+workers fetch ahead, so this rank's blocks pass through these places:
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `used`  ->  committed
 
@@ -47,7 +48,7 @@ class RankBlocks:
         # The sampler's argument `shard=(i, n)`, with which a script chooses this rank's `share`.
         self._given_share = given_share
 
-        # For the step at hand: this rank's slot, the number of slots, and the number of blocks that
+        # For the current step: this rank's slot, the number of slots, and the number of blocks that
         # all slots take together. A step deals its blocks out to the slots in turn.
         self._slot = 0
         self._slots = 1
@@ -88,7 +89,7 @@ class RankBlocks:
         return Share(*self._engine.group_place())
 
     def update_slot(self) -> None:
-        """Work out this rank's slot and number of blocks from the members of the step at hand."""
+        """Work out this rank's slot and number of blocks from the members of the current step."""
         members, me = self._engine.members()
         groups = self._progress.groups_in_order(members)
         if me not in groups:
@@ -119,8 +120,8 @@ class RankBlocks:
     def _draw(self, number: int) -> list[int]:
         """Return the block of this rank's batch `number`, without marking the block as drawn.
 
-        The numbers begin at the step at hand. If this rank takes two batches in each step, then
-        batches 0 and 1 belong to the step at hand, and batches 2 and 3 to the next step.
+        The numbers begin at the current step. If this rank takes two batches in each step, then
+        batches 0 and 1 belong to the current step, and batches 2 and 3 to the next step.
         Call `update_slot` first.
         """
         # If the step has no block for this rank's slot, the rank repeats another slot's batch. With
@@ -242,7 +243,7 @@ class RankBlocks:
         return self.used[: self._reduced_blocks]
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
-        """Return the positions that the step at hand has dealt to each group outside `present`."""
+        """Return the positions that the current step has dealt to each group outside `present`."""
         dealt: dict[str, list[int]] = {}
         is_constant = self._progress.global_batch_size is not None
         # Without a constant batch, the others have drawn as often as this rank.
@@ -255,7 +256,7 @@ class RankBlocks:
         return dealt
 
     def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand, which the other members are told.
+        """Return what this rank has drawn for the current step, which the other members are told.
 
         The engine calls this when it reduces gradients. In the result, `draws` says how many of
         this rank's blocks commit with the step. `weight` is this rank's weight in the average:

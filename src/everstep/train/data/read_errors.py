@@ -1,4 +1,7 @@
-"""The errors of failed reads: whether they speak of the data, and how they are named and freed."""
+"""Classifies and describes the exceptions from reading a shard of an `es.ShardedLoader`.
+
+The job retries a transient error (`may_pass`) for much longer before it skips the data.
+"""
 
 import traceback
 
@@ -22,7 +25,7 @@ class UnreadablePiece(Exception):
 def may_pass(error: BaseException, source: str) -> bool:
     """Return whether the read may work later, although other data can be read now.
 
-    `source` is the path or URL that was read, or "" if that is unknown. This may access the storage.
+    `source` is the path or URL that was read, or "" if unknown. This may access the storage.
     """
     if isinstance(error, UnreadablePiece):
         return error.may_pass
@@ -41,7 +44,7 @@ def free_frames(error: BaseException) -> None:
 
 
 def why_of(error: BaseException) -> str:
-    """Return one line about the error. That of a DataLoader's worker ends a whole traceback."""
+    """Return one line about the error. For a DataLoader's worker, use its traceback's last."""
     if isinstance(error, UnreadablePiece):
         return error.why
     lines = str(error).strip().splitlines() or [""]

@@ -1,7 +1,10 @@
-"""Makes the reads that show whether a batch is bad, or the storage (core/batches/control_reads.py).
+"""Tells a bad batch from a storage outage, after the loader of an `es.DistributedSampler` raised.
 
-The script's loader cannot make them, since its workers may have died or hang. So each read has a
-DataLoader of its own, with the same dataset.
+The job may skip only a bad batch. So the batch is read again, along with random other batches, the
+*controls*. core/batches/control_reads.py has the rules.
+
+The script's loader cannot make these reads, since its workers may have died or hang. So each read
+has a DataLoader of its own, with the same dataset.
 """
 
 import functools

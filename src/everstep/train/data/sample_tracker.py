@@ -1,4 +1,8 @@
-"""A DistributedSampler's part in inquiries. It knows a sample by its position.
+"""Lets the engine retry, postpone or skip a suspect batch of an `es.DistributedSampler`.
+
+After a crash or NaN gradients, the engine asks which samples each group held. It then reorders the
+groups so that another one retries the batch, sets the samples aside for later, or skips them. A
+sample's `number` is its position in the order of all epochs, not its index in the dataset.
 
 The protocol `Tracker` in engine/suspects/sources.py describes the methods.
 """
@@ -13,7 +17,7 @@ from everstep.train.data.skipped import SkippedSamples
 
 
 class SampleTracker:
-    # An epoch ends without what is set aside, and a later one makes up for it.
+    # Samples that are set aside never block the loop: a later epoch makes up for them.
     is_blocked = False
 
     def __init__(

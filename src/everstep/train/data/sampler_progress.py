@@ -3,7 +3,8 @@
 sampler.py commits each step here, and rank_blocks.py asks what this rank draws next. Every member
 commits the same steps, so the progress is equal on all of them.
 
-Without `global_batch_size` a step has one block for each slot.
+A *block* is the samples of one batch. A step deals its blocks out to *slots*, usually one for each
+rank of the job. Without `global_batch_size` a step has one block for each slot.
 
 With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
 blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are owed.
@@ -14,7 +15,8 @@ The owed blocks are only a count, which decides how large steps are. They do not
 samples a step draws: the very next step begins with the samples that the dead group had drawn.
 
 Blocks that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
-for the job's last step, so the sampler's `check` lets it commit only if no blocks are missing.
+for the job's last step, so the sampler's `objection_to` lets it commit only if no blocks are
+missing.
 
 With `exact=True` that holds for every step (exactness.py), so nothing is ever owed.
 """
@@ -54,8 +56,8 @@ class SamplerProgress:
         # The members that made the most recent committed step. They keep their slots in the next.
         self.contributors: list[str] = []
         self.skipped: list[SkippedSamples] = []
-        # Samples that were set aside may return in a later epoch, and must not bring theirs back.
-        # So the job's position never falls below this.
+        # Suspect samples that were set aside may return in a later epoch, which must not take the
+        # job back to their own epoch. So the job's position never falls below this.
         self._floor = 0
 
     def state_dict(self) -> dict[str, object]:
@@ -84,7 +86,7 @@ class SamplerProgress:
         self.contributors = [] if is_from_checkpoint else list(state["contributors"])
 
     def groups_in_order(self, members: Sequence[str]) -> list[str]:
-        """Return the groups to which the step at hand deals, in the order of their slots.
+        """Return the groups to which the current step deals, in the order of their slots.
 
         A contributor that has died since keeps its slots, so that the step can commit although the
         members learn of the death at different times. An exact step cannot commit with an empty
@@ -121,7 +123,7 @@ class SamplerProgress:
         return _divide_up(max(0, samples_left), step_samples)
 
     def epoch_of_step(self, steps_ahead: int, step_blocks: int) -> int:
-        """Return the epoch of the step that comes `steps_ahead` steps after the step at hand.
+        """Return the epoch of the step that comes `steps_ahead` steps after the current step.
 
         The step's first position decides, so all members agree on where an epoch ends.
         """
@@ -132,7 +134,7 @@ class SamplerProgress:
         return max(first, self._floor) // self.length
 
     def may_be_last_step(self, epoch_count: int) -> bool:
-        """Return whether a job of `epoch_count` epochs may end with the step at hand.
+        """Return whether a job of `epoch_count` epochs may end with the current step.
 
         `epoch_count` is 0 if it is unknown, and then any epoch may be the last.
 
@@ -171,7 +173,7 @@ class SamplerProgress:
             set_size = self.batch_size * share.total
             self._owed_samples = max(0, self._owed_samples + int(samples / set_size) * set_size)
 
-    # ---- the size of the step at hand
+    # ---- the size of the current step
 
     def step_blocks(self, slots: int, share: Share) -> int:
         """Return the number of blocks that all slots take together."""
@@ -184,7 +186,7 @@ class SamplerProgress:
         return self.global_batch_size // self.batch_size
 
     def _extra_blocks(self, share: Share) -> int:
-        """Return how many of the owed blocks the step at hand takes.
+        """Return how many of the owed blocks the current step takes.
 
         All ranks of a group must draw equally often, so the result is a multiple of `share.total`.
         """
@@ -274,7 +276,7 @@ def blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:
 def block_number(draw: int, slot: int, slots: int, step_blocks: int) -> int:
     """Return the number of the block that the rank in `slot` gets in this draw.
 
-    Draws and blocks are both numbered from 0 at the step at hand. The numbers run on into later
+    Draws and blocks are both numbered from 0 at the current step. The numbers run on into later
     steps, since a DataLoader fetches ahead.
 
     Suppose that a step has 8 blocks and 3 slots. Slot 1 gets the blocks 1, 4 and 7 in its draws 0

@@ -1,8 +1,9 @@
-"""Gets one shard ready for reading, so that the training thread need not wait for it.
+"""Opens one shard of an `es.ShardedLoader`, so that the training thread need not wait for it.
 
 A seek may take long, and a read that has failed is tried again until it works. Both happen on a
-thread of their own. It hands the training thread an OpenShard, and then ends. The rules for the
-attempts are in core/batches/read_trial.py.
+thread of their own. It hands the training thread an OpenShard, and then ends. Retries first read
+other data, the *control*, to tell a damaged shard from a storage outage. A ReadTrial
+(core/batches/read_trial.py) counts the failures at one place, and sets the pauses.
 """
 
 import contextlib
@@ -56,7 +57,7 @@ class ShardReader:
         self.opened: OpenShard | None = None
         # The latest failure, and the trial of its place. It is None once the shard is ready.
         self.last_failure: tuple[Failure, ReadTrial] | None = None
-        # An error of Everstep's own, which no further attempt would cure.
+        # An error of Everstep's own, which no further attempt would fix.
         self._refusal: EverstepError | None = None
         self._has_tried = threading.Event()
 

@@ -1,4 +1,9 @@
-"""The shards that this rank has open, and what it does about those that it cannot read."""
+"""The shards of an `es.ShardedLoader` that this rank has open.
+
+If a shard keeps failing while other data can be read, this proposes a `Remedy` to the job: postpone
+the shard, or skip as little of it as possible. A reader's `trial` sums up its retries: the data is
+*suspect* after one such failure, and *broken* after several in a row.
+"""
 
 import functools
 import itertools
@@ -47,7 +52,7 @@ class Shelf(NamedTuple):
 
 
 class ShardReaders:
-    """Has a ShardReader for each shard of the path that this rank has come to."""
+    """Has a ShardReader for each shard that this rank is reading or opening."""
 
     def __init__(
         self,
@@ -59,7 +64,8 @@ class ShardReaders:
     ) -> None:
         """`place` returns this rank's number, and how many ranks take a shard's batches in turn."""
         self.shelf = shelf
-        # Controls and filler batches come from here.
+        # Filler batches, and the reads that test the storage, come from here. An integration may
+        # replace this with single files.
         self.files = shelf
         # An integration clears this if each shard is a group's whole part of the data.
         self.may_skip_rest = True
@@ -70,7 +76,7 @@ class ShardReaders:
         self._place = place
         self._state_every = state_every
         self.by_shard: dict[int, ShardReader] = {}
-        # The script has been given the error of a read. It says nothing against a batch.
+        # The script has been given the error of a read. No batch is blamed for that error.
         self.has_raised = False
 
     def opened(self, shard: int) -> OpenShard | None:
@@ -116,7 +122,7 @@ class ShardReaders:
         )
 
     def keep(self, shards: Collection[int]) -> None:
-        """Close all shards but these, and those in which another group has read on."""
+        """Close each shard that is not in `shards`, or that another group has read further."""
         for shard, reader in [*self.by_shard.items()]:
             if shard not in shards or reader.start.batch != self._queue.begun.get(shard, 0):
                 self.by_shard.pop(shard).close()
@@ -143,7 +149,8 @@ class ShardReaders:
                 if any(True for _ in self.files.loader(index)):
                     return True
             except Exception as error:  # noqa: PERF203
-                # The script's loader may raise anything. The shard on trial has its own error.
+                # The script's loader may raise anything. Only the failing shard's error is
+                # reported.
                 free_frames(error)
         return False
 
@@ -180,8 +187,8 @@ class ShardReaders:
             failure, trial = reader.last_failure or (None, None)
             if failure is None or trial is None or failure.piece in self._queue.lost_pieces:
                 continue
-            # Nothing is skipped at its first trial while there is other work, and an error that
-            # may pass only when there is none.
+            # While other shards are left, a shard is postponed rather than skipped: once for a
+            # permanent error, and every time for a transient one.
             deserves_time = trial.may_pass or shard not in self._queue.postponed
             if trial.is_suspect and deserves_time and self._queue.can_postpone:
                 found.append((shard, failure, Remedy.POSTPONE))
@@ -198,7 +205,7 @@ class ShardReaders:
         return Remedy.SKIP_REST if self.may_skip_rest else None
 
     def raise_if_hopeless(self, outage_max_s: float, *, is_job_idle: bool) -> None:
-        """Give the script the error of a read that neither waiting nor skipping will cure."""
+        """Give the script the error of a read that neither waiting nor skipping will fix."""
         now = time.monotonic()
         if is_job_idle:
             self._job_was_idle_at = now

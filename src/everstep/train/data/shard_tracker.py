@@ -1,4 +1,8 @@
-"""A ShardedLoader's part in inquiries. Its "samples" are whole batch sets of a shard.
+"""Lets the engine retry, postpone or skip a suspect batch of an `es.ShardedLoader`.
+
+A batch becomes suspect after a crash, NaN gradients or failed reads. What the engine calls a
+"sample" is here one batch for each reading rank of a group. A group's *path* is the shards that it
+may read in the current step.
 
 A shard can only be read in order. So to try a batch elsewhere, two groups exchange their shards,
 and to set a batch aside is to set its shard aside.
@@ -22,7 +26,7 @@ _BATCHES_MAX = 1 << 36
 
 
 class Reading(NamedTuple):
-    """What this rank has done in the step at hand."""
+    """What this rank has done in the current step."""
 
     # The member of each slot.
     readers: Sequence[str]

@@ -1,4 +1,4 @@
-"""The record of a batch that the job has skipped, as a source's `skipped` lists it."""
+"""The record of a batch that the job has skipped, for `sampler.skipped` and `loader.skipped`."""
 
 from typing import NamedTuple
 
@@ -21,5 +21,5 @@ class SkippedBatch(NamedTuple):
     shard: int
     batch: int
     why: str
-    # It has ended groups, or cannot be read.
+    # The batch has crashed groups, or cannot be read.
     is_fatal: bool
