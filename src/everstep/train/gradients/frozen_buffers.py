@@ -1,12 +1,12 @@
-"""Finds the large buffers that no step writes, such as quantised weights, to spare their copies.
+"""Finds the large buffers that no step writes, such as quantised weights, to avoid copying them.
 
 To undo an abort, shared_buffers.py copies a module's buffers in each step. For frozen weights that
 would triple their memory. So large buffers are *on trial* in the first step, with a copy in the
 host's memory. Those that the step leaves unchanged are *frozen*, and only their digest is kept.
 
-A buffer that is written later is copied again from then on. torch's count of writes tells of that
-in the next step. It misses writes by way of `.data`, so an abort also compares the digests. An
-abort cannot undo such a write, and says so.
+A buffer that is written later is copied again from then on. torch's version counter reveals the
+write in the next step. It misses writes by way of `.data`, so an abort also compares the digests.
+An abort cannot undo such a write, and says so.
 """
 
 import dataclasses

@@ -1,11 +1,11 @@
-"""Finds out whether all ranks know the first group's buffers already, so that no GPU need wait.
+"""Lets `es.DistributedDataParallel` skip (*spare*) a buffer broadcast that would change nothing.
 
 A broadcast before a forward pass makes the host wait until its GPU is idle. But the end of the last
-step has brought every rank the first group's small buffers, and the others seldom change. So the
-hosts only tell each other whether any script has written to a buffer since, by torch's count of
+step has brought every rank the first group's small buffers, and the other buffers seldom change. So
+the hosts only tell each other whether any script has written to a buffer since, by torch's count of
 writes. That needs nothing from a GPU.
 
-The count misses writes by way of `.data`. So the hosts also compare a checksum of the buffers, which
+The count misses writes through `.data`. So the hosts also compare a checksum of the buffers, which
 their GPUs have computed in the previous step.
 """
 

@@ -48,8 +48,9 @@ from everstep.train.gradients.trained_parameters import TrainedParameters
 
 # A warning is logged when one step has had this many backward passes.
 WARN_AFTER_PASSES = 100
-# If a group's ranks hold copies, a bucket takes three collectives where torch's DDP has one, and each
-# rank reduces only a slice of it with the other groups. So on GPUs it is this many times as large.
+# If a group's ranks hold copies, a bucket takes three collectives, where torch's DDP has one, and
+# each rank reduces only a slice of it with the other groups. So on GPUs it is this many times as
+# large.
 BUCKET_GROWTH = 3
 PASSES_WITHOUT_STEP = (
     "%d backward passes since the last step: until the next step nothing is committed, and no "
@@ -174,7 +175,7 @@ class Reducer:
     def reduce_as(self, dtype: torch.dtype) -> None:
         """Let all gradients but complex ones travel between the groups in this dtype."""
         self._trained.reduce_as({id(it): dtype for it in self._parameters if not it.is_complex()})
-        # The buckets are new, and so the rows of the old ones must go.
+        # The buckets are new, so drop the buffers that were allocated for the old ones.
         self._copied_gradients = self._new_copied_gradients()
 
     def _weak_gradient_hook(self) -> Callable[[torch.Tensor], None]:
@@ -368,7 +369,7 @@ class Reducer:
         self._wait_for_averages()
 
     def _note_if_cut_short(self) -> None:
-        """Call this where the script has run. A pass that is open there has met an exception."""
+        """Call this outside of `backward()`. A pass that is still open then has raised."""
         if self._pass is not None and self._copied_gradients is not None:
             self._copied_gradients.distrust_early_gathers()
 
@@ -410,6 +411,7 @@ class Reducer:
             copied.allow_views(self._viewable(parameter))
         if not self._reduces_gradients:
             if self._probes.is_trial:
+                # A suspect batch is being retried, so check each accumulating pass for NaN.
                 self._pass_ends.watch(lambda: self._probes.note_accumulated(self._parameters))
             return
         # Have `_on_backward_end` called when this pass ends. `watch` ignores a pass that it knows

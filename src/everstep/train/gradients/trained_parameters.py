@@ -43,8 +43,8 @@ class TrainedParameters:
             # The buckets get the flags, so that members can check that they froze the same layers.
             buckets = make_buckets(trained, is_trained, self._reduce_dtypes, self._bucket_bytes)
             for bucket in buckets:
-                # A GPU's allocator hands memory out for free, whereas new pages of the host's cost
-                # more than the copy into them. So there a bucket stays, as those of torch's DDP do.
+                # Allocating GPU memory is cheap, but new host pages cost more than the copy into
+                # them. So on the CPU a bucket keeps its buffer, as under torch's DDP.
                 bucket.keeps_memory = bucket.parameters[0].is_cpu and not bucket.is_sharded
             self._buckets_for[is_trained] = buckets
         return self._buckets_for[is_trained]
