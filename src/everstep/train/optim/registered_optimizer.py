@@ -1,4 +1,9 @@
-"""Makes an optimizer that es.Optimizer does not wrap a part of the state, with its schedulers."""
+"""Adds a plain torch optimizer and its learning-rate schedulers to the job's state.
+
+`manager.register(name, optimizer)` and DiLoCo call this, since no `es.Optimizer` wraps their
+optimizers. The engine then calls `save` for a checkpoint or a joining group, and `load` when this
+group resumes or joins. The script does not pass its schedulers, so SchedulerStates finds them.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -25,18 +30,23 @@ def register_optimizer(
     With `is_compared`, the groups compare its parameters and its settings.
     """
     schedulers = SchedulerStates(engine, updates, optimizer)
+    # Find the schedulers that exist already. A loaded state is not required to have the same ones.
     schedulers.search(are_required=False)
 
     def save() -> dict[str, Any]:
         schedulers.look()
-        # The schedulers are no part of their own, since a checkpoint must have every part.
+        # The schedulers go under one more key of the optimizer's state. They are not registered
+        # separately, since they come and go, and a checkpoint must have every registered name.
         return {**sendable_state_dict(optimizer), **schedulers.further_state()}
 
     def load(state: dict[str, Any]) -> None:
         own = {key: value for key, value in state.items() if key != FURTHER}
         schedulers.load({FURTHER: state.get(FURTHER, {})}, lambda: load_exactly(optimizer, own))
 
+    # A Part is one named entry of the state. The engine refreshes the schedulers during the loop,
+    # and treats the optimizer as one that the script has registered rather than wrapped.
     part = Part(
         name, save, load, optimizer, is_compared, look_for_more=schedulers.look, is_scripts=True
     )
+    # If this group has fetched the job's state already, load the optimizer's entry before its use.
     engine.register(part, loads_at_once=True)

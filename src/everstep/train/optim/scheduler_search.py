@@ -26,6 +26,7 @@ class SchedulerSearch:
         self._optimizers = optimizers
         # How many schedulers the process had made at the latest search.
         self._count_at_search = 0
+        # A *gap* is a period without a running Manager, in which new schedulers go unnoticed.
         self._gaps_at_search = 0
 
     def existing(self) -> list[Any]:

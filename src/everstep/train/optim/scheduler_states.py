@@ -8,7 +8,7 @@ A state has two lists of schedulers:
   an optimizer that is merely registered. They come and go with the phases of the training.
 
 A state may be loaded before the script has made its schedulers, as when it first prints
-`manager.current_step()`. The saved schedulers then *wait*. A scheduler that the script makes until
+`manager.current_step()`. The saved schedulers then *wait*. A scheduler that the script makes before
 its second update takes over the waiting one of its class that began with the same settings. The log
 names a saved scheduler that nobody takes over, and one of the script's that finds no saved state.
 """
@@ -198,7 +198,7 @@ class SchedulerStates:
         if not self._has_searched:
             return
         # The last checkpoint is written after the function that has made a scheduler has returned.
-        # That scheduler still belongs into the checkpoint.
+        # That scheduler still belongs in the checkpoint.
         dropped = [it for it in self.followed if not it.required_name and it.is_dropped]
         if dropped and self._engine.is_running:
             self._dropped = dropped

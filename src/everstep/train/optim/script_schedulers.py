@@ -67,8 +67,8 @@ class ScriptSchedulers:
         self._interval = _Interval()
         # The value of `schedulers.changes` that the interval was learned with.
         self._changes = 0
-        # The interval has decided about a call after an abort. The next commit shows if it was
-        # right.
+        # A `scheduler.step()` after an abort was undone or kept, according to `_interval`. The next
+        # commit shows whether that was right.
         self._must_check_interval = False
         self._has_warned = False
 
@@ -150,8 +150,7 @@ class ScriptSchedulers:
     def load_interval_state(self, state: dict[str, bool], *, is_from_checkpoint: bool) -> None:
         """Load a result of `interval_state`. It is empty if an earlier release saved it."""
         interval = _Interval(**state)
-        # The script may have been edited since the checkpoint, so the job learns the interval
-        # again.
+        # The script may have been edited since the checkpoint, so learn the interval again.
         self._interval = _Interval(
             interval.is_per_step, is_guess=interval.is_guess or is_from_checkpoint
         )
