@@ -1,9 +1,12 @@
-"""The functions of torch.distributed that cannot be served by a process group's methods.
+"""Adapts functions of torch.distributed to the default group of `es.init_process_group()`.
 
-They act as below for as long as the world exists. No class of torch's is replaced.
+That group, the `world`, has all ranks of the job, even those that are down. These functions cannot
+be served by a process group's methods, so they are patched until the Manager ends. No class of
+torch's is replaced.
 
-Two of them send a script's objects in several collectives, and only the source knows their sizes.
-This file only chooses that source, and train/object_collectives.py leads their calls here.
+`broadcast_object_list` and `scatter_object_list` send a script's objects in several collectives,
+and only the source knows their sizes. This file only chooses that source, and
+train/object_collectives.py leads their calls here.
 """
 
 import contextlib
@@ -71,7 +74,7 @@ def _init_again(world: WorldGroup, rank: int = -1, world_size: int = -1, **_: ob
 def _new_group(
     world: WorldGroup, ranks: Sequence[int] | None = None, backend: str | None = None, **_: object
 ) -> object:
-    """Return a group of all ranks, as for CPU tensors, or of one replica group's, as for BatchNorm."""
+    """Return a process group of all ranks, or of one replica group's, as for SyncBatchNorm."""
     backend = backend or dist.get_backend()
     everybody = list(range(world.size()))
     wanted = everybody if ranks is None else sorted(ranks)
@@ -116,9 +119,10 @@ def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]
     """Run torch's function with this source. Return False if the source is down."""
     while True:
         # A source that has rejoined must receive what it sent at the job's start, such as the name
-        # of the run's directory. It knows that case by getting another number back than it has
-        # sent, and then names a neighbor as the source. The odd shape keeps the script's own
-        # broadcasts apart.
+        # of the run's directory. Its collectives before the loop return the recorded results, so it
+        # detects that case by getting a different number back than it sent. It then names a
+        # neighbor as the source, which makes torch's function receive. The odd shape keeps the
+        # script's own broadcasts apart.
         sent = secrets.randbits(62)
         received = torch.tensor([[[sent]]], device="cpu")
         if not world.try_broadcast(received, source):

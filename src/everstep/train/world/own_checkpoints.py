@@ -1,4 +1,4 @@
-"""Lets a script keep its calls of `torch.distributed.checkpoint.save` and `load`.
+"""Lets a converted script keep its calls of `torch.distributed.checkpoint.save` and `load`.
 
 torch divides a save among all ranks, so the share of a rank that is down would be missing. And a
 rank that rejoins would ask rank 0 for a plan of its load, while rank 0 is training. Every rank has

@@ -1,4 +1,4 @@
-"""What `dist.new_group()` returns for the ranks of one replica group.
+"""What `dist.new_group()` returns in a converted script, for the ranks of one replica group.
 
 These ranks fail together, so their collectives need neither a rule for absent ranks nor a
 confirmation by the other groups. That makes it the cheap group for SyncBatchNorm.

@@ -34,7 +34,7 @@ _NO_SCATTER = "dist.scatter() from rank %d, which is down, changes nothing, and 
 
 
 class WorldGroup(MembersGroup):
-    """Has all ranks of the job, whether they are there or not."""
+    """Has all ranks of the job, including those that are down."""
 
     def __init__(self, engine: EngineApi, world: World, backend: str) -> None:
         self._ranks = engine.job_ranks
@@ -57,7 +57,7 @@ class WorldGroup(MembersGroup):
             self._engine.finish()
 
     def duplicate(self, backend: str) -> "WorldGroup":
-        """Return another group of all ranks, which the script may destroy without ending the job."""
+        """Return another group of all ranks, whose destruction does not end the job."""
         group = WorldGroup(self._engine, self._world, backend)
         self._engine.at_end(describe_group(group, backend))
         return group
@@ -102,19 +102,19 @@ class WorldGroup(MembersGroup):
             self._world.gather_warning.note_exchange(name, tensor)
 
     def stand_in_for(self, source: int) -> int:
-        """Return the lowest rank that is there, which broadcasts in the place of `source`."""
+        """Return the lowest available rank, which broadcasts in the place of `source`."""
         self._break_off_whole_call()
         lowest = self.lowest_rank()
         self._engine.warn_once(_STAND_IN, source, lowest, by=Voice.FIRST_RANK_PRESENT)
         return lowest
 
     def lowest_rank(self) -> int:
-        """Return the lowest rank that is there. All ranks must call this."""
+        """Return the lowest available rank. All ranks must call this."""
         (lowest,) = self.minimum([self.rank()])
         return lowest
 
     def minimum(self, numbers: Sequence[int]) -> list[int]:
-        """Return the minimum of each number over the ranks that are there, and log no rule."""
+        """Return the minimum of each number over the available ranks, without a warning."""
         tensor = torch.tensor(numbers, device="cpu")
         self._reduce(tensor, "min", "broadcast")
         return tensor.tolist()
@@ -138,7 +138,7 @@ class WorldGroup(MembersGroup):
         return super()._gather(source, copy_results, min_bytes)
 
     def _abort_for_missing(self, member: object, task: str) -> None:
-        """Let the step continue. A rank may be down for an hour, and no step would commit."""
+        """Let the step continue. Otherwise no step would commit while a rank is down."""
 
     @untraced
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
