@@ -13,7 +13,7 @@ import torch
 from everstep.engine.api import EngineApi
 from everstep.engine.state.registry import Part
 from everstep.train.optim.optimizer_state import load_exactly
-from everstep.train.optim.scheduler_states import FURTHER, SchedulerStates
+from everstep.train.optim.scheduler_states import FURTHER_SCHEDULERS_KEY, SchedulerStates
 from everstep.train.optim.sendable_settings import sendable_state_dict
 
 
@@ -34,19 +34,22 @@ def register_optimizer(
     schedulers.search(are_required=False)
 
     def save() -> dict[str, Any]:
-        schedulers.look()
+        schedulers.refresh()
         # The schedulers go under one more key of the optimizer's state. They are not registered
         # separately, since they come and go, and a checkpoint must have every registered name.
         return {**sendable_state_dict(optimizer), **schedulers.further_state()}
 
     def load(state: dict[str, Any]) -> None:
-        own = {key: value for key, value in state.items() if key != FURTHER}
-        schedulers.load({FURTHER: state.get(FURTHER, {})}, lambda: load_exactly(optimizer, own))
+        own = {key: value for key, value in state.items() if key != FURTHER_SCHEDULERS_KEY}
+        schedulers.load(
+            {FURTHER_SCHEDULERS_KEY: state.get(FURTHER_SCHEDULERS_KEY, {})},
+            lambda: load_exactly(optimizer, own),
+        )
 
     # A Part is one named entry of the state. The engine refreshes the schedulers during the loop,
     # and treats the optimizer as one that the script has registered rather than wrapped.
     part = Part(
-        name, save, load, optimizer, is_compared, look_for_more=schedulers.look, is_scripts=True
+        name, save, load, optimizer, is_compared, look_for_more=schedulers.refresh, is_scripts=True
     )
     # If this group has fetched the job's state already, load the optimizer's entry before its use.
     engine.register(part, loads_at_once=True)

@@ -36,7 +36,7 @@ from everstep.train.optim.optimizer_checks import required_arguments
 from everstep.train.optim.scheduler_search import SchedulerSearch
 
 # The key of the further schedulers in an optimizer's state. It is absent if there are none.
-FURTHER = "further_schedulers"
+FURTHER_SCHEDULERS_KEY = "further_schedulers"
 
 _CONTINUES = (
     "the script's %s continues at count %d, as in the job's state. If it should begin a new cycle, "
@@ -193,7 +193,7 @@ class SchedulerStates:
         self.search(are_required=True)
         return {it.required_name: it.scheduler for it in self.followed if it.required_name}
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Take note of new and of dropped schedulers. This is cheap enough for every step."""
         if not self._has_searched:
             return
@@ -246,7 +246,7 @@ class SchedulerStates:
         return {it.required_name: it.state() for it in self.followed if it.required_name}
 
     def further_state(self) -> dict[str, Any]:
-        """Return the entry FURTHER for the optimizer's state, or nothing if it would be empty."""
+        """Return the further schedulers as an entry for the optimizer's state, or {} if none."""
         further = [
             _Saved(
                 class_name=it.kind.__name__,
@@ -261,7 +261,7 @@ class SchedulerStates:
         if self._loaded is not None:
             further += self._loaded.waiting
         by_name = {f"{it.class_name} {number}": {**vars(it)} for number, it in enumerate(further)}
-        return {FURTHER: by_name} if by_name else {}
+        return {FURTHER_SCHEDULERS_KEY: by_name} if by_name else {}
 
     # ---- loading
 
@@ -280,7 +280,7 @@ class SchedulerStates:
     def load(self, state: Mapping[str, Any], load_optimizer: Callable[[], object]) -> None:
         """Load the schedulers in the optimizer's `state`, and then call `load_optimizer`."""
         self._loaded = None
-        self.look()
+        self.refresh()
         required, further = _saved_in(state)
         loaded = _Loaded(
             waiting=[*required, *further],
@@ -380,7 +380,7 @@ def _saved_in(state: Mapping[str, Any]) -> tuple[list[_Saved], list[_Saved]]:
         _Saved(class_name=name.rpartition(" ")[0], state=saved)
         for name, saved in state.get("schedulers", {}).items()
     ]
-    return required, [_Saved(**saved) for saved in state.get(FURTHER, {}).values()]
+    return required, [_Saved(**saved) for saved in state.get(FURTHER_SCHEDULERS_KEY, {}).values()]
 
 
 def _count_in(state: Mapping[str, Any]) -> int:

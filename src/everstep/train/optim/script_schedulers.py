@@ -95,7 +95,7 @@ class ScriptSchedulers:
 
     def _follow_changes(self) -> None:
         """Forget what holds only for the schedulers that the script had before."""
-        self._schedulers.look()
+        self._schedulers.refresh()
         if self._changes != self._schedulers.changes:
             # A warm-up that is stepped after every step may leave one that is stepped per epoch.
             self._changes = self._schedulers.changes
