@@ -5,7 +5,7 @@ timeout. Any other function counts as hung when the main thread runs no Python c
 A wait that a Manager imposes, as for absent groups, counts as progress.
 
 The default timeout is learned (core/hangs/learning.py) from the *silences*: the times before a
-heartbeat, without the waits that a Manager imposes. One that the user gives stays as it is.
+heartbeat, without the waits that a Manager imposes. A timeout that the user gives is fixed.
 """
 
 import time
@@ -57,6 +57,7 @@ class Progress:
 
     def last_at(self) -> float:
         """Return when the function last made progress. Call this at each check."""
+        # `here` is this process's heartbeat state. It is held up while a Manager makes it wait.
         if here.is_held_up:
             self._last_held_up_at = self._clock()
         # Each heartbeat writes its time, in nanoseconds, to this word (monitor/page.py).

@@ -6,7 +6,7 @@ torch.
 
 A connecting rank first proves that it knows the server's secret (net/peer_auth.py). From then on
 both sides send frames (net/frames.py). core/restarts/attempt_coordinator.py has the messages and
-the rules.
+the rules. Its `Terms` say how many ranks an attempt needs, and how long they are waited for.
 """
 
 import contextlib
