@@ -1,7 +1,7 @@
 """Gives access to the bytes that this rank holds of a parameter, in the order of their memory.
 
 A parameter may be sharded over ranks, be without values, or have gaps in its memory. With these
-functions, a caller need not tell those cases apart.
+functions, code that compares, checks or restores weights need not tell those cases apart.
 """
 
 import collections
@@ -47,7 +47,7 @@ def plain_tensors(tensor: Tensor) -> list[Tensor]:
 
 
 def float_values(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return those of their `plain_tensors` that have values of which torch can take a norm."""
+    """Return the `plain_tensors` of all `tensors`, except those whose norm torch cannot take."""
     return [
         plain
         for tensor in tensors

@@ -1,4 +1,6 @@
-"""Tells whether the saved state has a tensor, a scaler or an optimizer of the script's within it.
+"""Tells whether a saved state includes a given tensor, scaler or optimizer of the script.
+
+A worker checks this before it warns that the script has forgotten to register an object.
 
 A registered function may return anything, so only its result shows what it saves. Where that leaves
 a doubt, the answer is yes: a false alarm would teach people to ignore the true ones.
@@ -19,14 +21,19 @@ ITEMS_MAX = 100_000
 
 
 class SavedValues:
-    """What one saved state has held. It keeps no tensor alive."""
+    """A summary of a saved state's contents.
+
+    It keeps no tensor alive. Create it, release the state, and call `state_dropped`. Only then does
+    `may_hold` work.
+    """
 
     def __init__(self, state: Mapping[str, object], owners: Mapping[str, object]) -> None:
         """`owners` has the object behind each part of the state."""
         self._tensors: list[tuple[weakref.ref[Any], tuple[int, ...]]] = []
         self._addresses: set[int] = set()
         self._copied_shapes: set[tuple[int, ...]] = set()
-        # These two exclude the optimizers and scalers that are registered as such.
+        # A scaler is recognized by its scale, and an optimizer that has not stepped by its empty
+        # state. Both fields ignore the optimizers and scalers that are registered directly.
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
         # These are the keys in the states of objects that may have saved another's numbers.
@@ -34,6 +41,7 @@ class SavedValues:
         for name, part in state.items():
             owner = owners[name]
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
+            # Such an owner's `state_dict()` may include the attributes of any other object.
             is_opaque = may_hold_others and not isinstance(owner, dict | LRScheduler)
             for value in _values_in(part):
                 if is_opaque and isinstance(value, dict):
@@ -49,7 +57,7 @@ class SavedValues:
                     self.has_unused_optimizer |= not value.get("state")
 
     def state_dropped(self) -> None:
-        """Tell the copies from the script's own tensors: only the copies have gone with the state."""
+        """Tell copies from the script's own tensors: only copies were freed with the state."""
         for reference, shape in self._tensors:
             storage = reference()
             if storage is None:
@@ -58,7 +66,7 @@ class SavedValues:
                 self._addresses.add(storage.data_ptr())
 
     def may_hold(self, tensor: torch.Tensor) -> bool:
-        """Return whether the state had this tensor's memory, or a copy of something of its shape."""
+        """Return whether the state had this tensor's memory, or a copied tensor of its shape."""
         shapes = (tuple(it.shape) for it in (tensor, *plain_tensors(tensor)))
         is_copied = not self._copied_shapes.isdisjoint(shapes)
         return is_copied or any(it.data_ptr() in self._addresses for it in _storages_of(tensor))

@@ -2,7 +2,8 @@
 
 torch keeps no list of these objects, and only the script's variables have a name for them. So the
 search begins with the variables of the functions on this thread's stack, and follows attributes,
-closures and small containers. It decides nothing but warnings.
+closures and small containers. The results serve only warnings, such as that about state which the
+script has forgotten to register.
 """
 
 import collections

@@ -1,7 +1,9 @@
 """Finds objects of any class with `state_dict()` that change, and that a saved state lacks.
 
-That method may be a collective, or start a loader's workers. So this reads the objects' attributes
-instead. Like unsaved_objects.py it serves only warnings, and never raises.
+With in-memory checkpoints, a worker warns about these objects, since a resume would reset them.
+
+`state_dict()` may be a collective, or start a loader's workers. So this reads the objects'
+attributes instead. Like unsaved_objects.py it serves only warnings, and never raises.
 """
 
 import dataclasses
@@ -32,6 +34,7 @@ class _Watched:
     reference: "weakref.ref[Any]"
     # The attributes that are not saved.
     attributes: frozenset[str]
+    # A sample of those attributes' values, from when the watch began.
     reading: object
 
 
@@ -42,7 +45,10 @@ class StatefulObjects:
         self._watched: dict[str, _Watched] = {}
 
     def watch(self, variable: str, found: object, saved: SavedValues, *, is_held: bool) -> None:
-        """Begin to watch an object. If a saved one holds it, only its weights are watched."""
+        """Begin to watch `found`, which the script calls `variable`.
+
+        `is_held` says that a saved object refers to it. Only its weights are watched then.
+        """
         with ignoring_errors(variable):
             ignored = frozenset(
                 name
@@ -82,7 +88,7 @@ def _read(found: object, names: frozenset[str]) -> object:
     attributes = [it for name, it in vars(found).items() if name in names]
     leaves = [leaf for attribute in attributes for leaf in _leaves_of(attribute)]
     samples = samples_of([it for it in leaves if isinstance(it, torch.Tensor)]).values()
-    # Unlike NaN, its text equals itself.
+    # Numbers are compared as text, because NaN differs from itself.
     numbers = [repr(it) for it in leaves if not isinstance(it, torch.Tensor)]
     return numbers, tensor_checksums({str(index): it for index, it in enumerate(samples)})
 

@@ -1,6 +1,8 @@
 """Finds the script's modules, optimizers and scalers that change, and that a saved state lacks.
 
-This serves only warnings. It keeps no object alive, makes no collective, and never raises.
+An example is an EMA model that the script has not registered, and that a resume or a rejoin would
+reset. A worker calls `search` to sample the values of such objects, and `take_changed` some steps
+later. This serves only warnings. It keeps no object alive, makes no collective, and never raises.
 """
 
 import contextlib
@@ -24,7 +26,7 @@ log = logging.getLogger("everstep")
 
 @dataclasses.dataclass(frozen=True)
 class _Reading:
-    """A sample of an object's values. A cast or a move changes the layout, and is no training."""
+    """A sample of an object's values. A cast or a move changes `layout`, and is not reported."""
 
     layout: object
     values: object
@@ -54,6 +56,7 @@ class UnsavedObjects:
     def search(self, saved: SavedValues, registered: Collection[object]) -> None:
         """Begin to watch the script's objects that the saved state lacks."""
         self._watched = []
+        # The ids of what is registered, and later also of the tensors that are watched already.
         taken = _ids_of(registered)
         candidates = []
         for variable, found in find_objects(STATEFUL).items():
@@ -130,7 +133,10 @@ def _unsaved(
 
 
 def _tensors_of(found: object) -> dict[str, Tensor]:
-    """Return the tensors of a module's or an optimizer's state. `state_dict()` may be a collective."""
+    """Return the tensors of a module's or an optimizer's state.
+
+    `state_dict()` may be a collective.
+    """
     tensors: dict[str, Any] = {}
     if isinstance(found, torch.optim.Optimizer):
         for number, state in enumerate(found.state.values()):
