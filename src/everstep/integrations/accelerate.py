@@ -87,6 +87,7 @@ class Accelerated:
         self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
         self._finite = FiniteWeights()
         self.is_main = False
+        # accelerate keeps the rank and the number of processes in both of these objects.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         # Under FSDP accelerate stays in charge of this group's ranks (huggingface/fsdp.py).
         if accelerator.distributed_type.value != "FSDP":
@@ -134,7 +135,10 @@ class Accelerated:
         return model
 
     def average_gradients_of(self, model: torch.nn.Module, *, ranks: str) -> None:
-        """Wrap the model. `ranks` says whether this group's ranks hold "copies" or "parts" of it."""
+        """Wrap the model.
+
+        `ranks` says whether this group's ranks hold "copies" or "parts" of it.
+        """
         name = f"model.{len(self._wrappers)}"
         handler = self._accelerator.ddp_handler
         options = {} if handler is None else handler.to_kwargs()
@@ -192,7 +196,8 @@ class _ReplicaGroup(Accelerated):
             self.end_training,
         )
         # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A rejoined
-        # group then waits in one more step, while an older one saves the final model.
+        # group's count is lower, so it waits in one more step while another group saves the final
+        # model.
         engine_of(manager).declare(Trait.MAY_BREAK)
         accelerator.register_load_state_pre_hook(self._load_position)
         manager.register_state_dict_fn(
@@ -216,7 +221,10 @@ class _ReplicaGroup(Accelerated):
         engine_of(self.manager).at_end(self._report_last_save)
 
     def _report_last_save(self) -> None:
-        """Tell the agent. The engine is in the middle of leaving, so nothing may be raised here."""
+        """Tell the agent whether the last save failed.
+
+        This must not raise: the group is leaving.
+        """
         if self.is_main:
             self._saves.tell_agent()
 
@@ -255,7 +263,7 @@ class _ReplicaGroup(Accelerated):
         first_number = len(self._accelerator._custom_objects)
         original(*objects)
         for number, stateful in enumerate(objects, first_number):
-            # A scheduler's state travels with its optimizer.
+            # A joiner gets a scheduler's state together with its optimizer's.
             scheduler = getattr(stateful, "scheduler", stateful)
             if not isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler):
                 self._register_if_it_travels(f"custom.{number}", stateful)
@@ -281,8 +289,7 @@ class _ReplicaGroup(Accelerated):
             self._saves.write_alone(
                 step, lambda: folders.append(self._write_with_position(original, *args, **kwargs))
             )
-        # Every process counts every save, so the numbering continues if another becomes the main
-        # one.
+        # Every process counts every save, so that a new main process continues the numbering.
         self._project.iteration = next_number
         return folders[0] if folders else None
 
@@ -297,7 +304,8 @@ class _ReplicaGroup(Accelerated):
                 "samples": self._loader.position(),
                 "saves": project.iteration,
             }
-            # Scripts take this file as the sign of a complete checkpoint, so it must never be empty.
+            # Scripts take this file as the sign of a complete checkpoint, so it must never be
+            # empty.
             text = json.dumps(position)
             replace_when_whole(
                 str(Path(folder, POSITION_FILE)), lambda it: Path(it).write_text(text)
@@ -312,7 +320,7 @@ class _ReplicaGroup(Accelerated):
     def _write_state(
         self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        """Save the state. If it has diverged, save it where it replaces no other checkpoint."""
+        """Save the state. If weights are NaN or infinite, save where no checkpoint is replaced."""
         diverged = self._finite.diverged()
         if not diverged:
             return original(output_dir, *args, **kwargs)

@@ -1,5 +1,8 @@
 """A `map()` for streams of `datasets` that can skip a sample for which its function raises.
 
+Hugging Face's Trainer needs it with replica groups, where one bad sample would otherwise fail each
+group that reads it. A *node* is one stage of the stream's pipeline, here the library's map stage.
+
 Only datasets_stream.py imports this file, and only for a script that has imported `datasets`.
 """
 
@@ -18,12 +21,12 @@ _LibraryMap: Any = importlib.import_module("datasets.iterable_dataset").MappedEx
 _LOST = "===EVERSTEP LOST==="
 _SHOWN_CHARS_MAX = 100
 
-# This raises unless the job has decided to skip the named piece.
+# This gets a sample's name and its error. It raises unless the job has decided to skip that sample.
 Fail = Callable[[str, Exception], None]
 
 
 def guarded_map(node: Any, fail: Fail) -> Any:
-    """Change the copy of a node, unless its function takes other arguments than plain samples."""
+    """Make a copied node skip bad samples, unless its function takes more than plain samples."""
     is_of_tables = node.formatting is not None and node.formatting.is_table
     takes_more = node.batched and (node.input_columns is not None or node.with_indices)
     if is_of_tables or takes_more or inspect.iscoroutinefunction(node.function):
@@ -55,6 +58,7 @@ class _Function:
             size = len(next(iter(batch.values())))
             are_lists = all(isinstance(column, list) for column in batch.values())
             good = [at for at in range(size) if not are_lists or self._passes(batch, at, kwargs)]
+            # No single sample can be blamed, so there is nothing to skip.
             if len(good) == size:
                 raise
         rest = {name: [column[at] for at in good] for name, column in batch.items()}

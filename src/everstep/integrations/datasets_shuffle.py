@@ -1,8 +1,9 @@
 """A shuffle for streams of `datasets` that has the library's order, and resumes in that order.
 
-The library's own state lacks the shuffle buffer, so its stream continues in another order. That
-would cost more than the buffer: the groups take every n-th batch of one order, and a group with
-another order would repeat the others' samples for the rest of the epoch.
+A replica group that rejoins under Hugging Face's Trainer loads the stream's saved state. The
+library's own state lacks the shuffle buffer, so its stream continues in another order. That would
+cost more than the buffer: the groups take every n-th batch of one order, and a group with another
+order would repeat the others' samples for the rest of the epoch.
 
 The order depends only on the seed and on the number of rows. So the library's shuffle is run again
 from its beginning, over placeholders in place of the rows that have left the buffer. That reads
@@ -80,7 +81,7 @@ class _Marks:
             self._marks[number - self._oldest_number].emitted += rows
 
     def is_new(self) -> bool:
-        """Return whether the latest rows lie beyond the loaded state. If so, move the state on."""
+        """Return False for rows that were yielded before the resume. Otherwise update the state."""
         if self._emitted <= self._state["emitted"]:
             return False
         while len(self._marks) > 1 and self._marks[0].emitted == self._marks[0].read:
@@ -152,7 +153,7 @@ class ResumableShuffle(_LibraryShuffle):  # type: ignore[misc]
             past = []
             yield key, _marked(table, number)
 
-    # The library makes new nodes for each epoch and each worker.
+    # The library makes a new shuffle for each epoch and each worker, which must be resumable too.
 
     def shift_rngs(self, *args: Any, **kwargs: Any) -> Any:
         return resumable(super().shift_rngs(*args, **kwargs))

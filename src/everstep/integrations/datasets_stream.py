@@ -1,5 +1,7 @@
 """Copies a stream of Hugging Face's `datasets`, so that it resumes exactly and gets past bad files.
 
+With replica groups, Hugging Face's Trainer reads its streaming dataset through such a copy.
+
 A stream is a tree of *nodes*. Its leaves read one file after another, and the nodes above them map,
 mix and shuffle. The library has no public way to skip a file in the middle of a pass, or to
 resume a shuffle. So this file, datasets_map.py and datasets_shuffle.py use its private attributes.
@@ -30,7 +32,11 @@ _NOTE_BYTES = 4096
 
 
 class Guard:
-    """Turns the error of a file into an UnreadablePiece, or ends the file if the job has lost it."""
+    """Raises a read error as an UnreadablePiece, or skips the data if the job has decided to.
+
+    A *piece* is the rest of a file, or one sample. `lost_pieces` names those to skip, and `workers`
+    is the DataLoader's `num_workers`.
+    """
 
     def __init__(self, lost_pieces: Container[str], workers: int) -> None:
         self._lost_pieces = lost_pieces
@@ -69,7 +75,7 @@ class Guard:
         raise UnreadablePiece(piece, why, may_pass=is_transient) from error
 
     def failure_of_worker(self) -> UnreadablePiece | None:
-        """Return what the first worker that has failed with a piece has raised."""
+        """Return the UnreadablePiece that one of the DataLoader's workers has raised, if any."""
         for note in self._notes:
             if note.all():
                 piece, why, is_passing = msgspec.json.decode(bytes(note.tolist()))

@@ -306,8 +306,8 @@ def _idle_hooks(*names: str) -> dict[str, type[_Hook]]:
 class _HookModule:
     """Stands for one of NVIDIA's modules of hooks.
 
-    A name that it lacks is no error, since release 0.2.0 accepted any name. The script then gets a
-    hook that does nothing, and a warning.
+    A name that it lacks is not an error, since release 0.2.0 accepted any name. The script then
+    gets a hook that does nothing, and a warning.
     """
 
     def __init__(self, module_name: str, **members: type) -> None:

@@ -1,8 +1,9 @@
 """Divides the batches of a script's own sampler among the replica groups.
 
-Such a sampler may group samples by length, weight them, or keep duplicates out of a batch. So its
-batches must stay as they are. Every process lets it draw a whole epoch from the same seeds, which
-gives the epoch's *plan*. The groups then divide the plan's batches as they otherwise divide
+The adapters for Hugging Face, accelerate and Lightning use this if the training loader has a custom
+sampler. Such a sampler may group samples by length, weight them, or keep duplicates out of a batch.
+So its batches must stay as they are. Every process lets it draw a whole epoch from the same seeds,
+which gives the epoch's *plan*. The groups then divide the plan's batches as they otherwise divide
 samples: to Everstep's sampler, each planned batch is one sample.
 
 Every epoch has `len(sampler)` batches, as in Hugging Face's Trainer. A longer plan is cut, and a
@@ -37,7 +38,10 @@ _USE_SEEDS = (
 
 
 def has_plain_order(batch_sampler: Any, dataset: Any) -> bool:
-    """Return whether the batches have each sample once, shuffled or in order. That needs no plan."""
+    """Return whether the batches have each sample once, shuffled or in order.
+
+    That needs no plan.
+    """
     if type(batch_sampler).__iter__ is not BatchSampler.__iter__:
         return False
     order = batch_sampler.sampler
@@ -151,7 +155,7 @@ class PlannedSampler(DistributedSampler):
 
 
 class _Positions(SampleOrder):
-    """The order in which an index tells its epoch, too."""
+    """An order whose indices keep rising across epochs, so that each identifies its epoch."""
 
     def indices(self, positions: Iterable[int]) -> list[int]:
         return list(positions)

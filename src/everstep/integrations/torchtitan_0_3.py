@@ -1,4 +1,8 @@
-"""What torchtitan 0.3 needs beyond torchtitan_trainer.py. Its Trainer holds all parts itself."""
+"""Runs the Trainer of torchtitan 0.3 as a replica group.
+
+`over_groups(config)` uses this module if that release is installed. ReplicaGroupTrainer does what
+all releases need. In 0.3 the Trainer itself holds the model, the optimizers and the checkpointer.
+"""
 
 import importlib
 from collections.abc import Callable, Iterator
@@ -76,6 +80,7 @@ class Trainer(ReplicaGroupTrainer):
         make_pass = super().forward_backward_step
         if self._diloco:
             return make_pass(global_valid_tokens=global_valid_tokens, **batch)
+        # All passes of a step divide their loss by the same count, so only the first averages it.
         if not self._passes_in_step:
             self._mean_tokens = self._mean_over_groups(global_valid_tokens)
         with self._one_pass(averages_afterwards=self.parallel_dims.pp_enabled):

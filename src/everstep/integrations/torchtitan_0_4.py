@@ -1,7 +1,9 @@
-"""What torchtitan 0.4 needs beyond torchtitan_trainer.py.
+"""Runs the Trainer of torchtitan 0.4 as a replica group.
 
-Its Trainer reads the data and logs. The model, the optimizers and the checkpoints belong to a
-TrainingEngine, which is `self.engine` here.
+`over_groups(config)` uses this module if that release is installed. ReplicaGroupTrainer does what
+all releases need. In 0.4 the Trainer reads the data and logs. The model, the optimizers and the
+checkpoints belong to a TrainingEngine, which is `self.engine` here. `engine_of(manager)` is
+Everstep's own, and unrelated.
 """
 
 import copy
@@ -69,7 +71,7 @@ class Trainer(ReplicaGroupTrainer):
         self._holder.num_completed_steps = steps
 
     def _if_step_counts(self, update: Callable[[int], None]) -> Callable[[int], None]:
-        """Keep an aborted step out of the average of the weights."""
+        """Keep an aborted step out of the weights' moving average (EMA)."""
         return lambda step: update(step) if self._steps_made() == step else None
 
     def _log_once(self, log: Callable[..., None], step: int, *args: Any, **kwargs: Any) -> None:
@@ -87,7 +89,10 @@ class Trainer(ReplicaGroupTrainer):
 
     @property
     def _averages_afterwards(self) -> bool:
-        """A pipeline orders its own passes, and a check for silent errors repeats them."""
+        """Whether gradients are averaged after a step's passes, rather than in the last pass.
+
+        A pipeline orders its own passes, and the check for silent data corruption repeats them.
+        """
         return self.engine.parallelism_context.pp_enabled or self.engine.sdc_replayer is not None
 
     def forward_backward(self, original: Callable[..., Any], **step: Any) -> Any:
@@ -111,7 +116,7 @@ class Trainer(ReplicaGroupTrainer):
 
 
 def _with_overrides_applied(config: Any) -> Any:
-    """Apply `--override` now. Later it would replace the parts that stand in for the group's."""
+    """Apply `--override` now. Later it could replace our loader, metrics and profiler configs."""
     if not config.override.imports:
         return config
     config.model = copy.deepcopy(config.model)

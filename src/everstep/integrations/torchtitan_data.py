@@ -39,17 +39,18 @@ class ShardedData(ShardedLoader[int]):
             )
             return _without_pickle(loader)
 
-        # A ShardedLoader usually divides a shard's batches among the group's ranks. `share_batches`
+        # A ShardedLoader usually divides a shard's batches among the group's ranks. SHARES_BATCHES
         # turns that off, normally for tensor parallel ranks, which need the same batches. Here we
         # set it because torchtitan has divided the data among the ranks already.
         engine_of(manager).declare(Trait.SHARES_BATCHES)
         self._key = f"rank {dp_rank}"
         self._groups = groups
         super().__init__(manager, range(groups), open_part)
+        # A shard is a group's whole share of the data, so a read error must not skip its rest.
         self._shard_readers.may_skip_rest = False
 
     def close(self) -> None:
-        """Do nothing. Release 0.4 calls this, but the shards' loaders end with the Manager."""
+        """Do nothing. torchtitan 0.4 calls this, but the shards' loaders end with the Manager."""
 
     def state_dict(self) -> dict[str, object]:
         """Return this rank's position in the data, under a key that includes the rank.
@@ -73,7 +74,7 @@ def _without_pickle(loader: Any) -> Any:
 
     torchtitan pickles that state. But other groups have to read it, and we never send pickles.
     """
-    # Release 0.4 does without torchdata, and its loader has a plain state.
+    # torchtitan 0.4 does without torchdata, and its loader has a plain state.
     module = sys.modules.get("torchdata.stateful_dataloader")
     if module is not None and isinstance(loader, stateful := module.StatefulDataLoader):
         for name in ("state_dict", "load_state_dict"):

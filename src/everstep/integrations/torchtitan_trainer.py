@@ -2,11 +2,12 @@
 
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
-steps, and registers the state that a joining group fetches. Only the first group writes checkpoints
-and logs.
+steps, and registers the state that a joining group fetches. Only the *first group*, which has the
+job's main rank, writes checkpoints and logs.
 
-The releases of torchtitan keep their parts in different places, and name their settings differently.
-torchtitan_0_3.py and torchtitan_0_4.py each derive a class from the one here, and add those details.
+The releases of torchtitan keep their parts in different places, and name their settings
+differently. torchtitan_0_3.py and torchtitan_0_4.py each derive a class from the one here, and add
+those details.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
@@ -273,7 +274,8 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
     def _one_pass(self, *, averages_afterwards: bool = False) -> Iterator[None]:
         """Mark a forward and backward pass. A step's last pass averages the gradients.
 
-        With `averages_afterwards` it does so after the block, which may have several backward passes.
+        With `averages_afterwards` it does so after the block, which may have several backward
+        passes.
         """
         self._passes_in_step += 1
         is_last = self._passes_in_step == self.gradient_accumulation_steps

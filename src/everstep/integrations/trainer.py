@@ -25,7 +25,7 @@ from everstep.train.sampler import DistributedSampler
 
 # The trainer decides when the training ends, so the sampler must never run out of epochs.
 _ENDLESS_EPOCHS = 1 << 40
-# Weights that have diverged are saved under this name, where no trainer looks for a checkpoint.
+# NaN or infinite weights are saved under this name, where no trainer looks for a checkpoint.
 NOT_FINITE = "not-finite"
 _DEFAULT_TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
 
@@ -73,7 +73,7 @@ def announced_workers(manager: Manager) -> int:
 
 
 class FiniteWeights:
-    """Tells whether a checkpoint may go among those that the trainer rotates and resumes from."""
+    """Detects NaN or infinite weights, whose checkpoint must not replace a good one."""
 
     def __init__(self) -> None:
         # Each model has the names of the weights that were not finite to begin with.
@@ -106,7 +106,7 @@ class ReplicaGroupLoader:
     script's own sampler (planned_batches.py). Each loop is one epoch.
     """
 
-    # The sampler has batches that count for every group, in every step.
+    # Whether this rank's batches do not count in this step. That happens only with `exact=True`.
     is_idle = False
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int, **options: Any) -> None:
@@ -208,7 +208,8 @@ class ReplicaGroupLoader:
         """
         was_of_samples = position.get("length") == len(self.dataset) != self._length
         if is_position(position) and was_of_samples:
-            # Release 0.4.0 has divided the samples, whatever a subclass of torch's samplers drew.
+            # Everstep 0.4.0 counted samples even for a custom sampler, but this loader counts its
+            # batches.
             position = {"epoch": position["cursor"] / len(self.dataset)}
         if not is_position(position):
             # The cursor counts samples over all epochs: epoch 2.5 of 1000 samples is cursor 2500.

@@ -1,4 +1,7 @@
-"""Lets one group write a trainer's checkpoints, and keeps a refused save from costing a group.
+"""Lets one replica group write a trainer's checkpoints, and keep training if a save fails.
+
+The adapters for Hugging Face, accelerate and Lightning call this whenever their trainer saves. The
+writer is the *first group*, which has the main rank. A save is *refused* if writing it raises.
 
 The rule is the Checkpointer's: a save that fails is logged, the job's status shows it, and the
 training continues. If the job's last save has failed, the job does not exit with 0.
@@ -45,7 +48,8 @@ class TrainerSaves:
         try:
             write()
         except Exception as error:
-            # torch, safetensors and the clients of object stores each have their own for a full disk.
+            # torch, safetensors and the clients of object stores each raise a different exception
+            # for a full disk.
             self.note_refusal(step, error, began_at)
             return Outcome.REFUSED
         self._unsaved = ""
@@ -86,7 +90,8 @@ class TrainerSaves:
         group may have only just become the first.
 
         If the model is sharded, `set_main` and `write` are called on all ranks of the group. They
-        may learn of a death at different times, so `as_on_rank_0` must then return rank 0's argument.
+        may learn of a death at different times, so `as_on_rank_0` must then return rank 0's
+        argument.
         """
         manager = self._manager
         has_tried = False
@@ -117,7 +122,7 @@ class TrainerSaves:
         # set `manager.is_main` in that group.
         if outcome is Outcome.UNKNOWN and as_on_rank_0(bool(manager.is_main)):
             return write_if(is_main=True)
-        # This group may be the main one when the job ends.
+        # Remember the outcome, since this group may have to report it when the job ends.
         if outcome is Outcome.WRITTEN:
             self._unsaved = ""
         elif outcome is Outcome.REFUSED and not has_tried:
