@@ -27,7 +27,8 @@ class Step:
 
     sampler: DistributedSampler
     batches: list[Any]
-    # The mean number of tokens in the batches of all groups, if the loss is divided by such a count.
+    # The mean number of tokens in the batches of all groups, if the loss is divided by such a
+    # count.
     tokens_per_batch: torch.Tensor | None = None
 
 
@@ -109,6 +110,7 @@ class ExactSteps:
         if tokens is not None:
             own = torch.as_tensor(tokens, dtype=torch.float64)
             counts = torch.stack([own, torch.full_like(own, len(step.batches))])
+            # An idle rank has no samples in this step, so its batches must not count.
             counts *= not step.sampler.is_idle
             self._manager.allreduce(counts).wait()
             # If all groups with batches have died, the step is repeated, and any count will do.

@@ -130,7 +130,7 @@ class ShardedRanks:
         try:
             stage(*args, **kwargs)
         except (Exception, CheckpointException) as error:
-            # Whatever this rank has met, the others must hear of it before it is raised.
+            # The other ranks must learn of any error before this rank raises it.
             failure = error
         has_failed = torch.tensor([int(failure is not None)], device=self._trainer.args.device)
         dist.all_reduce(has_failed)
@@ -188,8 +188,8 @@ class ShardedRanks:
     def _torchs_optimizer(self) -> Iterator[None]:
         """Take Everstep's optimizer out of accelerate's.
 
-        torch.distributed.checkpoint steps an optimizer to create its state. Everstep's would join
-        the job at that, with half of the checkpoint loaded.
+        torch.distributed.checkpoint steps an optimizer to create its state. That would make
+        Everstep's optimizer join the job with half of the checkpoint loaded.
         """
         accelerated = self._trainer.optimizer
         wrapper = accelerated.optimizer

@@ -1,8 +1,9 @@
 """Fits the loop of Hugging Face's Trainer to a loader that knows its own position and length.
 
-That loop skips batches after a resume, plans each epoch's length in advance, and steps by a count
-of batches. But the job's loader resumes by itself, and an epoch takes more steps while a group is
-away. This file has all that differs between the releases of transformers.
+`prepare(trainer)` installs this for replica groups. The Trainer's loop skips batches after a
+resume, plans each epoch's length in advance, and steps by a count of batches. But the job's loader
+resumes by itself, and an epoch takes more steps while a group is down. This file has all that
+differs between the releases of transformers.
 """
 
 import contextlib
@@ -29,7 +30,7 @@ class EndlessEpochs:
     """Replaces methods of a Trainer, so that its epochs end only when they are told to."""
 
     def __init__(self, trainer: Any, correct: Callable[[Plan, Any], Plan]) -> None:
-        """`correct` gets the Trainer's plan and the loader, and returns the plan of the whole job."""
+        """`correct` gets the Trainer's plan and the loader, and returns the whole job's plan."""
         self._trainer = trainer
         self._correct = correct
         # Before release 5.3, the Trainer asks the loader for its length at each epoch's start.
@@ -76,6 +77,7 @@ class EndlessEpochs:
     def set_initial_training_values(
         self, original: Callable[..., Any], args: Any, loader: Any, *more: Any
     ) -> tuple[Any, ...]:
+        # This replaces the numbers of steps and of batches in an epoch, in either release's tuple.
         endless = sys.maxsize
         if not self._asks_loader:
             epochs, _, size, samples, step_size, _, max_steps = original(args, loader)
@@ -134,7 +136,7 @@ class EndlessEpochs:
 
 
 class _ShortStep(list[Any]):
-    """The batches of a step, which tell when the Trainer comes to the last."""
+    """A step's batches. Iterating over them calls `before_last` before the last batch."""
 
     def __init__(self, batches: list[Any], before_last: Callable[[], None]) -> None:
         super().__init__(batches)
@@ -164,7 +166,7 @@ class _WithoutEnd:
 
 @contextlib.contextmanager
 def replaced_function(name: str, replacement: Callable[..., Any]) -> Iterator[None]:
-    """Within the block, the Trainer calls `replacement(original, ...)` for a function that it imports."""
+    """Within the block, the Trainer calls `replacement(original, ...)` for the function `name`."""
     undo = wrap_methods(importlib.import_module("transformers.trainer"), replacement, name)
     try:
         yield

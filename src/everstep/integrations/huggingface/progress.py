@@ -42,7 +42,8 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
 def load_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
     """Load the callbacks' states, in the form that a checkpoint has them: by the name of the class.
 
-    The Trainer would make new callbacks. These are changed in place, since the script may hold them.
+    The Trainer would make new callbacks. Here the existing callbacks are changed in place, since
+    the script may hold them.
     """
     for name, of_class in _stateful_callbacks(trainer).items():
         saved = states.get(name, [])

@@ -5,7 +5,7 @@
 
 The Trainer believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over.
+group takes over. Only the *first group*, which has the job's main rank, saves and logs.
 
 This file replaces the Trainer's methods. The other files of this folder have:
 
@@ -214,7 +214,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> Any:
         """Train as a member of the job, and leave the job afterwards.
 
-        `resume_from_checkpoint=True` resumes from the newest whole checkpoint, if there is one.
+        `resume_from_checkpoint=True` resumes from the newest complete checkpoint, if there is one.
         After the death of all groups the job resumes from its own checkpoint in any case.
         """
         if self._loader is not None:
@@ -358,6 +358,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 self._as_on_rank_0,
             )
         else:
+            # A callback has asked for this save, perhaps in this group alone, so nobody waits.
             is_writer = self._as_on_rank_0(self.is_main)
             self._requests.request(is_saved=is_writer)
             if is_writer:
@@ -373,7 +374,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 state.best_model_checkpoint = str(best)
 
     def _load_best_model(self, original: Callable[[], None]) -> None:
-        """Load the best checkpoint, unless another group is still writing it, after the last step."""
+        """Load the best checkpoint, unless it is the last step's and is still being written."""
         state = self._trainer.state
         is_current = state.best_global_step == state.global_step
         is_complete = Path(state.best_model_checkpoint, STATE_FILE).exists()
@@ -386,7 +387,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return condition if self._sharded is None else self._sharded.as_on_rank_0(condition)
 
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        """Let the trainer save. If it has diverged, it saves and rotates in a subfolder."""
+        """Let the trainer save.
+
+        With NaN or infinite weights, it saves and rotates in a subfolder.
+        """
         settings = self._trainer.args
         step = self._trainer.state.global_step
         usual = settings.output_dir, settings.push_to_hub
@@ -408,7 +412,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             settings.output_dir, settings.push_to_hub = usual
 
     def _write_or_leave_nothing(self, folder: Path, write: Callable[[], object]) -> None:
-        """Delete a new checkpoint that has failed. It takes room, and `save_total_limit` counts it."""
+        """Call `write`, and delete a new checkpoint if that fails.
+
+        The incomplete folder would take room, and `save_total_limit` would count it.
+        """
         state = self._trainer.state
         best_before = state.best_model_checkpoint
         is_new = not folder.exists()
@@ -592,6 +599,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_leader = rank == 0
 
     def begin_history(self, *args: Any, **kwargs: Any) -> Any:
+        # This group found the job running, and so loaded no checkpoint. The other groups then died
+        # before it had copied their state. It must not restart the job from its initial weights.
         if self._beginning.has_skipped_checkpoint:
             raise RecoveryFailed(
                 "the groups that held the job's state are gone: restart this replica group to "

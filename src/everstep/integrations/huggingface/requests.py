@@ -25,6 +25,7 @@ class SaveRequests:
     def __init__(self) -> None:
         self.counts = RequestCounts()
         self._has_requested = False
+        # Another process's request has led to a checkpoint since this process's previous request.
         self._is_covered = False
 
     def request(self, *, is_saved: bool) -> None:

@@ -1,4 +1,4 @@
-"""Chooses the checkpoint from which Hugging Face's Trainer begins.
+"""Chooses the checkpoint from which Hugging Face's Trainer begins, with replica groups.
 
 A first start takes what the script has asked for. A restart, after all groups have died, takes the
 job's own newest checkpoint, whatever the script asks for. To tell which are its own, a job writes
@@ -31,7 +31,8 @@ from everstep.train.manager import Manager, engine_of
 
 # The Trainer writes this file last, so a checkpoint without it was never completed.
 STATE_FILE = "trainer_state.json"
-# These are the Trainer's files that torch has written. Each is a zip file, which ends with an index.
+# These are the Trainer's files that torch has written. Each is a zip file, which ends with an
+# index.
 _TORCH_FILES = re.compile(
     r"(optimizer|scheduler|scaler|pytorch_model|rng_state)[\w-]*\.(pt|pth|bin)"
 )
@@ -73,14 +74,16 @@ class Checkpoint:
 
 
 class Beginning:
-    """Where one process would begin the job's history."""
+    """The checkpoint that this process loads in `train()`, unless the job is running already."""
 
     def __init__(self, manager: Manager, args: Any) -> None:
         self._manager = manager
         self._args = args
         self.checkpoint: Checkpoint | None = None
-        # Whether the job may have a checkpoint, which this group has not read since the job runs.
+        # Whether the job may have a checkpoint, which this group skipped because the job was
+        # already running.
         self.has_skipped_checkpoint = False
+        # The script's `resume_from_checkpoint`.
         self._wanted: str | bool | None = None
         # This tells the training from others that the same agent runs before or after it.
         self._training = xxhash.xxh3_64_hexdigest(
@@ -94,7 +97,10 @@ class Beginning:
         self._damaged: dict[str, str] = {}
 
     def announce(self, wanted: str | bool | None) -> None:
-        """Find the checkpoint, and tell the Manager its step. Call this before the Manager starts."""
+        """Find the checkpoint, and tell the Manager its step.
+
+        Call this before the Manager starts.
+        """
         self._wanted = wanted
         self._noted = agent_notes.checkpoint_folders(self._training)
         try:
@@ -132,7 +138,7 @@ class Beginning:
             yield from itertools.islice(filter(self._is_own, self._whole_in(folder)), 1)
 
     def _whole_in(self, parent: str) -> Iterator[Checkpoint]:
-        """Yield the whole checkpoints in this folder, the newest first."""
+        """Yield the undamaged checkpoints in this folder, the newest first."""
         for folder in complete_checkpoints(parent):
             if damage := damage_of(Path(folder)):
                 self._damaged[os.path.abspath(folder)] = damage
@@ -148,7 +154,7 @@ class Beginning:
         return checkpoint is not None and any(mark == checkpoint.mark for mark, _ in self._noted)
 
     def confirm(self) -> str | None:
-        """Return the folder to load. A group that finds the job running gets its state there."""
+        """Return the folder to load, or None. In a running job, the state comes from a peer."""
         engine = engine_of(self._manager)
         if engine.finds_job_running():
             self.has_skipped_checkpoint = bool(self._wanted or self._noted)
@@ -162,7 +168,11 @@ class Beginning:
         return None if self.checkpoint is None else self.checkpoint.folder
 
     def _check_ranks_agree(self) -> None:
-        """A group may span several nodes, and the agent of a new node has no notes."""
+        """Raise RecoveryFailed if the group's ranks have chosen different steps.
+
+        A group may span several nodes, and a new node's agent knows no marks. So it is given the
+        other agents' marks for the next attempt.
+        """
         step = 0 if self.checkpoint is None else self.checkpoint.step
         own = json.dumps([step, sorted(self._noted)]).encode()
         engine = engine_of(self._manager)
@@ -241,7 +251,7 @@ class RenamedWeights:
 
 
 def damage_of(folder: Path) -> str:
-    """Say which file of a checkpoint is cut short, or return "". Raises OSError if one is unreadable.
+    """Name a checkpoint's truncated file, or return "". Raises OSError for an unreadable file.
 
     A full disk or a crash of the storage leaves such files. This reads only the index of each.
     """

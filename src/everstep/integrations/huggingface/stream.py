@@ -79,6 +79,8 @@ class StreamLoader(ShardedLoader[int]):
         # A digest of the stream's first sample, or 0 if it is not known.
         self._first_sample = 0
         super().__init__(manager, range(self._epochs * self._parts), self._open, name="stream")
+        # The base class's `_queue` has the job's position: `next` is the first part that nobody has
+        # begun, and `begun` has the number of finished batch sets of each part in progress.
         self._queue.shards_in_epoch = self._parts
         files = self.dataset.num_shards if _is_of_datasets(self.dataset) else 0
         self._shard_readers.files = Shelf([*range(files), None], self._open_file)
@@ -89,7 +91,7 @@ class StreamLoader(ShardedLoader[int]):
         return _is_of_datasets(self.dataset) and 1 < self._parts <= self.dataset.num_shards
 
     def check_stream(self) -> None:
-        """Check a stream of `datasets`, and note its first sample for a comparison with the job's."""
+        """Check a stream of `datasets`, and note its first sample to compare it with the job's."""
         if not _is_of_datasets(self.dataset) or self._groups * self._ranks == 1:
             return
         if getattr(self.dataset, "_distributed", None) is not None:
@@ -157,7 +159,7 @@ class StreamLoader(ShardedLoader[int]):
         return kind(dataset, **settings)
 
     def up_to_end(self, epoch: Iterator[Any]) -> Iterator[Any]:
-        """Yield a step's batches from `epoch`, an iterator over this loader, until the part ends."""
+        """Yield a step's batches from `epoch`, this loader's iterator, until the part ends."""
         self.is_at_end = False
         for batch in epoch:
             if self._loader.num_workers:
@@ -165,6 +167,7 @@ class StreamLoader(ShardedLoader[int]):
             else:
                 # A collator may change its samples, which are drawn again if the step aborts.
                 yield self._loader.collate_fn(copy.deepcopy(batch))
+            # `_path` lists the parts that this group may read in this step.
             unfinished = (self._path or [])[self._ended_shards :]
             if not unfinished:
                 return
@@ -196,7 +199,7 @@ class StreamLoader(ShardedLoader[int]):
 
     @property
     def _trained_sets(self) -> int:
-        """An estimate, in which each part has `_sets_in_part`, and an unfinished one lacks some."""
+        """The batch sets that the job has trained on, if each part has `_sets_in_part` of them."""
         length = self._sets_in_part
         lacking = sum(max(1, length - trained) for trained in self._queue.begun.values())
         return self._queue.next * length - lacking
@@ -214,7 +217,7 @@ class StreamLoader(ShardedLoader[int]):
     # ---- the position, for joiners and checkpoints
 
     def _reading_settings(self) -> dict[str, int]:
-        """Return the settings without which a count of batch sets means other samples."""
+        """Return the settings on which the meaning of a saved position depends."""
         return {
             "ranks in a group": self._ranks,
             "samples in a batch": self.batch_size,
@@ -356,7 +359,7 @@ class _ResumablePart(_Part):
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        # Release 0.4.0 has stored the library's state of a shuffle. If nothing is loaded, the
+        # Everstep 0.4.0 stored the library's state of a shuffle. If nothing is loaded, the
         # OpenShard notices that, and reads from the beginning.
         if state.get("has_own_shuffle", False) == self._has_own_shuffle:
             self._count = state["count"]
