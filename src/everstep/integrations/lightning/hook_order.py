@@ -1,4 +1,4 @@
-"""Names the callbacks that may rely on getting their state before a hook at the start of `fit`.
+"""Warns about Lightning callbacks that may get their state too late when a replica group rejoins.
 
 At a resume, Lightning loads the state before `on_fit_start` and `on_train_start`. A rejoining group
 cannot keep that order. It can join only once `on_fit_start` has finished its model and optimizers.

@@ -2,7 +2,8 @@
 
 Each group computes its own metrics. They differ if they come from training batches, or if the
 validation draws random numbers. But they name checkpoints, stop the training and lower the learning
-rate, and all groups must do that alike. So they take the first group's values.
+rate, and all groups must do that alike. So EverstepStrategy gives them the values of the *first
+group*, which has the job's main rank.
 """
 
 import zlib
@@ -32,7 +33,7 @@ def share_metrics(manager: Manager, trainer: Any) -> None:
 
 
 def _replace_results(trainer: Any, shared: Mapping[str, torch.Tensor]) -> None:
-    """Lightning refills `callback_metrics` from what was logged, each time that they are read."""
+    """Replace the logged values too, since Lightning refills `callback_metrics` from them."""
     results = trainer._results
     is_within_batch = trainer._logger_connector._first_loop_iter is not None
     cache = "_forward_cache" if is_within_batch else "_computed"

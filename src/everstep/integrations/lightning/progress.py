@@ -31,7 +31,7 @@ def correct_step_count(trainer: Any, step: int) -> None:
 
 
 def is_mid_accumulation(trainer: Any) -> bool:
-    """Return whether the epoch's batches so far are no multiple of `accumulate_grad_batches`."""
+    """Return whether the epoch's batches so far do not fill whole accumulation cycles."""
     batches_in_epoch = trainer.fit_loop.epoch_loop.batch_progress.current.ready
     return bool(batches_in_epoch % trainer.accumulate_grad_batches != 0)
 
@@ -67,8 +67,8 @@ def _is_whole_epoch(setting: Any) -> bool:
 def end_restart(loop: Any) -> None:
     """Make a loop and its inner loops continue as if they had never loaded a state.
 
-    After a load, Lightning expects to be somewhere within a batch's hooks, and lacks the metrics. So
-    it treats the next validation and the epoch's end in a special way, as by skipping a step of
+    After a load, Lightning expects to be somewhere within a batch's hooks, and lacks the metrics.
+    So it treats the next validation and the epoch's end in a special way, as by skipping a step of
     the schedulers. A group that does so would differ from the others.
     """
     loop._restarting = False

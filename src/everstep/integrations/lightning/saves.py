@@ -1,7 +1,9 @@
-"""Lets the job's main process write the checkpoints of Lightning's Trainer, and finds one to resume.
+"""Writes the checkpoints of Lightning's Trainer under EverstepStrategy, and finds one to resume.
 
-Each group runs the ModelCheckpoints, and so knows the best checkpoint and can take over. They decide
-what is saved, also at a signal. Only the writing and deleting is left to the main process.
+Each group runs the ModelCheckpoints, and so knows the best checkpoint and can take over. These
+callbacks decide what is saved, also at a signal. Only the writing and deleting is left to the main
+process. A save is *refused* if the storage raises an error. Weights have *diverged* if some have
+become NaN or infinite.
 """
 
 import contextlib
@@ -32,7 +34,7 @@ log = logging.getLogger("everstep")
 
 
 class NotSaved(Exception):
-    """Takes a ModelCheckpoint out of a save that the storage has refused, in all groups."""
+    """Raised in every group to abort a ModelCheckpoint's save that the storage has refused."""
 
 
 class LightningSaves(TrainerSaves):
@@ -44,13 +46,13 @@ class LightningSaves(TrainerSaves):
         self.finite = FiniteWeights()
         # The step of the latest checkpoint that was written as NOT_FINITE.
         self._diverged_step: int | None = None
-        # The latest refused save of each ModelCheckpoint: its step.
+        # The step of each ModelCheckpoint's latest refused save, by the callback's `id()`.
         self._refused_at: dict[int, int] = {}
         # Whether a ModelCheckpoint is saving. It would count a refused file, and delete a good one.
         self._is_in_callback = False
 
     def note(self, outcome: Outcome) -> None:
-        """Tell a ModelCheckpoint that is saving of a refusal."""
+        """Raise NotSaved if a ModelCheckpoint's save was refused."""
         if outcome is Outcome.REFUSED and self._is_in_callback:
             raise NotSaved
 
@@ -94,7 +96,10 @@ class LightningSaves(TrainerSaves):
         return override_methods(callback, *saving, file_exists, _link_checkpoint)
 
     def _save_with(self, callback: Any, save: Callable[[], None]) -> None:
-        """Let the callback save, unless the weights have diverged. After a refusal it forgets that."""
+        """Let the callback save, unless the weights have diverged.
+
+        After a refusal its attributes are restored, so that it does not count the missing file.
+        """
         if self._save_if_diverged(callback):
             return
         attributes = vars(callback) | {"best_k_models": copy.copy(callback.best_k_models)}
@@ -144,7 +149,7 @@ class LightningSaves(TrainerSaves):
 
 
 def write_whole(write: Callable[[str], object], path: object, checkpoint_io: object) -> None:
-    """Call `write` so that `path` keeps its content unless the new checkpoint is whole.
+    """Call `write` so that `path` keeps its content unless the new checkpoint is complete.
 
     Lightning writes into the temporary directory, and moves the file. If that is on another file
     system, the move is a copy. It would empty the former file first, and follow a link.
@@ -165,7 +170,7 @@ def write_whole(write: Callable[[str], object], path: object, checkpoint_io: obj
 
 
 def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) -> Any:
-    """Load `path`. If that is a last checkpoint and is cut short, load the newest whole one."""
+    """Load `path`. If that is a truncated `last.ckpt`, load the newest complete checkpoint."""
     try:
         return load(path)
     except Exception as error:

@@ -2,7 +2,7 @@
 
 The Trainer makes the checkpoint, with the `on_save_checkpoint` hooks of its module and callbacks,
 and the group that rejoins passes it to the hooks of a resume. The weights, the optimizers and the
-schedulers travel as parts of their own, so they are taken out on one side, and put back on the other.
+schedulers are sent separately, so the donor takes them out, and the joiner puts them back.
 """
 
 import logging
@@ -67,7 +67,7 @@ class TrainerState:
             "entries": self._those_that_travel(entries),
             "copies_of_module": copies_of_module,
             "callbacks": self._those_that_travel(callbacks),
-            # A checkpoint lacks the rest, since the ranks of Lightning's DDP never part.
+            # A checkpoint lacks the rest, since under Lightning's DDP no rank restarts alone.
             # "books" has the attributes of callbacks that their own state lacks.
             "books": {
                 str(number): attributes
@@ -99,7 +99,7 @@ class TrainerState:
         return {name: entry for name, entry in entries.items() if self._travels(name, entry)}
 
     def _travels(self, name: str, entry: object) -> bool:
-        """Return False for what only a pickle could hold. The log names each such entry once."""
+        """Return whether a joiner can be sent the entry without pickle. If not, warn once."""
         try:
             check_travels({name: entry})
         except ConfigError as error:
@@ -164,7 +164,7 @@ def _call_hook(hook: Callable[..., object], *args: object) -> None:
     try:
         hook(*args)
     except Exception as error:
-        # The hook may miss an entry that could not travel. That must not keep the group out.
+        # The hook may miss an entry that could not be sent. The group must still rejoin.
         log.warning(_CANNOT_LOAD, getattr(hook, "__qualname__", hook), error)
 
 

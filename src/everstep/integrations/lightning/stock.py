@@ -1,4 +1,4 @@
-"""What some of Lightning's own callbacks and loggers need, beyond the state in a checkpoint.
+"""Makes Lightning's built-in callbacks and loggers work under EverstepStrategy.
 
 They expect a process to run from the start of `fit`, with one rank. A rejoining group enters in the
 middle of an epoch, and any group may become the main one. A test takes the callbacks from
@@ -33,7 +33,7 @@ _LOTTERY_TICKET = (
     "ModelPruning resets the weights to a copy that no checkpoint holds, so a rejoining group "
     "will differ from the others, and fail. Pass use_lottery_ticket_hypothesis=False"
 )
-# A ModelCheckpoint decides by these too, and they are not among what it loads.
+# These attributes affect what a ModelCheckpoint saves, but its `load_state_dict` does not set them.
 _EXTRA_ATTRIBUTES = (
     "dirpath",
     "_last_global_step_saved",
@@ -59,7 +59,10 @@ def refuse_callbacks(trainer: Any, *, groups: int) -> None:
 
 
 def keep_saved_config(trainer: Any) -> None:
-    """Keep LightningCLI from refusing the config file of an earlier start. Call this before `setup`."""
+    """Keep LightningCLI from refusing the config file of an earlier start.
+
+    Call this before `setup`.
+    """
     cli = sys.modules.get(f"{import_lightning().__name__}.cli")
     for callback in trainer.callbacks if cli is not None else ():
         is_cli = isinstance(callback, cli.SaveConfigCallback)  # type: ignore[union-attr]
@@ -74,7 +77,7 @@ def keep_saved_config(trainer: Any) -> None:
 
 
 def add_masks(trainer: Any) -> None:
-    """Give what ModelPruning will prune its masks now, so that a rejoining group can load them."""
+    """Create ModelPruning's masks in advance, so that a rejoining group can load them."""
     for callback in callbacks_of(trainer, "ModelPruning"):
         if callback._use_lottery_ticket_hypothesis and trainer.is_global_zero:
             log.warning(_LOTTERY_TICKET)

@@ -6,7 +6,7 @@ The Trainer believes that it trains alone, on one device. When a group joins the
 progress of the other groups is loaded into its Trainer's loops. To the Trainer that looks like a
 run that resumes from a checkpoint in the middle of an epoch.
 
-Lightning sees the main process as global rank 0.
+Lightning sees the job's main rank as global rank 0. That rank's group is the *first group*.
 
 This file has the strategy. The other files of this folder have:
 
@@ -14,7 +14,7 @@ This file has the strategy. The other files of this folder have:
     hook_order which callbacks may get that state too late
     progress   how the Trainer's counters follow the job
     metrics    how all groups come to act on the same metrics
-    saves      who writes a checkpoint, what follows a refusal, and which one is resumed from
+    saves      who writes a checkpoint, what follows a failed save, and which one is resumed from
     loggers    how a new main process continues the logs
     stock      what some of Lightning's own callbacks need besides
 
@@ -107,7 +107,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._first_groups: list[int] = []
         # The checkpoint that the job resumes from, until the loader's position is restored from it.
         self._checkpoint: dict[str, Any] = {}
-        # Whether the groups decide and save together. That ends when this group leaves `fit`'s loop.
+        # Whether the groups decide and save together. That ends when this group leaves `fit`'s
+        # loop.
         self._has_joined = False
         # Whether this process has begun with a checkpoint, or with the state of a running job.
         self._has_resumed = False
@@ -244,7 +245,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         ]
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
-        """Read a checkpoint. In place of a last one that is not whole, `fit` reads an earlier one."""
+        """Read a checkpoint. If `last.ckpt` is truncated, `fit` reads an earlier checkpoint."""
         load = super().load_checkpoint
         if self._manager is None:
             return load(*args, **kwargs)
@@ -270,7 +271,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return self._module
 
     def _sync_batchnorm(self, manager: Manager, model: torch.nn.Module) -> torch.nn.Module:
-        """Let the batch norms span this group's ranks, if torch can do that. The wrapper says so."""
+        """Let the batch norms span this group's ranks, if torch can do that.
+
+        DistributedDataParallel tells the user of that.
+        """
         _, ranks = engine_of(manager).group_place()
         if ranks == 1 or self.root_device.type != "cuda":
             if announced_workers(manager) > 1 and self.is_global_zero:
@@ -402,7 +406,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def _step_schedulers(
         self, original: Callable[..., None], interval: str, update_plateau_schedulers: bool
     ) -> None:
-        """A checkpoint has no metrics, so the first ones after a resume may be yet to come."""
+        """Step the schedulers, but not a plateau scheduler whose metric a resume has lost."""
         may_lack_metric = update_plateau_schedulers and self._has_resumed
         if not (may_lack_metric and lacks_monitored_metric(self._trainer)):
             original(interval, update_plateau_schedulers)
@@ -422,7 +426,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # then skips the synchronisation, as under DDP.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
-        # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
+        # The lighthouse displays this as the step at which the job will end. 0 means that
         # it is unknown: `max_steps` is -1 if only a number of epochs limits the run.
         engine_of(self._manager).status.note_final_step(max(0, self._trainer.max_steps))
         output = super().training_step(*args, **kwargs)
@@ -496,7 +500,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return bool(self._first_groups_answer(int(decision)))
 
     def _first_groups_answer(self, own: int) -> int:
-        """Share 0 or 1, or else Outcome.REFUSED if the answer needs a storage that fails."""
+        """Return the first group's 0 or 1, or Outcome.REFUSED if its `file_exists` has raised."""
         answer = own
         if self._has_joined:
             assert self._manager is not None
@@ -568,7 +572,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     # ---- the end
 
     def _continue_alone(self, error: BaseException) -> None:
-        """Prepare for the callbacks' `on_exception`, to which the other groups do not come.
+        """Prepare for the callbacks' `on_exception`, which the other groups may not run.
 
         Only the main process saves there. After an error it stays in the job until it has, so that
         no successor writes the same files. If the job stops, leaving it shows who the writer is.
