@@ -1,7 +1,8 @@
 """Warns about attributes of the script's subclasses and callbacks that change and are not saved.
 
-They are not simply saved too. An attribute may belong to the process, as the time of its start does,
-and only the script knows which.
+Under a trainer with in-memory checkpoints, rank 0 checks them at each save. They are not simply
+saved too. An attribute may belong to the process, as the time of its start does, and only the
+script knows which.
 """
 
 import collections
@@ -109,7 +110,10 @@ def _sample(value: object, saved: set[int], depth: int) -> object:
 
 
 def _is_of_script(kind: type) -> bool:
-    """The objects of installed libraries, such as loggers and progress bars, change all the time."""
+    """Return whether the user's own code defines this class.
+
+    The objects of installed libraries, such as loggers and progress bars, change all the time.
+    """
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
     is_ours = kind.__module__.partition(".")[0] in _LIBRARIES
     return file is not None and not is_ours and not any(it in file for it in _INSTALLED)

@@ -1,8 +1,13 @@
 """In-memory checkpoints for Hugging Face's Trainer and its subclasses, such as those of TRL.
 
-The Trainer fixes its first epoch and batch before any callback runs. So after a restart it is told to
-resume from a temporary folder, which has only an empty trainer_state.json, and its methods that would
-load anything else are replaced. A release that loads in some other way finds nothing, and raises.
+`checkpoint_in_memory(trainer)` replaces methods of the Trainer, so that a TrainerSteps (`steps`)
+can save at the start of a step. `steps.target` is the checkpoint's position while a resume is on
+its way there, and otherwise None.
+
+The Trainer fixes its first epoch and batch before any callback runs. So after a restart it is told
+to resume from a temporary folder, which has only an empty trainer_state.json, and its methods that
+would load anything else are replaced. A release that loads in some other way finds nothing, and
+raises.
 """
 
 import contextlib
@@ -178,7 +183,7 @@ class _Training:
         self._steps_per_epoch = 0
         self._pass: Pass | None = None
         self._has_epoch_ended = False
-        # This undoes what only the way to the checkpoint needs. `load_best_model_at_end` must find
+        # This undoes the replacements that only a resume needs. `load_best_model_at_end` must find
         # the Trainer's own methods again.
         self._resuming = contextlib.ExitStack()
 
@@ -323,6 +328,7 @@ class _Training:
         is_over = is_last_epoch or self._trainer.control.should_training_stop
         if not self._has_epoch_ended or not is_over or self._pass is None:
             return
+        # The training is over. A later job with more steps continues from this final position.
         has_length = _module().has_length(self._pass.reader.loader)
         is_complete = has_length and self._place.steps_in_epoch == self._steps_per_epoch
         if is_complete:

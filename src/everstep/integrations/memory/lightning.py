@@ -1,8 +1,13 @@
 """In-memory checkpoints for Lightning's Trainer.
 
-Lightning's own resume skips the hooks of the epoch's start, opens the loader before `set_epoch`, and
-drops a last batch. So it is not used. After a restart the Trainer begins the checkpoint's epoch like
-any other, and its counters are set when it asks for the first batch.
+MemoryCheckpointCallback replaces methods of the Trainer's loops, so that a TrainerSteps (`steps`)
+can save at the start of a step. `steps.target` is the checkpoint's position while a resume is on
+its way there, and otherwise None. A resume loads the state twice: when the optimizers exist, and
+again at that position, to undo what hooks have changed in between.
+
+Lightning's own resume skips the hooks of the epoch's start, opens the loader before `set_epoch`,
+and drops a last batch. So it is not used. After a restart the Trainer begins the checkpoint's epoch
+like any other, and its counters are set when it asks for the first batch.
 """
 
 import contextlib
@@ -321,6 +326,8 @@ class _Fit:
     def _fetch(self) -> Any:
         fetcher = self._loop._data_fetcher
         if self._target is not None:
+            # This is the first batch after a resume, and the loaders are at the checkpoint. Restore
+            # the fetcher too, with the batch that it had read ahead, if any.
             place, self._target = self._target, None
             fetcher.iterator._iterator._consumed = place.consumed
             fetcher.batches = [next(fetcher.iterator) for _ in range(self._prepare_read_ahead())]
@@ -355,7 +362,7 @@ class _Fit:
 
 
 class _Progress:
-    """The counters of the epoch's loop, and the settings that hooks of earlier epochs may have made."""
+    """The counters of the epoch's loop, and settings that earlier epochs' hooks may have made."""
 
     def __init__(self, trainer: Any, steps: TrainerSteps) -> None:
         self._trainer = trainer

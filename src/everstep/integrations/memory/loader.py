@@ -1,4 +1,8 @@
-"""Takes the place of a trainer's training loader, so that its position can be saved and restored."""
+"""Wraps a trainer's training loader, so that in-memory checkpoints can include its position.
+
+The trainer gets a TrackedLoader, whose iterator is a Pass. A LoaderReader does the reading for each
+kind of loader, and returns END after the last batch.
+"""
 
 import collections
 from collections.abc import Callable, Iterator

@@ -1,4 +1,12 @@
-"""Drives a MemorySession from the steps of a trainer. All the adapters share this code."""
+"""Saves and resumes in-memory checkpoints within the loop of a trainer.
+
+In each worker, the adapter for Hugging Face, Lightning or torchtitan calls `begin` once the
+trainer's objects exist, `read` to get batches, and `end` after the last step. The MemorySession
+stores the checkpoints. A *pass* is one iteration over a training loader.
+
+A resume loads the state twice: in `begin`, and again when the trainer has reached the checkpoint's
+position. The second load undoes what the trainer's hooks have changed on the way.
+"""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,7 +54,7 @@ class Arguments:
 
 
 class _Inputs(msgspec.Struct, frozen=True, kw_only=True):
-    """What a hook that runs again after a restart has seen the first time."""
+    """The random states and counters before a hook, which gets them again after a restart."""
 
     generators: States
     scalars: bytes
@@ -63,7 +71,7 @@ class TrainerPosition(msgspec.Struct, frozen=True, kw_only=True):
     details: bytes
     # The training has ended here, so no further batch was read.
     is_final: bool = False
-    # If there are no passes, this is what the last ones have left in their loaders.
+    # If there are no passes, this is what each loader keeps between epochs, such as its generators.
     leftovers: list[Leftovers] = []
 
 
@@ -80,7 +88,8 @@ class TrainerSteps:
         self.attributes = UnsavedAttributes()
         # This is the checkpoint's position, until the trainer has reached it.
         self.target: TrainerPosition | None = None
-        # The adapter may replace these two.
+        # The adapter may replace these two. They return its own position in the loop, and the
+        # number of batches that the trainer prefetches.
         self.details: Callable[[], msgspec.Struct | None] = lambda: None
         self.read_ahead: Callable[[], int] = lambda: 0
         # The trainer reads from copies of these loaders, which therefore need no warning.
@@ -125,7 +134,8 @@ class TrainerSteps:
     def begin(self, own: Mapping[str, object], step: int, stop: int | None) -> None:
         """Take the trainer's objects, and load them if the training resumes.
 
-        `step` is where the trainer begins otherwise. Only a larger `stop` extends a finished training.
+        `step` is where the trainer begins otherwise. Only a larger `stop` extends a finished
+        training.
         """
         given = self._arguments.objects
         named = {
@@ -154,6 +164,7 @@ class TrainerSteps:
     def begin_epoch(self) -> None:
         """Call this before the trainer's hooks for the start of an epoch."""
         if self.target is not None and not self.target.passes:
+            # An earlier job finished with a complete epoch, and this job trains for longer.
             self._leftovers = list(self.target.leftovers)
             self.target = None
             self.memory.resume()
@@ -227,7 +238,8 @@ class TrainerSteps:
             raise session.mismatch("the number of training loaders has changed")
         for it, position in zip(passes, target.passes, strict=True):
             it.seek(position)
-        # A rank that reads its data again must not leave the others in a collective that times out.
+        # This is a barrier without a timeout. A rank may have to read its data again to seek, and
+        # the others must not wait for that in a collective that times out.
         session.any_rank(False)
         self.target = None
         if target.is_final:

@@ -1,5 +1,8 @@
 """In-memory checkpoints for torchtitan.
 
+`checkpoint_in_memory(config)` replaces methods of the trainer, so that a TrainerSteps can save or
+resume when a step reads its first batch.
+
 The Trainer of release 0.3 holds all objects itself. In 0.4 they belong to its `engine`.
 """
 
@@ -69,7 +72,8 @@ def checkpoint_in_memory(
         write_every_s=write_every_s,
     )
 
-    # torchtitan builds a config's `_owner`, which is the class that the config's class is defined in.
+    # torchtitan builds a config's `_owner`, which is the class that the config's class is defined
+    # in.
     class Trainer(config._owner):  # type: ignore[misc]  # known when it is called
         @dataclasses.dataclass(kw_only=True, slots=True)
         class Config(type(config)):  # type: ignore[misc]  # known when it is called
@@ -122,6 +126,7 @@ class _Training:
         undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
+        # With a `target`, the job resumes from our checkpoint, and skips torchtitan's own.
         has_loaded = self._steps.target is not None or original(*args, **kwargs)
         if not self._has_begun:
             self._has_begun = True
