@@ -9,9 +9,8 @@ the threads that watch workers, from the threads that wait for rendezvous rounds
 Each replica group of this node has its own link to the lighthouse. The workers keep running while
 the lighthouse is down, and the links reconnect by themselves.
 
-A job without replica groups is handled as one group with an empty name. If its script asks for
-replica groups, the Agent stops the workers and returns, and run.py starts
-them again as groups.
+A job without replica groups is handled as one group with an empty name, WORLD. If its script asks
+for replica groups, the Agent stops the workers and returns, and run.py starts them again as groups.
 
 A script may also ask for *job ranks*: a RANK and a WORLD_SIZE that cover all groups. Its workers
 have contacted nobody by then, so each node replaces its own within the same rendezvous round. To
@@ -129,7 +128,7 @@ _Event = Event | Failure | Incident | Order
 
 
 class JobYielded(Exception):
-    """The job has yielded to a second one of its name, and this node's workers were killed."""
+    """In a split brain, the other job of this name continues. This node's workers were killed."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -568,7 +567,10 @@ class Agent:
             self._on_request(WorkloadAction.ExcludeThisNode, why)
 
     def _on_stopped(self, step: int) -> None:
-        """Restart the workers, which all exit, unless this node is one of those that leave."""
+        """Restart the workers, unless this node is leaving.
+
+        With in-memory checkpoints, all ranks exit after the same step if any is asked to stop.
+        """
         self._queue.put(
             RoundOver(WORLD, f"they stopped after step {step:,}, since one was asked to")
         )
@@ -611,7 +613,7 @@ class Agent:
                     self._log_report(action)
 
     def _log_report(self, report: Report) -> None:
-        """Log the line, unless it is about the whole job and another group has just brought it."""
+        """Log the line. A warning about the whole job comes from each group, but is shown once."""
         is_repeated = not report.group and report.is_warning and report == self._latest_report
         self._latest_report = report
         level = logging.WARNING if report.is_warning else logging.INFO
@@ -800,9 +802,9 @@ class Agent:
             health=self.health,
             stores=self.stores,
         )
-        # The lighthouse can ask the agent for three things: to kill a worker that the job has left
-        # behind (`on_fence`), to report on a worker's process (`vouch`), and to send the workers'
-        # latest output (`show_logs`).
+        # The lighthouse can ask the agent for three things: to kill an evicted worker (`on_fence`),
+        # to report on a worker's process (`vouch`), and to send the workers' latest output
+        # (`show_logs`).
         rendezvous.on_fence = lambda worker: (
             self._workers[group].kill_worker(worker) if group in self._workers else None
         )
@@ -812,7 +814,7 @@ class Agent:
         rendezvous.vouch = lambda worker: (
             self._workers[group].read_process_state(worker) if group in self._workers else ""
         )
-        # It also says when it times a slow worker itself.
+        # While the lighthouse times a slow worker itself, the agent's learned timeouts must wait.
         rendezvous.on_spare = lambda worker, seconds: (
             self._workers[group].spare(worker, seconds) if group in self._workers else None
         )

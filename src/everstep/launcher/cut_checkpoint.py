@@ -1,7 +1,8 @@
-"""Recognizes the exception of a `torch.load` whose file a kill has cut short.
+"""Recognizes the exception of a `torch.load` whose file a kill has truncated.
 
 `torch.save` writes in place. After a kill within it, every start of the script fails to load the
-file, while the weights may still be in memory. torch's error names neither file nor cause.
+file, while the weights may still be in memory. torch's error names neither file nor cause, so the
+worker prints advice below the script's traceback.
 """
 
 import os

@@ -4,8 +4,8 @@ A job that has never made a step ends at its third failure. One that has is retr
 since its script is known to work (core/lighthouse/no_progress.py). The lighthouse's journal knows
 which it is, but a lighthouse within an agent takes its journal with it when the job ends.
 
-So each machine keeps a record, which is an empty file in the user's folder of local_lighthouses.py.
-A requeued job may get other machines, and there the scheduler's count of restarts serves.
+So each machine keeps a record, which is an empty file in the local registry of the user's jobs.
+A requeued job may get other machines, so a job that Slurm has requeued counts as having stepped.
 """
 
 import contextlib

@@ -118,8 +118,8 @@ class GroupRendezvous(NodeClient):
         # What `_state_as_events` returned when `_watch` last looked.
         self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
-        # The lock of `_changed` guards these: the plan that was sent on the present link, and one
-        # that has arrived and is not used yet.
+        # The lock of `_changed` guards these: the list of imports for standbys that this node has
+        # sent on the present link, and the list that a spare has received and not used yet.
         self._sent_plan: ImportPlan | None = None
         self._received_plan: ImportPlan | None = None
         self._thread = threading.Thread(
@@ -164,7 +164,7 @@ class GroupRendezvous(NodeClient):
 
     @property
     def stops_stalled_jobs(self) -> bool:
-        """Whether the lighthouse would end a job that gets nowhere."""
+        """Whether the lighthouse would end a job that makes no progress."""
         return self._machine.stops_stalled_jobs
 
     def leave(self, reason: str = "") -> None:
@@ -180,7 +180,10 @@ class GroupRendezvous(NodeClient):
     # ---- warm spares
 
     def share_imports(self, standbys: StandbyPool) -> None:
-        """Report what the workers import or, on a spare, prepare standbys for that. Call it often."""
+        """Report what the workers import or, on a spare, prepare standbys for that.
+
+        Call it often.
+        """
         with self._changed:
             if not self._settings.use_standbys or not self.is_registered:
                 return
@@ -343,6 +346,7 @@ class GroupRendezvous(NodeClient):
         if self.closed is not None:
             events.append(self._closed_event(self.closed))
         if (missed := self._machine.missed) is not None:
+            # The lighthouse has lost contact with a node of this round, but the round continues.
             number = self._machine.missed_count
             events.append(ContactLost(self.group, missed.node_id, missed.excuses_for_s, number))
         try:

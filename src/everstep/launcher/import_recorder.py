@@ -1,7 +1,8 @@
 """Records in a worker which of its script's imports a standby could make in advance.
 
-A standby imports before the script's first line. That changes nothing, unless the script prepares
-an import. So the record ends for good once the script has
+The record is the *plan*, which the worker sends to its agent to make restarts faster. A standby
+imports before the script's first line. That changes nothing, unless the script prepares an import.
+So the record ends for good once the script has
 
 - changed an environment variable that an import may read,
 - replaced a function or a class of a library,
@@ -153,7 +154,7 @@ class ImportRecorder:
         if not self._is_recording or self._is_importing():
             return
         if loaded_modules.is_own(name, getattr(sys.modules.get(name), "__file__", None) or ""):
-            # The user's own `datasets.py` is no library.
+            # The user's own `datasets.py` is not a library.
             return
         self._set_by_script |= differing_variables(self._variables_after_import, self._environ)
         harmless = (*LATE_READ_PREFIXES, *ALLOCATOR_VARIABLES)

@@ -1,5 +1,8 @@
 """Looks at the modules that this process has imported, without making a lazy one load.
 
+Workers use this to decide what a standby may import in advance. A standby uses it to check that its
+imports are still up to date. Only SAFE_LIBRARIES are considered for such imports.
+
 The *user's own* modules are those that are not installed, which includes an editable install.
 """
 
@@ -35,7 +38,7 @@ def is_own(module: str, file: str) -> bool:
 
 
 def modified_at(path: str) -> int | None:
-    """Return None for a module that has no file of its own, as in an archive, or no longer has."""
+    """Return the modification time, or None if the file was deleted or is inside an archive."""
     try:
         return os.stat(path).st_mtime_ns
     except OSError:
@@ -61,7 +64,11 @@ class PatchDetector:
         self._known: dict[str, dict[str, object]] = {}
 
     def scan(self, own_modules: Collection[str] = ()) -> bool:
-        """Return whether one comes from `own_modules`, or was replaced since the previous scan."""
+        """Return whether a library has been patched.
+
+        It has if one of its callables comes from `own_modules`, or if other code has replaced a
+        callable since the previous scan.
+        """
         for module, namespace in _namespaces():
             if module.partition(".")[0] not in SAFE_LIBRARIES:
                 continue

@@ -5,10 +5,10 @@ it. To those libraries each group is a world of its own, so all groups would go 
 
 The block comes before `prepare(trainer)`, and often before the script imports Everstep. So each
 worker wraps the libraries' methods as they are imported. No group may depend on another here, since
-a replacement passes the block alone. The first to arrive therefore takes a lock on a file, and
+a restarted group runs the block alone. The first to arrive therefore takes a lock on a file, and
 whoever arrives meanwhile waits for it. If the holder dies, the next process takes its place.
 
-The file of a block for each node is in the agent's folder. That of a block for the whole job is in
+For a node-local block, the lock file is in the agent's folder. For a job-wide block, it is in
 Hugging Face's cache, so it covers just the nodes that share this cache.
 """
 

@@ -139,7 +139,7 @@ def _run_automatic_groups(
 def _run_until_kept(
     access: Access, run_groups: Callable[[], int | RestartAsGroups]
 ) -> int | RestartAsGroups:
-    """Return what `run_groups` does. Call it again whenever the job yields to a duplicate."""
+    """Return what `run_groups` does. Call it again if a split brain discards this node's state."""
     while True:
         try:
             return run_groups()
@@ -255,7 +255,8 @@ def _make_starter(settings: JobSettings) -> Starter:
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
         preload=tuple(preload),
         users_modules=settings.options.preload,
-        # In replica groups Everstep replaces functions of torch, which a library may import by name.
+        # In replica groups Everstep replaces functions of torch, which a library may import by
+        # name.
         learns_libraries=not settings.replica_groups,
         search_path=search_path,
     )

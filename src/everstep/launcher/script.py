@@ -208,7 +208,7 @@ def _send_plan(channel: socket.socket, plan: ImportPlan) -> None:
 
 
 def _send_imported(channel: socket.socket, plan: ImportPlan) -> None:
-    """Report to an agent before release 0.8, which expects the variables that the script has set."""
+    """Report to an agent before release 0.8, which expects the variables that the script set."""
     changed = [] if plan.imports_torch_like(EMPTY_PLAN) else ["TORCH_* or others"]
     _send(channel, IMPORTED + json.dumps(changed).encode())
 
@@ -239,7 +239,9 @@ def run(
         show_stacks_on_request()
         # With this, a crash in C shows the lines of Python that led there.
         faulthandler.enable(file=STDERR_FD)
+        # The agent waits on this mutex, and so notices this process's death at once.
         hold_for_life()
+        # Timeouts pause while pdb is open.
         excuse_sessions()
     with contextlib.suppress(OSError):
         channel.send(STARTED)

@@ -1,5 +1,8 @@
 """Makes a standby's imports, and checks that the script will not notice them.
 
+A standby runs this while it waits to replace a worker. Its *plan* lists the modules that the job's
+workers have imported.
+
 A library's import depends on what else is installed. So the standby *refuses* a module of its plan
 (core/import_plan.py) whose import does something that only a worker may do. It then exits, and the
 agent starts another with a shorter plan.
@@ -105,7 +108,10 @@ class Standby:
             self._object(f"it reads {name}")
 
     def _object(self, why: str) -> None:
-        """Refuse the module that is being imported. The hooks that call this stay in the worker."""
+        """Refuse the module that is being imported.
+
+        In a worker the hooks remain, but do nothing.
+        """
         if self._importing:
             self._refuse(self._importing, why)
 
@@ -120,7 +126,10 @@ class _ListedName(str):
 def _watching_reads(
     environ: MutableMapping[str, str], on_read: Callable[[str], None]
 ) -> Iterator[None]:
-    """Call `on_read` for each variable that is looked up by its name. Python has no hook for that."""
+    """Call `on_read` for each variable that is looked up by its name.
+
+    Python has no hook for that.
+    """
     plain = type(environ)
 
     def get(self: MutableMapping[str, str], name: str) -> str:

@@ -1,4 +1,8 @@
-"""Lets `everstep run` launch a script that uses torchft itself, with torchft's own lighthouse."""
+"""Lets `everstep run` launch a script that uses torchft itself, with torchft's own lighthouse.
+
+The agent may take TORCHFT_LIGHTHOUSE for `--lighthouse`, but cannot use torchft's server. So at
+startup it checks which kind answers there, and hosts its own lighthouse if it is torchft's.
+"""
 
 import contextlib
 import dataclasses
@@ -41,7 +45,10 @@ def without_torchfts_lighthouse(
 
 
 def _wait_until_listening(url: str) -> None:
-    """Wait for a lighthouse that is started together with this node. A later step reports none."""
+    """Wait for a lighthouse that is started together with this node.
+
+    A timeout is not an error here, since the agent reports an unreachable lighthouse later.
+    """
     parts = urlsplit(url)
     deadline = time.monotonic() + _START_TIMEOUT_S
     for tries in itertools.count():

@@ -1,8 +1,8 @@
-"""Ends a worker that has job ranks, but sets up torch's own process group.
+"""Ends a worker that runs under `--job-ranks`, but calls torch's own `init_process_group()`.
 
-Its WORLD_SIZE covers all replica groups, while its MASTER_ADDR leads only to its own. So torch would
-wait for the other ranks until its timeout, which is half an hour for Gloo. torch has no hook for
-that call, so a thread looks at the script's stack until the script has made a Manager.
+Its WORLD_SIZE covers all replica groups, while its MASTER_ADDR leads only to its own group. So
+torch would wait for the other ranks until its timeout, which is half an hour for Gloo. torch has no
+hook for that call, so a thread looks at the script's stack until the script has made a Manager.
 """
 
 import logging
@@ -39,6 +39,7 @@ def _watch() -> None:
         time.sleep(LOOK_EVERY_S)
         # The order matters: after a Manager has started, torch's default group is Everstep's.
         uses_torchs_group = _uses_torchs_group()
+        # Only a Manager writes this file, so the script is converted.
         if read_progress(Path(steps_path())) is not None:
             return
         if uses_torchs_group:
