@@ -1,10 +1,10 @@
 """`--replica-groups auto`: each node is a replica group, or on a single node each worker is.
 
-The command line is torchrun's, so the settings first describe a job without replica groups. This
-module converts them into settings for replica groups. The agent also uses this module when a script
-that was started as a world asks for replica groups.
+The command line is torchrun's, so the settings first describe a *world*: a job without replica
+groups. This module converts them into settings for replica groups. The agent also uses this module
+when a script that was started as a world asks for replica groups.
 
-With several nodes, the lighthouse gives each node its group assignment.
+With several nodes, the lighthouse gives each node its group assignment (a `Seat`).
 """
 
 import contextlib

@@ -1,7 +1,9 @@
 """Replaces environment variables in the values of a config file, as in `log-dir: $SCRATCH/logs`.
 
-Some values keep their letters. A job may be stored under a name with a `$`, and would not be found
-under another. A command is expanded by its shell, and the script may expand its own arguments.
+`everstep run` does this for `--config` and `--ft-cfg-path`. An option's *kind* is the type of its
+value, and some kinds are not expanded. A job may be stored under a name with a `$`, and would not
+be found under another. A command is expanded by its shell, and the script may expand its own
+arguments.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""Describes how a group was started, so that the lighthouse can show a command to restart it."""
+"""Describes how a group was started, so that the lighthouse can show a command to restart it.
+
+The agent sends this description when it connects to the group's rendezvous.
+"""
 
 import os
 import time

@@ -157,7 +157,7 @@ def groups_in_total(options: ParsedOptions, endpoints: Endpoints, groups: int) -
 
 
 def groups_scheduled(options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]) -> int:
-    """Return how many groups the nodes of this Slurm job run, if they are all, and else 0.
+    """Return how many groups this Slurm job runs, or 0 if there may be other groups.
 
     This stands in for a missing `--num-replica-groups` in `manager.world_size`.
     """

@@ -183,7 +183,7 @@ def _health_check(text: str) -> str:
 def _warning_about_health_check(command: str) -> str:
     if command == ALWAYS_FAILS:
         return "the program `false` excludes this node. To turn the checks off, write off"
-    # This is no refusal: a node that lacks the program may lack a mount, and should be excluded.
+    # Only warn: a node that lacks the program may lack a mount, and should be excluded.
     if command not in ("", OFF) and shell_commands.lacks_program(command):
         return "its first word is not a program on this machine. Give a command, on or off"
     return ""

@@ -169,7 +169,7 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
 def _torchfts_lighthouse(
     given: Mapping[str, RawOption], environ: Mapping[str, str]
 ) -> dict[str, RawOption]:
-    """Take TORCHFT_LIGHTHOUSE for `--lighthouse` in a command for one named group, as torchft's are.
+    """Take TORCHFT_LIGHTHOUSE for `--lighthouse` if the command names one group, as in torchft.
 
     Any other command knows where its groups meet, and must not follow a variable left in the shell.
     """

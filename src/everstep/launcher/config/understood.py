@@ -14,7 +14,8 @@ from everstep.settings.spelling import Kind, Written
 def understood(kind: Kind[object], value: Any, written: Written) -> str:
     """Return the value in its plainest spelling, which a command line accepts too.
 
-    Raises ConfigError for a lighthouse or an --rdzv-conf that `everstep run` would refuse.
+    `kind` is the option's type, and `written` is what `value` was parsed from. Raises ConfigError
+    for a lighthouse or an --rdzv-conf that `everstep run` would refuse.
     """
     if value is None:
         return "null" if kind is spelling.LIMIT and written else ""

@@ -1,4 +1,8 @@
-"""Handles YAML's aliases (`*name`) and merge keys (`<<`), on the nodes that PyYAML has parsed."""
+"""Handles YAML's aliases (`*name`) and merge keys (`<<`), on the nodes that PyYAML has parsed.
+
+`everstep run` reads config files with PyYAML's BaseLoader, so that all values stay text. That
+loader does not apply merge keys, and does not limit how far aliases expand.
+"""
 
 import yaml
 
@@ -33,7 +37,7 @@ def _children(node: yaml.Node) -> list[yaml.Node]:
 
 
 def take_merged_tables(table: yaml.MappingNode) -> list[yaml.Node]:
-    """Remove the table's merge keys, and return the tables that they name, the weakest first.
+    """Remove the table's merge keys, and return the tables that they name, lowest priority first.
 
     A `<<` that is quoted, or whose value is not one or several tables, stays an ordinary key.
     """
