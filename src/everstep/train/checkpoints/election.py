@@ -5,9 +5,9 @@ Groups make emergency saves when the lighthouse is gone, or when all of them are
 thousand of them must not each write the same checkpoint.
 
 So a group looks into the step's folder. If no other group has applied there, it applies with an
-empty file, `everstep-HISTORY.rescue-POSITION`, and looks again. Each group has its own number, its
-*position*, and the lowest wins. Groups with a higher position look a little later, so most of them
-find an application, and write nothing.
+empty file, `everstep-HISTORY.rescue-POSITION`, and looks again. A group's *position* is its index
+among the latest members, and the lowest wins. Groups with a higher position look a little later, so
+most of them find an application, and write nothing.
 
 Two groups can both win, if the lower one applies just after the higher one has looked again. That
 only costs bandwidth: no writer overwrites another's files (files.py).
