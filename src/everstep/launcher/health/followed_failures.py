@@ -2,7 +2,8 @@
 
 A rank that saves to a full shared disk fails on every machine that runs it. So does one that
 validates for longer than a collective's timeout. Under `--max-node-failures`, each of those
-machines would be excluded in turn, until no spare is left.
+machines would be excluded in turn, until no spare is left. So the agent does not count a failure
+for which another machine was already excluded.
 """
 
 from collections.abc import Iterable
@@ -27,7 +28,7 @@ def name_of_failure(group: str, error: ScriptError | None) -> str:
 
 
 def name_of_hang(group: str, rank: int) -> str:
-    """Return such a name for a rank that was late. It has no line, since a slow rank moves."""
+    """Return a name for a rank's hang. It omits the source line, which varies for a slow rank."""
     return f"{group}/{rank} hang"
 
 

@@ -1,5 +1,7 @@
 """Marks this pod's node as excluded, using the Kubernetes API and the pod's service account.
 
+With `--cordon-nodes`, the agent does this before it exits, if the job has excluded its machine.
+
 A taint keeps new pods off the node. A node condition gives the reason, for people and repair tools.
 The account needs `get` and `patch` on `nodes`, and `patch` on `nodes/status`.
 """

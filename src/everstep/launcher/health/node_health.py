@@ -204,7 +204,7 @@ def _one_gpu(row: list[str], recovery_action: str) -> Finding:
     """Return the finding for one GPU's values of the GPU_FIELDS."""
     index, name, errors, slowdown, _ = row
     if REQUIRES_RESET in row or recovery_action in FATAL_RECOVERY_ACTIONS:
-        # This is no old error that an agent could tolerate, so the subject is not ONE_GPU.
+        # This is not an old error that an agent could tolerate, so the subject is not ONE_GPU.
         remedy = f"restart this machine, or run `nvidia-smi --gpu-reset --id={index}`"
         return Finding(f"GPU {index}", f"{name} requires a reset", remedy, is_fatal=True)
     # A GPU without error-correcting memory reports "[N/A]" in place of a count.
