@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_whole
+from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_complete
 from everstep.train.manager import engine_of
 from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
@@ -79,5 +79,7 @@ def test_a_file_is_also_replaced_on_a_mount_that_cannot_rename(tmp_path):
     def refuse(*_):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    replace_when_whole(str(tmp_path / "last.ckpt"), lambda it: Path(it).write_text("new"), refuse)
+    replace_when_complete(
+        str(tmp_path / "last.ckpt"), lambda it: Path(it).write_text("new"), refuse
+    )
     assert {it.name: it.read_text() for it in tmp_path.iterdir()} == {"last.ckpt": "new"}

@@ -35,7 +35,7 @@ from everstep.integrations.trainer import (
     make_manager,
     warn_of_diverged,
 )
-from everstep.integrations.trainer_saves import TrainerSaves, replace_when_whole
+from everstep.integrations.trainer_saves import TrainerSaves, replace_when_complete
 from everstep.integrations.versions import check_version
 from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager, engine_of
@@ -307,7 +307,7 @@ class _ReplicaGroup(Accelerated):
             # Scripts take this file as the sign of a complete checkpoint, so it must never be
             # empty.
             text = json.dumps(position)
-            replace_when_whole(
+            replace_when_complete(
                 str(Path(folder, POSITION_FILE)), lambda it: Path(it).write_text(text)
             )
         except Exception:

@@ -147,7 +147,7 @@ class TrainerSaves:
         return agent_notes.note_unsaved(self._unsaved)
 
 
-def replace_when_whole(
+def replace_when_complete(
     path: str, write: Callable[[str], object], rename: Callable[[str, str], object] = os.replace
 ) -> None:
     """Have `write` make a file beside `path`, and rename that. A link at `path` is not followed."""

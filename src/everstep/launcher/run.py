@@ -90,7 +90,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
                 # signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
-        code = _run_until_kept(
+        code = _rerun_after_split_brain(
             access, lambda: _run_agent(settings, budget, lighthouse_url, access, notifier)
         )
         if not isinstance(code, RestartAsGroups):
@@ -121,7 +121,7 @@ def _run_automatic_groups(
         access.enable_failover()
         # `enable_failover` may have changed `access.url`, so give the notifier the current URL.
         notifier.follow(link_target(settings, access.url))
-        code = _run_until_kept(
+        code = _rerun_after_split_brain(
             access, lambda: _run_node_as_group(settings, budget, access, notifier)
         )
         if code == CODE_OK and access.hosted is not None:
@@ -129,14 +129,14 @@ def _run_automatic_groups(
             wait_for_other_nodes(access.hosted)
     else:
         worker_groups = automatic_groups.groups_of_workers(settings)
-        code = _run_until_kept(
+        code = _rerun_after_split_brain(
             access, lambda: _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
         )
     assert not isinstance(code, RestartAsGroups), "the job has replica groups already"
     return code
 
 
-def _run_until_kept(
+def _rerun_after_split_brain(
     access: Access, run_groups: Callable[[], int | RestartAsGroups]
 ) -> int | RestartAsGroups:
     """Return what `run_groups` does. Call it again if a split brain discards this node's state."""

@@ -82,7 +82,7 @@ class Standby:
 
         for name in self._plan.own_modules:
             why = f"it imports {name}, which the script has or hides itself"
-            before_import(name, functools.partial(self._object, why))
+            before_import(name, functools.partial(self._refuse_current_import, why))
         after_import("torch.cuda", self._watch_cuda)
         had_children = _has_children()
         handlers = list(logging.root.handlers)
@@ -92,22 +92,22 @@ class Standby:
                 try:
                     _import(module)
                 except ImportError as error:
-                    self._object(str(error))
+                    self._refuse_current_import(str(error))
                 if _has_children() and not had_children:
-                    self._object("it starts a process")
+                    self._refuse_current_import("it starts a process")
                 if logging.root.handlers != handlers:
                     # The script's own `logging.basicConfig` would then do nothing.
-                    self._object("it configures logging")
+                    self._refuse_current_import("it configures logging")
         self._importing = ""
 
     def _watch_cuda(self, cuda: ModuleType) -> None:
-        getattr(cuda, _LAZY_CALL)(functools.partial(self._object, "it starts CUDA"))
+        getattr(cuda, _LAZY_CALL)(functools.partial(self._refuse_current_import, "it starts CUDA"))
 
     def _on_read(self, name: str) -> None:
         if name.startswith(WORKER_PREFIXES) or name in self._plan.variables:
-            self._object(f"it reads {name}")
+            self._refuse_current_import(f"it reads {name}")
 
-    def _object(self, why: str) -> None:
+    def _refuse_current_import(self, why: str) -> None:
         """Refuse the module that is being imported.
 
         In a worker the hooks remain, but do nothing.

@@ -515,7 +515,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 self._requests.request_after_abort()
             # The step number has not changed, so logging, evaluating and saving were done already.
             control.should_log = control.should_evaluate = control.should_save = False
-        self._note_who_follows("on_step_end", control)
+        self._note_scheduled_actions("on_step_end", control)
         self._do_all_save |= is_requested
         return control
 
@@ -532,10 +532,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def on_epoch_end(self, original: Callable[..., Any], *args: Any) -> Any:
         self._may_evaluate_alone = False
         control = original(*args)
-        self._note_who_follows("on_epoch_end", control)
+        self._note_scheduled_actions("on_epoch_end", control)
         return control
 
-    def _note_who_follows(self, event: str, control: Any) -> None:
+    def _note_scheduled_actions(self, event: str, control: Any) -> None:
         """Note which of the actions in `control` are on the schedule, and so in every group."""
         args = self._trainer.args
         scheduled = _scheduled(event, args, self._trainer.state)

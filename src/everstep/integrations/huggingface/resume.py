@@ -46,7 +46,7 @@ _BEGINS_ANEW = (
     "the training begins at step 0, although %s exists, and it may overwrite or delete that "
     "checkpoint. To resume from it, stop the job and pass resume_from_checkpoint=True to train()"
 )
-_NOT_WHOLE = "%s is incomplete, and is skipped: %s"
+_INCOMPLETE = "%s is incomplete, and is skipped: %s"
 
 log = logging.getLogger("everstep")
 
@@ -117,7 +117,7 @@ class Beginning:
     def _find(self) -> Checkpoint | None:
         found = list(self._newest_own_in_each_folder())
         if self._wanted is True:
-            found += itertools.islice(self._whole_in(self._args.output_dir), 1)
+            found += itertools.islice(self._undamaged_in(self._args.output_dir), 1)
         elif self._wanted and not found:
             if damage := damage_of(Path(self._wanted)):
                 raise ConfigError(
@@ -135,9 +135,9 @@ class Beginning:
 
     def _newest_own_in_each_folder(self) -> Iterator[Checkpoint]:
         for folder in sorted({folder for _, folder in self._noted}):
-            yield from itertools.islice(filter(self._is_own, self._whole_in(folder)), 1)
+            yield from itertools.islice(filter(self._is_own, self._undamaged_in(folder)), 1)
 
-    def _whole_in(self, parent: str) -> Iterator[Checkpoint]:
+    def _undamaged_in(self, parent: str) -> Iterator[Checkpoint]:
         """Yield the undamaged checkpoints in this folder, the newest first."""
         for folder in complete_checkpoints(parent):
             if damage := damage_of(Path(folder)):
@@ -188,7 +188,7 @@ class Beginning:
 
     def _explain(self) -> None:
         for folder, damage in self._damaged.items():
-            log.warning(_NOT_WHOLE, folder, damage)
+            log.warning(_INCOMPLETE, folder, damage)
         if self.checkpoint is None and self._wanted is None:
             # A first start does not need the folder, so it must not fail if that is unreadable.
             with contextlib.suppress(OSError):
@@ -256,10 +256,10 @@ def damage_of(folder: Path) -> str:
     A full disk or a crash of the storage leaves such files. This reads only the index of each.
     """
     names = [STATE_FILE, *sorted(os.listdir(folder))]
-    return next((f"its {name} is truncated" for name in names if _is_cut_short(folder / name)), "")
+    return next((f"its {name} is truncated" for name in names if _is_truncated(folder / name)), "")
 
 
-def _is_cut_short(path: Path) -> bool:
+def _is_truncated(path: Path) -> bool:
     safetensors = importlib.import_module("safetensors")
     if path.name == STATE_FILE:
         with path.open("rb") as file:
@@ -278,7 +278,7 @@ def _is_cut_short(path: Path) -> bool:
 def has_state(folder: Path) -> bool:
     """Return whether the Trainer has got to the end of this checkpoint's last file."""
     try:
-        return not _is_cut_short(folder / STATE_FILE)
+        return not _is_truncated(folder / STATE_FILE)
     except (FileNotFoundError, NotADirectoryError):
         return False
 

@@ -22,7 +22,7 @@ from everstep.integrations.lightning.stock import callbacks_of
 from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.overrides import override_methods
 from everstep.integrations.trainer import NOT_FINITE, FiniteWeights, warn_of_diverged
-from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_whole
+from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_complete
 from everstep.train.manager import Manager
 
 _NO_LAST = (
@@ -148,7 +148,7 @@ class LightningSaves(TrainerSaves):
                 callback.save_weights_only = saves_weights_only
 
 
-def write_whole(write: Callable[[str], object], path: object, checkpoint_io: object) -> None:
+def write_then_replace(write: Callable[[str], object], path: object, checkpoint_io: object) -> None:
     """Call `write` so that `path` keeps its content unless the new checkpoint is complete.
 
     Lightning writes into the temporary directory, and moves the file. If that is on another file
@@ -163,13 +163,13 @@ def write_whole(write: Callable[[str], object], path: object, checkpoint_io: obj
             os.remove(name)
         write(str(path))
     else:
-        replace_when_whole(os.path.abspath(os.path.expanduser(name)), write)
+        replace_when_complete(os.path.abspath(os.path.expanduser(name)), write)
 
 
 # ---- resuming
 
 
-def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) -> Any:
+def load_newest_complete(trainer: Any, path: object, load: Callable[[Any], Any]) -> Any:
     """Load `path`. If that is a truncated `last.ckpt`, load the newest complete checkpoint."""
     try:
         return load(path)
@@ -181,11 +181,11 @@ def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) ->
             it._find_last_checkpoints(trainer) for it in callbacks_of(trainer, "ModelCheckpoint")
         ]
         is_last = any(os.path.normpath(str(path)) in paths for paths in last_paths)
-        if not is_last or not _is_cut_short(str(path)):
+        if not is_last or not _is_truncated(str(path)):
             raise
         cause = error
     for other in _newest_first(trainer):
-        if _is_cut_short(other):
+        if _is_truncated(other):
             log.warning("%s is incomplete, and is skipped", other)
         elif "optimizer_states" in (checkpoint := load(other)):
             log.warning("the newest complete checkpoint is %s", other)
@@ -216,6 +216,6 @@ def _newest_first(trainer: Any) -> Iterator[str]:
     yield from sorted(times, key=times.__getitem__, reverse=True)
 
 
-def _is_cut_short(path: str) -> bool:
+def _is_truncated(path: str) -> bool:
     with fsspec.open(path, "rb") as file:
         return is_damaged_zip(file)

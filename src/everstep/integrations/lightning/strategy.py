@@ -46,7 +46,11 @@ from everstep.integrations.lightning.progress import (
     lacks_monitored_metric,
     update_epoch_length,
 )
-from everstep.integrations.lightning.saves import LightningSaves, load_newest_whole, write_whole
+from everstep.integrations.lightning.saves import (
+    LightningSaves,
+    load_newest_complete,
+    write_then_replace,
+)
 from everstep.integrations.lightning.state import TrainerState
 from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.overrides import wrap_methods
@@ -250,7 +254,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if self._manager is None:
             return load(*args, **kwargs)
         path, *more = args
-        self._checkpoint = load_newest_whole(
+        self._checkpoint = load_newest_complete(
             self._trainer, path, lambda it: load(it, *more, **kwargs)
         )
         return self._checkpoint
@@ -532,7 +536,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         step = self._trainer.global_step
 
         def write() -> None:
-            write_whole(lambda it: save(it, *more, **kwargs), path, self.checkpoint_io)
+            write_then_replace(lambda it: save(it, *more, **kwargs), path, self.checkpoint_io)
 
         if self._has_joined:
             saves.note(saves.write_on_main(step, self._set_main, write))
