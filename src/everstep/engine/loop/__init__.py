@@ -1,4 +1,4 @@
-"""What follows a script's loop in its process. core/loop/ decides, and explains the words.
+"""Tracks a worker's training loop, and notifies other features of the loop's events.
 
-Begin with listeners.py: each feature hears of the script's steps from there.
+The state machine and its terms are in core/loop/. Begin with listeners.py, which has the events.
 """

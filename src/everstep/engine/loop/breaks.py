@@ -1,4 +1,4 @@
-"""Tells whether a script has left its loop on purpose.
+"""Tells whether a script has left its training loop by `break` or `return`, or by an exception.
 
 A generator gets the same GeneratorExit after a `break` as after an exception. But the interpreter
 drops it at once, so the script's frame is still at the instruction that has left the loop.

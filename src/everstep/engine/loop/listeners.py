@@ -16,13 +16,13 @@ P = ParamSpec("P")
 
 
 class Order(enum.IntEnum):
-    """Listeners hear of each event in this order, and else in the order in which they have joined."""
+    """Listeners get each event in this order, and otherwise in the order of their addition."""
 
     # These tell the loop's machine more about the script, or end a group that has lost its place.
     LOOP = enum.auto()
     # These keep, save or check the job's state.
     STATE = enum.auto()
-    # These only tell people.
+    # These only report to the user.
     REPORTS = enum.auto()
 
 
@@ -30,7 +30,7 @@ class DecidedStep(NamedTuple):
     """A step that is decided. The samplers and the modules have yet to move on."""
 
     result: StepResult
-    # This says whose step it was (core/loop/step_kinds.py).
+    # This identifies the kind of step, in a loop with several optimizers (core/loop/step_kinds.py).
     step_kind: str
     # The script itself has skipped the update, as a GradScaler does.
     is_skipped: bool
@@ -50,7 +50,7 @@ class Listener:
         """The Manager has started."""
 
     def objects_restored(self) -> None:
-        """The script has reached the position of a loaded state, and its objects were reset to it."""
+        """The script has reached a loaded state's position, and its objects were reset to it."""
 
     def at_boundary(self) -> None:
         """An iteration starts, and groups are about to be let in."""
@@ -104,7 +104,7 @@ class Listeners:
         self._methods: dict[str, list[Callable[..., Any]]] = {name: [] for name in _EVENTS}
 
     def add(self, listener: Listener) -> None:
-        """Add a listener. It does not hear of an event that is being told just now."""
+        """Add a listener. It does not get an event that is being dispatched right now."""
         self._set([*self._listeners, listener])
 
     def remove(self, listener: Listener) -> None:
@@ -124,7 +124,7 @@ class Listeners:
     def tell(
         self, event: Callable[Concatenate[Listener, P], None], *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Call a method of Listener on all, as in `tell(Listener.before_vote, turn)`."""
+        """Call a method of Listener on all, as in `tell(Listener.before_vote, step_kind)`."""
         for method in self._methods[event.__name__]:
             method(*args, **kwargs)
 

@@ -1,6 +1,8 @@
-"""Copies the script's registered objects, to take back what it does on its way to a position.
+"""Copies the script's registered objects, to undo the script's changes during a replay.
 
-The loop's machine says when (core/loop/phases.py). What only a committed step changes needs no
+A script that resumes or rejoins runs up to the place where its loaded state was saved. That state
+already includes the effect of those lines, such as an incremented counter. The loop's state machine
+says when to copy and restore (core/loop/phases.py). What only a committed step changes needs no
 copy: the wrapped modules, the trained parameters, the optimizers' moments and the samplers. The
 other tensors are copied into host memory, since the GPU may have no room for them.
 
@@ -22,8 +24,7 @@ from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.errors import ConfigError
 from everstep.recovery.packing import pack, unpack
 
-# An object with more numbers than this is no counter, and decides nothing about the script's
-# course.
+# An object with more numbers than this is not a counter that the script's control flow depends on.
 COUNTER_ELEMENTS_MAX = 1024
 
 
@@ -37,7 +38,7 @@ class _Copy(NamedTuple):
 
 
 class ObjectCopies:
-    """Lives as long as the Engine, and holds copies only while its script is on such a way."""
+    """Lives as long as the Engine, and holds copies only during a replay."""
 
     def __init__(self, live_state: LiveState, modules: WrappedModules) -> None:
         self._live_state = live_state

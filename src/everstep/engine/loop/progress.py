@@ -1,4 +1,7 @@
-"""Works out what the status shows of a loop over epochs: the epoch, the true step, and the end."""
+"""Computes the progress that `everstep status` shows for a loop over `manager.epochs()`.
+
+That includes the epoch, the batch, and an estimate of the job's final step.
+"""
 
 from typing import Any
 
@@ -8,7 +11,7 @@ from everstep.engine.member.script_status import ScriptStatus
 
 
 class Progress:
-    """Estimates the steps of an epoch. Nothing but the status and joiners' haste depends on it."""
+    """Estimates the steps of an epoch. The estimate does not affect the training."""
 
     def __init__(self, resumed_epochs: int = 0) -> None:
         # A script that resumes by itself says only its epoch. The job counts one step for each.
@@ -16,7 +19,9 @@ class Progress:
         # The job's step at the start of this epoch, and the steps of the previous one, or 0.
         self._epoch_began_at = 0
         self._steps_per_epoch = 0
-        # These two are as in LoopProgress.
+        # `batches` is the loader's length. `slow_call` says which call of `manager.enumerate()` in
+        # this epoch, counted from 1, has a loader that a rejoining group should fast-forward before
+        # it joins. Both are 0 if unknown.
         self.batches = 0
         self.slow_call = 0
 
@@ -37,6 +42,7 @@ class Progress:
         self, status: ScriptStatus, position: Position, step: int, steps_to_replay: int
     ) -> None:
         steps_per_epoch = self._steps_per_epoch
+        # Until an epoch has ended, extrapolate from its first `manager.enumerate()` loop.
         if not steps_per_epoch and position.call == 1:
             steps_per_epoch = round((step - self._epoch_began_at) * self.batches / position.batch)
         epochs = position.ranges[-1].stop
@@ -48,7 +54,7 @@ class Progress:
             uncounted_steps=self.resumed_epochs * max(0, steps_per_epoch - 1),
             resumed_epoch=self.resumed_epochs,
             steps_to_replay=steps_to_replay,
-            # A joiner knows the loop only by its end.
+            # A joiner identifies the epoch loop by its `stop`, so that must be unique.
             slow_call=self.slow_call
             if [it.stop for it in position.ranges].count(epochs) == 1
             else 0,

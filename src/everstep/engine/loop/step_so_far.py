@@ -1,4 +1,4 @@
-"""What the script has said about the step at hand."""
+"""Collects what the script reports during the current step, as with `manager.report_error()`."""
 
 from typing import NamedTuple
 
@@ -24,7 +24,7 @@ class StepSoFar:
         self.clear()
 
     def clear(self) -> None:
-        # What this group sends from now on counts for nothing, although its batches count as used.
+        # What this group sends from now on has weight 0, although its batches count as used.
         self.is_weightless = False
         # The first error that the script has reported. This group then votes no.
         self.error: Exception | None = None
@@ -50,5 +50,5 @@ class StepSoFar:
 
     @property
     def current_batch(self) -> tuple[int, ...]:
-        """The index of the batch that the script is busy with. After the last it may mean all."""
+        """The current batch's index, or () at the last batch, when any batch may be to blame."""
         return (self.batches_handed_out - 1,) if self.has_more_batches else ()
