@@ -1,6 +1,7 @@
-"""Says when a group needs an emergency save, from what its leader's machine knows.
+"""Decides when a group must write an emergency checkpoint, because the job's state may be lost.
 
-The holders that a group is sure of are those that made its last step, and are still in its quorum.
+This runs on the group's rank 0. A *holder* is a group that has the job's current state. A group
+relies only on the holders that made its last step, and are still in its quorum.
 """
 
 import time

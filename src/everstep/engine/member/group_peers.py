@@ -32,8 +32,8 @@ from everstep.errors import (
 
 # The minimum timeout of a collective among the ranks, in a job without lighthouse and agent.
 TIMEOUT_MIN_S = 1800.0
-# Those two detect a hung rank themselves, and know when one is slow on purpose. Gloo still wants a
-# timeout, so it gets one that is never reached.
+# The lighthouse and the agent detect a hung rank themselves, and know when one is slow on purpose.
+# Gloo still wants a timeout, so it gets one that is never reached.
 TIMEOUT_WHEN_WATCHED_S = 7 * 86400.0
 _STORE_TIMEOUT_S = 10.0
 # After a failed collective, wait this long to be told which rank has ended.

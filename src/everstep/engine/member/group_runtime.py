@@ -5,9 +5,10 @@ lighthouse. Each follower has its channel instead, with a thread of its own.
 
 At the start, the followers find the leader through a torch Store (leader_address.py).
 
-The group fails as a whole (docs/internals/protocol.md). When a rank crashes or is killed, the others at once
-abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
-lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, its process exits.
+The group fails as a whole (docs/internals/protocol.md). When a rank crashes or is killed, the
+others immediately abort their collectives and raise GroupFailed in the script. The leader closes
+its link, so that the lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S,
+its process exits.
 """
 
 import collections
@@ -144,9 +145,9 @@ class RankRuntime(MemberRuntime):
     def _leave(self, reason: str) -> None:
         """Wait until every rank has left. Then the leader sends Goodbye for the group.
 
-        The wait has no limit, since another rank may be saving or exporting the model. One that
-        waits for this rank instead fails the group (`check_not_abandoned`), unless that was asked
-        to leave. The ranks hear of such a request at different places of their scripts.
+        The wait has no limit, since another rank may be saving or exporting the model. A rank that
+        waits for this one instead fails the group (`check_not_abandoned`), unless the group was
+        asked to leave. The ranks hear of such a request at different places of their scripts.
         """
         self.feed(Leave(reason, self.has_finished))
         if self.group_peers is not None and self._leaves:

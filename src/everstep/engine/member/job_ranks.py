@@ -1,4 +1,4 @@
-"""This process's rank among all ranks of the job, as torchrun would count them.
+"""Computes `manager.rank` and `manager.world_size`, which cover the whole job as under torchrun.
 
 The lighthouse numbers the groups (core/lighthouse/membership/group_numbers.py). Only a script that
 asks for its numbers waits for that, or hears of any problem with them.
@@ -114,6 +114,7 @@ class OwnNumbers:
         if self._is_group_zero is not None:
             return self._is_group_zero
         answer = self._wait_for_answer() if may_wait else self._answer()
+        # With `is_by_name`, the lighthouse is too old to assign numbers, so the name decides.
         if answer is not None and not answer.is_by_name:
             self._is_group_zero = answer.number == 0
             return self._is_group_zero

@@ -1,4 +1,4 @@
-"""Decides which rank of the job is the main one.
+"""Decides in which rank of the job `manager.is_main` is true.
 
 The main rank is the one that saves and logs for the whole job. It is rank 0 of the *main group*.
 The *contributors* are the groups that made the latest committed step, in the quorum's order. The

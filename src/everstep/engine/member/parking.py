@@ -1,4 +1,4 @@
-"""Lets the emergency save thread keep the training thread away from the state for a moment.
+"""Lets the emergency save thread pause the training thread while it reads the training state.
 
 The training thread is *parked* while it waits for other members, and touches no state. The
 emergency save thread may *hold* it. A thread that is held does not leave the place where it is

@@ -115,7 +115,7 @@ class RankExchange:
         )
 
     def _post_and_wait(self, client: StoreClient, name: str, value: bytes) -> list[bytes]:
-        """Return the board, once it shows which ranks are punctual."""
+        """Return the store's list of posts, once all ranks have posted or one has timed out."""
         entry = msgspec.msgpack.encode((self._runtime.group_rank, value))
         board = client.post(name, [entry], 0, _STORE_TIMEOUT_S)
         deadline = time.monotonic() + PATIENCE_S

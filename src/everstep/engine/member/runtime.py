@@ -577,7 +577,7 @@ class MemberRuntime:
                 self.feed(ReadyToJoin(step))
 
     def note_own_death(self, death: Death) -> None:
-        """Have the other groups told of this, unless the group had failed before the exception."""
+        """Report the script's exception and batch on exit, unless the group had failed before."""
         if self._error is None and self._death is None:
             self._death = death
 
@@ -591,7 +591,7 @@ class MemberRuntime:
             self.replica.departure.counts_by_itself = may_overrun
 
     def note_patience(self, seconds: float) -> None:
-        """Make the script's own timeout the least limit that the lighthouse and the agent learn."""
+        """Make the script's own timeout a lower bound for all learned hang timeouts."""
         seconds = min(seconds, SECONDS_MAX)
         here.note_patience(seconds)
         with self.changed:

@@ -1,4 +1,7 @@
-"""What heartbeats tell people of the script. No rule of the protocol depends on it."""
+"""Adds the script's progress, loss and checkpoints to the heartbeats that go to the lighthouse.
+
+`everstep status` and the dashboard show them. No rule of the protocol depends on them.
+"""
 
 import threading
 from typing import Any
@@ -42,7 +45,7 @@ class ScriptStatus:
 
     @property
     def resumed_epoch(self) -> int:
-        """This is as in LoopProgress."""
+        """The epoch at which the script has resumed from its own checkpoint, or 0."""
         return 0 if self._loop is None else self._loop.resumed_epoch
 
     def note_loss(self, step: int, loss: float) -> None:

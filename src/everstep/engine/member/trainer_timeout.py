@@ -1,9 +1,10 @@
 """Applies a trainer's own timeout while its script is outside of a training step.
 
 Under torchrun, the other ranks wait that long for a main process that evaluates or uploads. While
-the script loads a batch, and from its forward pass to the step's end, the learned timeouts apply.
-A timeout that the user has given to Everstep wins in both cases. A script that has chosen no timeout
-keeps the learned ones throughout, so that a hang costs it no more than in earlier releases.
+the script loads a batch, and from its forward pass to the step's end, the hang timeouts that
+Everstep has learned from recent steps apply. A timeout that the user has given to Everstep wins in
+both cases. A script that has chosen no timeout keeps the learned ones throughout, so that a hang
+costs it no more than in earlier releases.
 """
 
 import time
@@ -41,11 +42,12 @@ class TrainerTimeout:
         if (since := self._outside_since) is not None:
             self._outside_s += time.monotonic() - since
             self._outside_since = None
-        # The timeouts count from the last collective. After a long evaluation a learned one would
-        # have run out already, so the script's own holds until this step ends.
+        # The timeouts count from the last collective. After a long evaluation a learned timeout
+        # would have run out already, so the script's own holds until this step ends.
         if self._outside_s <= max(SHORT_S, self._replica.stopwatch.longest_s):
             self._apply(0.0)
 
     def _apply(self, seconds: float) -> None:
+        # The agent's rank monitor reads the first value, and the lighthouse gets the second.
         here.note_patience(seconds)
         self._replica.patience_s = seconds

@@ -1,4 +1,8 @@
-"""What the rest of the engine may know of the member's machine."""
+"""An immutable snapshot of this group's membership in the job: its quorum, step and departure.
+
+Two threads share the member's state machine under a lock. Other code in the worker calls
+`MemberRuntime.view()`, and reads the snapshot without that lock.
+"""
 
 import msgspec
 
@@ -35,7 +39,7 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def step(self) -> int:
-        """How many steps have committed, or -1 while this member has no lineage."""
+        """How many steps have committed, or -1 while this member has no training state."""
         return self.lineage.step if self.lineage is not None else -1
 
     @property

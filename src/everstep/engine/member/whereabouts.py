@@ -18,7 +18,7 @@ class _Note(msgspec.Struct, frozen=True):
 
 
 class Whereabouts:
-    """Makes the note of one history, and follows those of others.
+    """Makes this job's note, and checks whether the job of another note is still training.
 
     `target` returns the lighthouse's present addresses, or None if this process has no link.
     """
