@@ -185,7 +185,7 @@ def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch
 
 
 def can_give_way(gradient: torch.Tensor | None, view: torch.Tensor) -> TypeGuard[torch.Tensor]:
-    """Return whether the view is another tensor, and as good as the gradient."""
+    """Return whether the view can replace this `.grad`, and has not done so already."""
     # A gradient from `create_graph=True` must keep its graph.
     if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
         return False
@@ -246,7 +246,7 @@ class GradientReduction:
     def __init__(
         self, bucket: Bucket, watch: GradientWatch | None = None, *, gives_views: bool = False
     ) -> None:
-        """With `gives_views`, `.grad` becomes a view of the result where it can, and gets no copy."""
+        """With `gives_views`, `.grad` becomes a view of the result where possible."""
         self.bucket = bucket
         self._watch = watch
         self._gives_views = gives_views

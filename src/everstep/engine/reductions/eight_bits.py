@@ -1,4 +1,4 @@
-"""Encodes numbers in 8 bits each, with a scale for each block of them.
+"""Quantizes DiLoCo's weight changes to 8 bits, with a scale for each block of numbers.
 
 An encoded block is one row of int8: a code from -127 to 127 for each number, and then the bytes of
 the scale, a float32. A number is its code times the scale. That is a single multiplication, so all

@@ -1,8 +1,8 @@
-"""Gathers a value of bytes from each member, in two reductions of the current attempt.
+"""An all-gather of bytes among the replica groups, which survives the failure of a group.
 
-The first has the values' lengths, and the second their bytes. Each is a sum of zeros, in which
-every member has filled its own stretch. The results of reductions are final whatever fails, so all
-survivors get the same values.
+It takes two all-reduces in the current step. The first has the values' lengths, and the second
+their bytes. Each is a sum of zeros, in which every member has filled its own slice. The results of
+reductions are final whatever fails, so all survivors get the same values.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,7 +46,7 @@ def gather(
 
 
 class Gather:
-    """A Reduction (reduction_log.py) in which each member fills its own stretch of bytes."""
+    """A Reduction (reduction_log.py) in which each member fills its own slice of bytes."""
 
     def __init__(
         self, own: bytes, me: MemberId, what: str, length_of: Mapping[MemberId, int] | None = None
@@ -62,13 +62,13 @@ class Gather:
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         self._stretches = {}
-        # One byte more, since the only member with something to say may have died.
+        # One byte more, since the only member with a non-empty value may have died.
         end = 1
         for member in quorum.member_ids:
             start, end = end, end + self._length_of.get(member, len(self._own))
             self._stretches[member] = slice(start, end)
         content = bytearray(end)
-        # A learner has no stretch.
+        # A group that is still catching up has no slice.
         if self._me in self._stretches:
             content[self._stretches[self._me]] = self._own
         self._buffer = torch.frombuffer(content, dtype=torch.uint8).clone()

@@ -42,8 +42,8 @@ class Contribution:
     # previous batch instead (same_batches.py).
     digest: int = 0
     # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
-    # Without one of Everstep's samplers, `slots` is 0. A converted script then sends its batch index
-    # plus one in `slot`, so that the header needs no further column.
+    # Without one of Everstep's samplers, `slots` is 0. A converted script then puts its batch index
+    # plus one into `slot`, so that the header needs no further column.
     slot: int = 0
     slots: int = 0
     # How many batches it has drawn, and their size. A ShardedLoader knows no size. It sends
@@ -78,7 +78,8 @@ _SLOTS = 2
 _WEIGHT = 5
 # How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
-# No slot needs its highest limb. A member sets it to 1 to ask for an entry vote (core/loop/).
+# No slot needs its highest limb. A member sets it to 1 to ask for an *entry vote*: an extra vote at
+# the next iteration boundary, which lets waiting groups join.
 _ASKS_FOR_ENTRY = (_SLOT + 1) * _LIMBS - 1
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
 
@@ -273,7 +274,7 @@ class StepHeader:
         requests = numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS]
         self.do_all_ask_for_entry = requests.count(1) == len(requests)
         if 1 in requests:
-            # The requests are no part of the contributions, nor of the lineage.
+            # The requests are not part of the contributions, nor of the lineage.
             zeros = array.array(numbers.typecode, [0]) * len(requests)
             numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS] = zeros
             content = numbers.tobytes()

@@ -1,6 +1,7 @@
 """Records the reductions of the current step, so that the step can be completed after a failure.
 
-Once any member's script has a unit's results, they are *final*, and nobody reduces that unit again.
+A *unit* is the reductions whose results the script gets together, as after one `backward()`. Once
+any member's script has a unit's results, they are *final*, and nobody reduces that unit again.
 After a failure, the other units are reduced again in the new quorum, from their saved inputs.
 
 A member may learn only after a failure that a unit is final. It gets the results in two ways:
@@ -129,8 +130,8 @@ class Unit:
     # The step can commit without this unit, and the lineage ignores it. The broadcast of a module's
     # buffers before a forward pass is such a unit (shared_buffers.py).
     is_optional: bool = False
-    # Whether the unit has gradients on the CPU, and so ends with a confirmation. On GPUs the process
-    # group confirms each operation (collectives/confirmation.py).
+    # Whether the unit has gradients on the CPU, and so ends with a confirmation. On GPUs, the
+    # process group confirms each operation (collectives/confirmation.py).
     needs_confirmation: bool = False
 
     def release(self) -> None:
@@ -180,7 +181,7 @@ class ReductionLog:
 
     @property
     def awaits_confirmation(self) -> bool:
-        """Whether the last unit still has to be confirmed. No later one may be issued until then."""
+        """Whether the last unit is unconfirmed. No later unit may be issued while it is."""
         return not self.is_given and self.units[-1].needs_confirmation
 
     def append_optional(self, reduction: Reduction) -> None:
@@ -193,7 +194,7 @@ class ReductionLog:
 
     @property
     def is_next_for_hosts(self) -> bool:
-        """Whether the next unit is optional numbers of the hosts, which need not wait for a GPU."""
+        """Whether the next unit is an optional CPU all-reduce, which need not wait for a GPU."""
         if self.is_given or not self.units[self.given].is_optional:
             return False
         (reduction,) = self.units[self.given].reductions

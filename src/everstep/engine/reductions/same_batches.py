@@ -8,7 +8,7 @@ A fingerprint has two hashes, and a match of either counts:
 
 - One covers the wrapper's inputs. It sees through dropout, and through kernels that round
   differently each time.
-- One covers a few elements of each gradient, for modules whose batch is no tensor among their
+- One covers a few elements of each gradient, for modules whose batch is not a tensor among their
   arguments. One parameter would not do: a critic's last bias has the same gradient for any batch.
 """
 
@@ -38,7 +38,7 @@ _HASH_MASK = (1 << _HASH_BITS) - 1
 
 
 class Fingerprint(NamedTuple):
-    """Two hashes of a step. One that is 0 says nothing."""
+    """Two hashes of a step. A hash of 0 matches nothing."""
 
     inputs: int = 0
     gradients: int = 0
@@ -66,7 +66,7 @@ class SameBatches:
     """Makes the checks of one rank."""
 
     def __init__(self, warn: Callable[[Sequence[MemberId], int], None]) -> None:
-        """The first of the groups that are alike calls `warn`, with them and the number of all."""
+        """Of the groups with equal batches, the first calls `warn(those_groups, group_count)`."""
         self._warn = warn
         self._members: tuple[MemberId, ...] = ()
         self._check: _Check | None = None

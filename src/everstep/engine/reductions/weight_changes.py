@@ -110,7 +110,7 @@ class ExactChanges(ChangeReduction):
     """Averages the changes in the weights' own dtype."""
 
     def __init__(self, changes: Changes, watch: GradientWatch, *, trains_on: bool) -> None:
-        """Unless the group `trains_on`, a repeat computes the changes again and needs no copy."""
+        """With `trains_on` the weights change during the reduction, so a retry needs a copy."""
         super().__init__(changes, watch)
         self._saved = changes.computed(0, changes.count, changes.dtype) if trains_on else None
 
