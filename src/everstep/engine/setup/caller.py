@@ -1,7 +1,10 @@
-"""Gets the next results of the setup from the host, whichever group that is by now.
+"""The client for the collectives that a converted script calls before its training loop.
 
-A collective waits for every group that the lighthouse hears from, however long its script takes.
-It waits ABSENT_S for one that is expected and is not there. Most wait for rank 0 without a limit.
+There is no quorum yet, so each group's rank 0 sends its value to the *host*, a group that the
+lighthouse names. The results go into this group's `Record`, which rejoining groups can read later.
+
+A collective waits for every group that the lighthouse hears from, however long its script takes. It
+waits ABSENT_S for an expected group that is absent. Most wait for rank 0 without a limit.
 """
 
 import select
@@ -124,6 +127,7 @@ class Caller:
         self._log_after_s = LOG_AFTER_S
         record = self._record
         known = self._fetch_one(index, operation, value)
+        # `history` identifies the running training. A host sets it only after its setup has ended.
         while known.history and not record.is_complete:
             known = self._fetch_one(len(record.results), END, Value())
         if record.history:
@@ -176,6 +180,7 @@ class Caller:
             Request(index, self._group, operation, value, needed, self._needs_rank_zero)
         )
         reply = _exchange(self._sock, request, check)
+        # The previous host has died, and the new host lacks results that this group already has.
         while isinstance(reply, Lacking):
             if self._record.history:
                 raise GroupFailed(OUTLIVED)

@@ -1,6 +1,8 @@
-"""The server by which a group's leader combines the setup's collectives, and serves its record.
+"""The server for the collectives that a converted script calls before its training loop.
 
-Every leader runs one for as long as it lives. A caller first proves that it knows the job token.
+Every group's rank 0 runs one for as long as it lives. The lighthouse names one as the *host*, which
+reduces the groups' values. Its *record* keeps the results for groups that rejoin. A caller first
+proves that it knows the job token.
 
     caller   Request(index, …)   asks for result `index`, and offers its own value for that
     host     Known(result)       at once if the record has it, or else when enough groups have asked
@@ -111,7 +113,7 @@ class SetupServer:
             self._add_request(connection, message)
 
     def _add_request(self, connection: Connection, request: Request) -> None:
-        # The other groups are all calling now, and must not replace each other at the gate.
+        # The other groups are all calling now, so allow that many pending handshakes.
         self._gate.pending_max = max(self._gate.pending_max, request.groups_needed)
         self._requests[request.group] = (connection, request)
         if len(self._requests) < request.groups_needed:

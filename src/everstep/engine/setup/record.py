@@ -1,4 +1,8 @@
-"""The results of the setup's collectives, and how the groups' values combine into one of them."""
+"""Records the results of the collectives that a converted script calls before its training loop.
+
+That code is the script's *setup*. A restarted group runs it again while the others are training, so
+it gets the recorded results. `combine` computes a result from the groups' values.
+"""
 
 import functools
 import math

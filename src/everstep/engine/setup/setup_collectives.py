@@ -1,7 +1,8 @@
-"""Gives each collective of the setup its result: a real one, or the one in the record.
+"""Runs the collectives of the *setup*: the code between `es.init_process_group()` and the loop.
 
-The ranks of a group first combine their tensors. The leader then gets the result for all groups,
-and passes it on. So a barrier always holds within the group, also in a group that rejoins.
+Their results are recorded, since a restarted group repeats its setup while the others train. The
+ranks of a group first combine their tensors. The leader then gets the result for all groups, and
+passes it on. So a barrier always holds within the group, also in a group that rejoins.
 
 The script of a rejoining group need not take the path that the others took at the start. It finds
 the data prepared, or a checkpoint to load. So it gets the next recorded result of the same
@@ -74,7 +75,7 @@ class SetupCollectives:
         self._caller.start(server.address)
 
     def reduce(self, tensor: torch.Tensor, op: str, name: str) -> int:
-        """Reduce this group's tensor with the other groups', in place. Return how many took part."""
+        """Reduce the tensor over all groups, in place. Return how many groups took part."""
         if self._ranks.num_groups == 1:
             return 1
         self._reduced_bytes += tensor.nbytes
