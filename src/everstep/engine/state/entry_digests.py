@@ -1,4 +1,8 @@
-"""Sums up a registered value in one number: a sample for every step, or a checksum of all of it."""
+"""Hashes the values that a converted script has registered, to find those that differ by rank.
+
+A *digest* reads only a sample of a value, and is cheap enough for every step. A *checksum* reads
+all of it. rank_values.py compares both between the groups.
+"""
 
 import itertools
 from collections import deque
@@ -10,7 +14,7 @@ import xxhash
 
 # A digest covers at most this many parts of a value, and as many elements of each array.
 READ_MAX = 64
-# A checksum covers tensors of any size, but at most this many values, which Python reads one by one.
+# A checksum covers tensors of any size, but at most this many values, which Python reads singly.
 VALUES_MAX = 100_000
 
 # This returns a checksum of flat uint8 tensors, which is the same on every kind of device.
@@ -20,7 +24,7 @@ _SCALARS = (type(None), bool, int, float, complex, str, bytes)
 
 
 class EntryDigest(NamedTuple):
-    """Unequal digests prove that two values differ. Equal ones prove the opposite if they are whole."""
+    """A value's hash. Equal hashes prove equality only if `is_whole`: all of it was read."""
 
     value: int
     is_whole: bool

@@ -1,5 +1,8 @@
 """The file in which an agent keeps one rank's final state (engine/final_state.py).
 
+The worker writes it in host memory, where it outlives the process. If the job ends with its work
+unfinished, the agent has it written as a checkpoint.
+
 After a header come the Facts, the state's manifest, and the bytes of its tensors
 (recovery/manifest.py). The header is written last, so a file whose writer was killed counts as
 empty. The file lives only as long as its agent, so no later release has to read it.

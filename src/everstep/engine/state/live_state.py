@@ -142,7 +142,7 @@ class Checkpoints:
         return lineage.step, self.load(lineage.step, own())
 
     def checkpoint_loaded(self) -> None:
-        """Note that the script has the state that `begin_history` has read, and no other group yet."""
+        """Note that this group has loaded what `begin_history` read. No other group has it yet."""
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
         """Take note of the checkpoint settings of the members of a new quorum.
@@ -216,7 +216,7 @@ class LiveState:
         # such as a buffer that its first forward pass registers. Such values wait here, under the
         # module's registered name. They are loaded by the module's Reducer, not by `load_late`.
         self.late_entries: dict[str, LateEntries] = {}
-        # `check` tells this what the state holds.
+        # `check` calls this with the values that the state holds.
         self.on_checked: Callable[[SavedValues], None] = lambda _: None
 
     def register(self, part: Part, *, may_replace: bool) -> None:
@@ -383,7 +383,7 @@ class LiveState:
 
 
 def check_sendable(name: str, stateful: Stateful) -> None:
-    """Raise ConfigError if a joiner could not get the state of this object, once it is registered."""
+    """Raise ConfigError if a joiner could not get the state of this object."""
     check_travels({name: dict(stateful.state_dict())})
 
 

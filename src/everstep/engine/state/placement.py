@@ -1,8 +1,9 @@
-"""Puts the tensors of a restored state on the right devices, and loads them into a part.
+"""Puts the tensors of a restored state on the right devices, and loads them.
 
-A dict keeps the tensors that it is given, and so do many `load_state_dict` methods. So a tensor
-returns to the host or to a GPU, wherever it was when it was sent or saved. Its *counterpart*, the
-tensor that the part has at the same place now, says which GPU, and decides if the origin is unknown.
+The state comes from a checkpoint or another group, and a *part* is one registered object. A dict
+keeps the tensors that it is given, and so do many `load_state_dict` methods. So a tensor returns to
+the host or to a GPU, wherever it was when it was sent or saved. Its *counterpart*, the tensor that
+the part has at the same place now, says which GPU, and decides if the origin is unknown.
 
 torch itself copies a module's weights and an optimizer's per-parameter state to their devices.
 Those are left where they have arrived, so that the GPU never holds them twice.
@@ -62,6 +63,7 @@ class Placement:
         `own_state` is a recent result of `part.save()`. Pass it unless all ranks of the group load
         this part, since `save` may be a collective.
         """
+        # `is_scripts` means that the script has registered the part itself.
         is_internal = part.owner is None and not part.is_scripts
         if is_internal or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             part.load(state)
@@ -81,7 +83,7 @@ class Placement:
         if not moved:
             part.load(state)
         elif not _loads_within_memory(part, _with_tensors(state, moved)):
-            # The part makes copies of its own. It can make those in host memory.
+            # The part's load clones the tensors, and ran out of GPU memory. Retry from host memory.
             moved.clear()
             torch.cuda.empty_cache()
             part.load(state)
@@ -168,7 +170,7 @@ def _loads_within_memory(part: Part, state: dict[str, object]) -> bool:
 
 
 def _move_kept_tensors(part: Part, devices: Mapping[str, torch.device]) -> None:
-    """Move the part's own tensors, as `Module.to` does, into the room that its old ones have left."""
+    """Move the part's own tensors, as `Module.to` does, into the memory that it has freed."""
     with contextlib.suppress(torch.OutOfMemoryError):
         for path, tensor in _tensors_of(part).items():
             if path in devices and not is_sharded(tensor):
@@ -274,6 +276,6 @@ def _first_gpu(tensors: Iterable[torch.Tensor]) -> torch.device | None:
 
 
 def _address_of(tensor: torch.Tensor) -> int:
-    """Return the address of the tensor's storage. Unlike `untyped_storage`, any subclass allows it."""
+    """Return the storage's address. Unlike `untyped_storage`, this works for any subclass."""
     local = local_of(tensor)
     return local.data_ptr() - int(local.storage_offset()) * local.element_size()

@@ -1,7 +1,7 @@
-"""Keeps a rank that rejoins from drawing the random numbers of its first life again.
+"""Keeps a restarted rank of a converted script from repeating its earlier random numbers.
 
-Its script has set the same seed as then. One that draws its batches at random would train on the
-same batches after every restart. So each generator continues as the script has set it up:
+The script sets the same seed at every start. A script that draws its batches at random would train
+on the same batches after every restart. So each generator continues as the script has set it up:
 
 - If it was equal on all ranks when the job's loop began, it takes the donor's state.
 - Otherwise it gets a new seed.
@@ -68,7 +68,7 @@ class RandomStreams:
         self._has_checked_seeds = False
 
     def release_reseeded(self) -> None:
-        """Leave a generator to the script if that may have given it a seed of this rank's own.
+        """Stop restoring each generator that the script may have reseeded since the load.
 
         Call this before the loader seeks, which may draw any amount of numbers.
         """

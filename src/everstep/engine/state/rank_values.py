@@ -1,13 +1,13 @@
-"""Keeps a rejoining rank from getting another rank's value for what is its own.
+"""Keeps a rejoining rank from getting another rank's values for its rank-specific state.
 
 In a converted script much state belongs to rank 0, such as the best score, and the other ranks keep
 their first value of it. So a rejoining rank gets only the entries of a registered object that have
 changed since the job began. The rest stay as its script has made them, or has loaded them.
 
 A rank may have got such an entry from rank 0 when it rejoined, and must not pass it back later. So
-each vote also compares a digest of the entries. One that differs is named once. If some rank's
-script has left it alone, it is each rank's *own* from then on, and no rank gets it from another.
-That also holds for a checkpoint, whose own entries go only to the group that has saved it.
+each vote also compares a digest of the entries. An entry that differs is logged once. If some
+rank's script has left it alone, it is each rank's *own* from then on, and no rank gets it from
+another. That also holds for a checkpoint, whose own entries go only to the group that has saved it.
 """
 
 import contextlib
@@ -31,8 +31,9 @@ from everstep.engine.state.registry import Registry
 ENTRIES_MAX = 4096
 # A dict with up to this many entries is sampled in each step.
 SAMPLED_ENTRIES_MAX = 256
-# A `state_dict()` or a checksum may be slow, and a tensor on a GPU makes the host wait. So those are
-# read at each transfer, in each epoch, in the steps 1, 2, 4 and so on, and then this often.
+# A `state_dict()` or a checksum may be slow, and a tensor on a GPU makes the host wait. So all
+# three are read at each transfer, in each epoch, in the steps 1, 2, 4 and so on, and then this
+# often.
 READ_ALL_EVERY = 100
 # One comparison names this many entries at most. A copy of the weights has hundreds.
 NAMED_MAX = 5
@@ -73,7 +74,11 @@ class _Entry(NamedTuple):
 
 
 class RankValues:
-    """Does nothing before `begin`, which only a converted script calls. The training thread uses it."""
+    """Tracks the *entries*, or top-level keys, of the registered objects' state dicts.
+
+    It does nothing before `begin`, which only a converted script calls. The training thread uses
+    it.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -99,7 +104,9 @@ class RankValues:
         # Each part whose latest read has raised is here with its error. The log names it once.
         self._errors: dict[str, str] = {}
         self._named: set[str] = set()
-        # These three are a part of the job's state. The first has what may have changed anywhere.
+        # These three sets are part of the job's state. `_jobs` has the entries that may have
+        # changed on any rank, `_differing` those that differ between the groups, and `_own` those
+        # of which each rank keeps its own value.
         self._jobs: set[int] = set()
         self._differing: set[int] = set()
         self._own: set[int] = set()
@@ -128,7 +135,7 @@ class RankValues:
 
     @property
     def lacks_rank_zeros_entries(self) -> bool:
-        """Whether some entries belong to single ranks, and the latest load lacks those of group 0."""
+        """Whether some entries are rank-specific, and the latest load lacks those of group 0."""
         has_entries = "0" in self._passed_on if self._passed_on else self._source == 0
         return bool(self._own & self._jobs) and not has_entries
 
@@ -333,7 +340,7 @@ class RankValues:
                 if made.get(it, _ABSENT).differs_from(digests.get(it, _ABSENT))
             }
             self._warn_if_rank_zeros(replaced - self._jobs)
-            # What the job's start has replaced is no value of this rank's own.
+            # An entry that the load has changed must be sent to later joiners too.
             self._jobs |= replaced
             self._first |= digests
 

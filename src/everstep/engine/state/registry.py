@@ -1,6 +1,7 @@
 """The one list of what the script has handed to its Manager.
 
-Whoever needs the script's modules or optimizers asks here.
+`manager.register()`, es.DistributedDataParallel and es.Optimizer add to it. Together, these *parts*
+are the state that a restarted group copies and a checkpoint holds.
 """
 
 import dataclasses
