@@ -4,7 +4,8 @@ The rules for such a learner, and its stages, are in core/member/learners.py.
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
 a full member offers its state for reading (serving.py), and a learner copies or checks the
-state of one of them, its donor (catching_up.py). docs/internals/protocol.md has the rules, P1 to P7.
+state of one full member, its donor (catching_up.py). docs/internals/protocol.md has the rules, P1
+to P7.
 """
 
 from typing import NoReturn

@@ -1,7 +1,8 @@
-"""A step's part in joins for a process whose members wait for each joiner.
+"""The Stepper's default hooks, for a job whose groups pause while a joiner copies the state.
 
-A learner enters a quorum only if all its members allow that (rule P1 of docs/internals/protocol.md). So such
-a process never meets one. catch_up_hooks.py overrides these methods for any other.
+A *learner* is a joiner that catches up while the others keep training. It enters a quorum only if
+all members allow that (rule P1 of docs/internals/protocol.md), so most hooks here do nothing. A
+process that allows it uses the subclass in catch_up_hooks.py.
 """
 
 from typing import NoReturn

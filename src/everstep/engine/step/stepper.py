@@ -80,7 +80,7 @@ class _HandOver:
 
 
 class Inquiry(Protocol):
-    """What precedes an attempt's first reduction after a failure (suspects/diagnosis.py)."""
+    """Finds the batch or group behind a failure, before the next reduction (suspects/)."""
 
     has_work: bool
 
@@ -134,7 +134,7 @@ class Stepper:
     # ---- what the Engine and the ScriptLoop call
 
     def use_for_learners(self, catch_up_hooks: NoLearners) -> None:
-        """Say what does a step's extra work for groups that catch up. Call this before `begin`."""
+        """Set the hooks that handle groups that catch up. Call this before `begin`."""
         self.catch_up_hooks = catch_up_hooks
         self._voter = Voter(
             self._runtime, catch_up_hooks, self._comparison, self._recovery, self._loop
@@ -301,7 +301,7 @@ class Stepper:
         if self._reduction_log.issued_in not in (None, move.quorum.id):
             return
         # Issuing may block until the other members have reached the same reduction. On a GPU it
-        # may also block because the GPU's queue is full, which is no wait for others. There the
+        # may also block because the GPU's queue is full, which is not a wait for others. There the
         # process group marks the waits itself.
         if self._runtime.gpu is None:
             self._timekeeper.mark(Activity.WAITING)

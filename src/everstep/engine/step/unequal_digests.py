@@ -69,14 +69,15 @@ class UnequalDigests:
         if finding.text:
             self._runtime.log.warning("%s", finding.text)
         self._comparison.note_differing_newcomers((names[it] for it in finding.newcomers), step)
-        # A veteran that may not train alone would wait for ever.
+        # The `incurable` groups must exit. If that leaves one group, and `min_replicas` forbids it
+        # to train alone, it would wait forever.
         is_one_left = finding.conclusion is Conclusion.SOME_DIFFER and (
             len(finding.incurable) == len(members) - 1
         )
         ends_all = finding.conclusion is Conclusion.NO_MAJORITY or (
             is_one_left and self._recovery.min_replicas > 1
         )
-        # With `on_difference="level"`, no difference ends a group.
+        # With `on_difference="level"`, all take one group's weights, and no group exits.
         levels = self._comparison.levels_without_majority and (ends_all or bool(finding.incurable))
         difference = Difference.NONE
         if finding.conclusion is Conclusion.ROUNDING or levels:

@@ -104,7 +104,8 @@ class Voter:
     def _before_members_change(self, vote: VoteCast, step: int) -> VoteCast:
         """Let the vote ask for a full comparison, if the job has checkpoints.
 
-        The proposal may end the job, or leave one member. Nobody could check the next checkpoint.
+        The proposed quorum may end the job, or have only one member. No other group would then be
+        left to compare the next checkpoint's weights with.
         """
         may_ask = vote.weights is not None and bool(self._recovery.checkpoints.saves_to)
         if not may_ask or not self._comparison.is_worth_asking(step):

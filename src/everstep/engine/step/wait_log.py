@@ -1,4 +1,4 @@
-"""Says in the log what a step waits for. Most waits are healthy, so only a long one is a warning."""
+"""Logs what a step waits for. Most waits are healthy, so only a long one is a warning."""
 
 from everstep.logs import JobLog, announce
 
