@@ -1,9 +1,13 @@
-"""Holds this rank's inquiries: gives its report, and carries out the resolution.
+"""Finds out whether a bad batch or a bad machine has caused an aborted step or a group's death.
 
-All members must agree on whether an attempt has an inquiry, so that follows only from what they
-all know. One is due after an abort, after a step in a new quorum, while a case is open, and while
-a group waits for its data. It is held before the attempt draws a batch or reduces anything. A
-healthy step has none.
+In an *inquiry*, every rank reports its batches and errors. All derive the same *resolution*: retry
+a batch on another group, skip it, exclude a group, or stop the job. The *sources*, which are
+Everstep's samplers and loaders, then apply it.
+
+All members must agree on whether an attempt at a step has an inquiry, so that follows only from
+what they all know. One is due after an abort, after a step in a new quorum, while a suspect batch
+awaits its retry, and while a group waits for its data. It is held before the attempt draws a batch
+or reduces anything. A healthy step has none.
 """
 
 from collections.abc import Callable
@@ -54,7 +58,7 @@ class _Order(NamedTuple):
 
 
 class Diagnosis:
-    """Lives as long as the Engine. Only the training thread and autograd's use it, one at a time."""
+    """Lives as long as the Engine. The training thread and autograd's use it, one at a time."""
 
     def __init__(self, live_state: LiveState, max_skips: int, is_main: Callable[[], bool]) -> None:
         self._live_state = live_state
@@ -66,7 +70,7 @@ class Diagnosis:
         # Whether `hold` has something to do.
         self.has_work = False
         self._order: _Order | None = None
-        # This rank's account of the latest attempt, and what that dealt to members who are gone.
+        # This rank's report on the latest attempt, and the samples assigned to groups lost in it.
         self._rank_report: RankReport | None = None
         self._dealt_to_absent: dict[str, set[Sample]] = {}
 

@@ -1,7 +1,8 @@
 """Says when a committed step has made the weights infinite or NaN, and which group has caused it.
 
-Such a step commits unless the optimizer has `skip_nonfinite`. Its probes are read a step later, so
-that nobody waits for a GPU. By then the weights show whether the script has repaired the gradients.
+Such a step commits unless the optimizer has `skip_nonfinite`. Its *probes*, which are sums of
+sampled gradients, are read a step later, so that nobody waits for a GPU. By then the weights show
+whether the script has repaired the gradients.
 """
 
 import cmath
@@ -51,7 +52,7 @@ class DivergenceWatch:
         self._previous = _Committed(step, probes, is_finite, on_devices)
 
     def check_latest_step(self) -> None:
-        """Report a divergence once, and take the report back if the script has restored its weights."""
+        """Report a divergence once, and retract that if the script has restored its weights."""
         latest, self._previous = self._previous, None
         if latest is None:
             return

@@ -1,4 +1,8 @@
-"""Gives every rank the reports of all groups. All survivors hear the same, whatever fails."""
+"""Gathers all ranks' reports on their batches and errors, as after an abort or a group's death.
+
+This exchange is an *inquiry*. All survivors get the same reports even if a group fails meanwhile,
+so they blame the same batch or machine (diagnosis.py).
+"""
 
 from typing import NamedTuple
 
@@ -42,5 +46,5 @@ def exchange_reports(
 
 
 def await_all(stepper: Stepper) -> None:
-    """Return once all have heard. If a member ended earlier, they would hear again without it."""
+    """Wait until all groups have the reports. An earlier exit would repeat the exchange."""
     stepper.reduce_optional(Gather(b"", stepper.current_beginning().member, INQUIRY))

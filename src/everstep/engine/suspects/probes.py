@@ -1,6 +1,8 @@
 """Notes whether gradients are finite, before the average hides whose were not.
 
-A probe stays on its device, and the host reads it only after an abort, or a step later.
+That shows which group and batch a NaN came from. A *probe* is the sum of a bucket's gradients, or
+of a sample of them. It stays on its device, and the host reads it only after an abort, or a step
+later.
 """
 
 import cmath
@@ -29,7 +31,7 @@ class AttemptProbes:
     averages: Numbered = dataclasses.field(default_factory=list)
     # If the ranks hold copies, `sent` is their average already. These are from before that.
     of_rank: Numbered = dataclasses.field(default_factory=list)
-    # While a batch is on trial: whether the gradients were finite after each pass that only
+    # While a suspect batch is retried: whether the gradients were finite after each pass that only
     # accumulated them.
     accumulated: list[bool] = dataclasses.field(default_factory=list)
 

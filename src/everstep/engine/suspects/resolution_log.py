@@ -1,4 +1,7 @@
-"""Puts the resolutions of inquiries into sentences, for the log and the job's status."""
+"""Reports failed and skipped batches and excluded groups, in the log and the job's status.
+
+A `Resolution` is what all ranks have concluded about an aborted step or a group's death.
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,9 @@
-"""What an inquiry asks of the script's samplers and loaders, and has them do."""
+"""The interface through which a failed batch is identified, retried on another group, or skipped.
+
+A *source* is an es.DistributedSampler or es.ShardedLoader, and each has a `Tracker`. After a
+failure, diagnosis.py asks the trackers which samples each group had, and has them apply the ranks'
+common decision, the `Resolution`. A sample is *set aside* while no group may retry it.
+"""
 
 import itertools
 from collections.abc import Collection, Iterable, Sequence
@@ -16,7 +21,7 @@ HELD_MAX = 1024
 
 
 class Tracker(Protocol):
-    """How one source deals out its samples, each of which has a number. Members are given as text."""
+    """How one source assigns its numbered samples to the members, which are given as text."""
 
     # No step can be made without the samples that are next, so none may be set aside.
     keeps_order: bool
@@ -138,6 +143,7 @@ class Trackers:
         tracker.set_aside(_numbers_in(name, resolution.set_aside))
         if not resolution.trials:
             return
+        # `trials` are batches to retry. Reorder the groups, so that another group draws each.
         order = tracker.order(list(map(str, members)))
         failed_at: dict[int, set[str]] = {}
         for case in resolution.trials:

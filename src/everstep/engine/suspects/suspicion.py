@@ -1,4 +1,8 @@
-"""Hears of each step, and hands what it tells of bad batches and machines to the detectors."""
+"""Passes each step's outcome from the training loop to two detectors in the worker.
+
+`Diagnosis` finds the batch or machine behind a failed step. `DivergenceWatch` reports a committed
+step that has made the weights NaN or infinite.
+"""
 
 from collections.abc import Callable
 from typing import Any
