@@ -1,4 +1,4 @@
-"""Checks that an exact script has the weights of an undisturbed run, after every step.
+"""Checks that a script with `exact=True` has the weights of an undisturbed run, after every step.
 
 Rounding depends on the number of groups, and grows during training. So the script runs undisturbed
 twice, with different numbers of groups. The distance between those two runs is the *noise*.

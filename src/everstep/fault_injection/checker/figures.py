@@ -1,6 +1,7 @@
 """Compares the figures in the job's log and status with the checker's own measurements.
 
-The log's sentences are what is checked here, so this file reads them as a person would.
+`everstep campaign` does this to verify the reported pauses, steps, goodput and restarts. The log's
+sentences are what is checked here, so this file reads them as a person would.
 
 The checker sees only the ends of steps, on a machine whose speed varies. So for a time or a share
 it works out a range in which the truth lies.
@@ -141,7 +142,7 @@ def _of_status(shown: Shown, history: History, records: Records) -> Iterator[_Fi
 def _goodput(
     line: list[Commit], shown: Shown, history: History, records: Records
 ) -> tuple[float, float]:
-    """Return the least and the most of the line's time that can have gone into its steps."""
+    """Return a lower and an upper bound for the goodput over the commits in `line`."""
     step_s = usual_step_s(history.heads, records.failures)
     workers = usual_contributors(history)
     struck = {it for failure in records.failures for it in _struck_commits(history, failure)[1:]}

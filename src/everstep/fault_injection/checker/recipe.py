@@ -1,7 +1,7 @@
 """Loads the file of `everstep campaign --replay`, which has the user's training in plain PyTorch.
 
 The file defines a class `Plain`, with `step(batches)`, `validate()` and the attribute `optimizer`.
-docs/guides/campaign.md shows an example.
+docs/internals/fault-injection.md shows an example.
 """
 
 import dataclasses

@@ -78,7 +78,7 @@ class Spoilt(msgspec.Struct, tag=True):
     """The campaign has made a backward pass give NaN."""
 
     at: float
-    # The life of the worker's group. A group that starts again is another member.
+    # The member id of the worker's group, which changes when the group restarts.
     member: str
     is_bad_gpu: bool
     # The name of the bad sample. It is "" for a bad GPU, and if the script has its own loader.
