@@ -1,6 +1,7 @@
-"""Runs a comparison from beginning to end, and writes its result.
+"""Runs `everstep campaign` for a script without replica groups: do faults change its result?
 
-The first undisturbed run also shows the script's mode, its length, and where it writes.
+The script runs twice undisturbed, to measure the noise, and once with faults. The first run also
+shows the script's mode, its length, and where it writes. `Orders` tell a run what to inject.
 """
 
 import dataclasses
@@ -68,7 +69,7 @@ def run(plan: Plan, environ: Mapping[str, str]) -> int | None:
 
 
 def _expected_directories(plan: Plan) -> set[Path]:
-    """Return where the script may write. A library that is not in Python gives no notice of that."""
+    """Return where the script may write. The audit hook does not see writes by native code."""
     arguments = (word.rpartition("=")[2] for word in plan.script[1:])
     named = [it for it in arguments if it.startswith(("/", "../"))]
     usual: list[str | Path] = [Path.cwd(), Path.home(), "/tmp", "/dev/shm", plan.checkpoints or "."]

@@ -1,6 +1,8 @@
 """Decides which values of the run with faults differ by more than two undisturbed runs do.
 
-If those two are equal to the bit, the third must be too.
+`everstep campaign` compares the final objects, variables and result files in this way. The *noise*
+is the relative difference between the undisturbed runs. If those two are equal to the bit, the
+third must be too.
 """
 
 import math

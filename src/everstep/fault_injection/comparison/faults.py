@@ -1,4 +1,8 @@
-"""Plans the faults of a comparison, from what an undisturbed run has shown of the script."""
+"""Plans the faults that `everstep campaign` injects into a script without replica groups.
+
+The records of an undisturbed run show how many steps the script makes, and when it saves. A *stage*
+is the loop of one MemoryCheckpointer, by name, or None without one. A `Place` is a step of a stage.
+"""
 
 import itertools
 import random
@@ -69,7 +73,8 @@ def plan_faults(plan: Plan, records: Sequence[Record]) -> Orders:
         after_save = places.index(saves[0]) + 1
         faults.append(Fault(AFTER_SAVE, places[after_save]))
         if None in stages:
-            # An earlier fault would put the script behind the count.
+            # Without a checkpointer, repeated steps are counted too. After an earlier fault, this
+            # kill would come before the script has reached its save.
             places = places[after_save:]
     stored = {it.place.stage for it in records if isinstance(it, Began) and it.has_directory}
     if stoppable := [place for place in places if place.stage in stored]:
@@ -77,7 +82,8 @@ def plan_faults(plan: Plan, records: Sequence[Record]) -> Orders:
 
     generator = random.Random(plan.seed)
     for number, kind in enumerate(itertools.islice(itertools.cycle(kinds_of(plan)), plan.failures)):
-        # The last fault comes near the end, since a lost average would catch up in the meantime.
+        # The last fault comes near the end, since a moving average that was not restored would
+        # otherwise converge again.
         share = (number + generator.uniform(0.8, 1.0)) / plan.failures
         faults.append(Fault(kind, places[int(share * (len(places) - 1))]))
     faults.sort(key=lambda fault: places.index(fault.place))

@@ -1,7 +1,12 @@
-"""The part of a comparison that runs within the job. `sitecustomize` loads it into each process.
+"""Observes the workers while `everstep campaign` tests a script without replica groups.
 
-It follows the MemorySession of an in-memory checkpointer or, in a script without one, the
-optimizers. Rank 0 announces each fault, and every rank writes its final state down.
+The campaign compares the final state of runs with and without faults. `sitecustomize` loads this
+module into each of the job's processes, so the script needs no change. It reads the planned faults
+(`Orders`) from a shared folder, and appends its reports to a file there.
+
+It counts steps by patching `MemorySession`, the *session* behind an es.MemoryCheckpointer. In a
+script without one it hooks the optimizers. When a fault is due, rank 0 reports that, and waits
+until the campaign has injected it. At the end, every rank writes its final state.
 """
 
 import atexit
@@ -54,13 +59,16 @@ class Observer:
         self._orders = orders
         self._rank = 0
         self._has_session = False
-        # Without a session, these have made a step. The first one's steps are counted.
+        # In a script without a checkpointer: the optimizers that have stepped so far. Only the
+        # first optimizer's steps are counted.
         self._optimizers: list[Any] = []
-        # For each session in its loop, the script's variables as they were before.
+        # For each running session, digests of the script's variables from before its loop.
         self._variables_before: dict[Any, Values] = {}
+        # The checkpointers' directories, whose files are not the script's own saves.
         self._directories: set[str] = set()
-        # The files that are no save of the training loop, or None once one is found.
+        # The files written before the loop, or None once the script's first own save is reported.
         self._other_files: set[Path] | None = set()
+        # The faults that had not been injected when this process began its loop, by number.
         self._pending: dict[int, Fault] = {}
         self._last_fault_at: Place | None = None
         self._injected: Fault | None = None
@@ -68,6 +76,8 @@ class Observer:
     # ---- hooks
 
     def note_write(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # This audit hook reports writes to read-only directories. If the first run fails, the
+        # campaign makes those writable, and starts it again.
         is_write = event == "os.mkdir" or (event == "open" and arguments[2] & os.O_ACCMODE)
         if not is_write or isinstance(arguments[0], int):
             return
@@ -170,7 +180,8 @@ class Observer:
         if self._injected is not None:
             time.sleep(STOPPING_STEP_S if self._injected.kind == STOP else 0.0)
             return
-        # After failures at one place, Everstep would suspect the checkpoint.
+        # Wait until the job has passed the previous fault's step. After repeated failures at one
+        # step, Everstep would suspect the checkpoint.
         last = self._last_fault_at
         if last is not None and last.stage == place.stage and place.step <= last.step:
             return
@@ -196,7 +207,8 @@ class Observer:
     def _end(self, place: Place, objects: dict[str, Any], before: "Values", session: Any) -> None:
         from everstep.fault_injection.comparison import snapshot
 
-        # After a fault the ranks are not together, and a `state_dict()` may be a collective.
+        # If a fault has ended this attempt, other ranks may be dead, and a `state_dict()` that is a
+        # collective would hang. A later attempt writes the final state.
         if self._has_fault_followed_begin():
             return
         trained = [] if session is None else session.objects.trained_parameters()
@@ -218,6 +230,7 @@ class Observer:
             self._other_files = None
 
     def _written_files(self) -> Iterator[Path]:
+        # `upper` is the overlay's upper layer, which has only the files that this run has written.
         for directory, upper in self._orders.written_to.items():
             for parent, children, names in os.walk(upper):
                 if directory + parent.removeprefix(upper) in self._directories:
@@ -236,8 +249,9 @@ def _has_checkpoint_for(fault: Fault, session: Any) -> bool:
     deadline = time.monotonic() + SAVE_TIMEOUT_S
     while not session.saver.schedule.is_idle and time.monotonic() < deadline:
         time.sleep(POLL_S)
+    # Ask the agent which checkpoint parts it has in memory.
     holdings: Holdings = session.agent.ask(GetHoldings(), Holdings)
-    # An exception soon after a resume counts against the checkpoint.
+    # Everstep blames an exception on the resumed checkpoint, until a newer one has committed.
     is_trusted = holdings.attempt.has_committed or fault.kind != EXCEPTION
     return fault.kind == STOP or (bool(holdings.parts) and is_trusted)
 

@@ -1,7 +1,9 @@
-"""Gives one run a view of the file system in which it cannot change any real file.
+"""Keeps a script that `everstep campaign` runs several times from changing any real file.
 
-All mounts are read-only there. The directories that the script writes to are covered with an
-overlay: it reads the real files, and its changes go to memory. So every run starts from the same.
+Each run has a mount namespace in which all mounts are read-only. The directories that the script
+writes to are covered with an
+overlay: it reads the real files, and its changes go to memory. So every run starts from the same
+files.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""What the campaign and the job's processes tell each other, through the files of one folder."""
+"""The files through which `everstep campaign` talks to a job without replica groups.
+
+The campaign writes `Orders` before a run. The observer in each worker appends `Record`s.
+"""
 
 from pathlib import Path
 

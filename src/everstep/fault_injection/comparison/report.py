@@ -1,4 +1,7 @@
-"""Checks the three runs of a comparison, and writes results.md and results.json."""
+"""Writes results.md and results.json, when `everstep campaign` tests without replica groups.
+
+It compares the run with faults to two undisturbed runs, and checks that each fault led to a resume.
+"""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,4 +1,4 @@
-"""Reads the result files that a campaign's own runs of the script have written.
+"""Decodes the script's result files for `everstep campaign --compare`, into tensors and scalars.
 
 NumPy and safetensors are imported only for their files, so the script has needed them too.
 """

@@ -1,4 +1,8 @@
-"""Runs the script once to its end on emulated machines, and injects the faults that come due."""
+"""Runs the script once to its end on emulated machines, and injects the faults that come due.
+
+`everstep campaign` does this for a script without replica groups. `Orders` lists the faults. Rank 0
+appends `FaultDue` to a shared file when it reaches a fault's step, and waits for the injection.
+"""
 
 import contextlib
 import os
@@ -55,7 +59,7 @@ class Run:
         return HasManager() in self.records
 
     def copy_of(self, number: int) -> Path:
-        """Return where the path of this number in `--compare` is kept, if the run has written it."""
+        """Return where this run's copy of the `number`-th path of `--compare` goes."""
         return self.folder / "files" / str(number) / Path(self._plan.compare[number]).name
 
     def log_tail(self) -> str:

@@ -1,5 +1,9 @@
 """Turns a script's objects and variables into values that can be compared.
 
+Under `everstep campaign`, each worker writes them after its loop, to show whether faults have
+changed the result. The *objects* are those given to the checkpointer, or else the optimizers. The
+*variables* are found in the script's stack frames.
+
 This does not use the checkpointer's own encoding, which is part of what a campaign tests.
 """
 
@@ -42,7 +46,7 @@ class FinalState(TypedDict):
 
 
 class Walk:
-    """Finds the tensors and scalars within objects. Each object is reported under its first name."""
+    """Finds the tensors and scalars within objects. An object is listed under its first name."""
 
     def __init__(self, skipped: Iterable[object] = (), *, items_max: int | None = None) -> None:
         # This holds the objects too, so that no id is used twice.
