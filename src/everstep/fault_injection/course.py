@@ -1,8 +1,9 @@
-"""Runs a campaign from beginning to end: puts each contender through the failures, and checks it.
+"""Runs `everstep campaign` for a script with replica groups: injects failures, and checks the run.
 
-probe.py is loaded into every worker, and records its steps. The code in checker/ checks those
-records. With `--replay` it also trains the recorded steps again in plain PyTorch, and compares the
-weights. A script with `exact=True` also runs undisturbed, and must come to the same weights.
+A *contender* is a launcher under test: Everstep, or a baseline such as torchft. probe.py is loaded
+into every worker, and records its steps. The code in checker/ checks those records. With `--replay`
+it also trains the recorded steps again in plain PyTorch, and compares the weights. A script with
+`exact=True` also runs undisturbed, and must come to the same weights.
 """
 
 import concurrent.futures
@@ -31,7 +32,7 @@ from everstep.fault_injection.schedule import CALM_STEPS_MIN, KINDS
 from everstep.fault_injection.storage import Storage
 from everstep.fault_injection.strikes import Strikes
 
-# Writing the results takes processor time from the job, so it is not done more often than this.
+# Writing the results takes CPU time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0
 # At the end a worker is ordered to save its weights. The job makes this many more steps, so that
 # the worker has time to do so.
@@ -139,7 +140,7 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
 
 
 def _real_folders(plan: Plan, folder: Path) -> list[str]:
-    """Return the folders that the script's Checkpointers have opened outside the campaign's disk."""
+    """Return the folders that Checkpointers have opened outside the campaign's disk."""
     file = folder / probe.OPENED_FOLDERS
     opened = set(file.read_text().splitlines()) if file.exists() else set()
     return sorted(it for it in opened if not plan.covers(it))

@@ -1,7 +1,7 @@
-"""One contender's job on its machines: starts it, follows its steps, and waits for conditions.
+"""Starts the job that `everstep campaign` tests on emulated machines, and follows its steps.
 
-Each worker loads probe.py, which writes the worker's steps to a file and obeys the campaign's
-orders.
+The *contender* is the launcher under test. Each worker loads probe.py, which writes the worker's
+steps to a file, and reads *orders* such as "hang" from another file.
 """
 
 import collections

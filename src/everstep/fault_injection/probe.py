@@ -185,7 +185,7 @@ class Probe:
         storage.Storage.open = watched_open
 
     def watch_blame(self, diagnosis: Any) -> None:
-        # A bad GPU stays with one life of a group, even if the process moves on to another.
+        # The injected GPU fault ends when the group is excluded, even if this process survives.
         self._suspects.watch_inquiries(diagnosis, on_excluded=self._drop_order)
 
     def note_batch(self, indices: list[int], dataset_size: int) -> None:

@@ -12,9 +12,9 @@ from everstep.fault_injection.table import tables
 
 class Results:
     def __init__(self, plan: Plan) -> None:
-        # The keys are the names of the launchers under test, in the order of their runs. A `Retraining`
-        # holds the results of replaying a run and of training without failures, for comparison.
-        # It is empty until those are done.
+        # The keys are the names of the launchers under test, in the order of the runs. A
+        # `Retraining` holds the results of replaying a run and of training without failures, for
+        # comparison. It is empty until those are done.
         self.retrainings: dict[str, Retraining] = {}
         self.runs: dict[str, RunResult] = {}
         self._plan = plan

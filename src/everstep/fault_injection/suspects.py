@@ -1,7 +1,9 @@
-"""The probe's part in bad samples and bad GPUs: which pass gives NaN, and whom the job blames.
+"""Injects the faults "bad-sample" and "bad-gpu" of `everstep campaign`, inside each worker.
 
-The script does not say which samples it holds, so this asks Everstep's samplers and loaders. A
-sample's *name* is that of its source, with the number by which the source knows it.
+It chooses the backward passes that give NaN, and records which batches the job skips and which
+groups it excludes. The script does not say which samples it holds, so this asks Everstep's samplers
+and loaders. A sample's *name* is the name of its sampler or loader, its *source*, and its number
+there.
 """
 
 import contextlib
@@ -26,7 +28,8 @@ class Suspects:
         self._write = write
         # The tracker of each source, by the source's name (engine/suspects/sources.py).
         self._trackers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        # This life of the worker's group. Each life begins with an inquiry, which tells it.
+        # The group's member id, which changes at each restart. `Diagnosis.hold` runs after every
+        # join, and its hook sets this.
         self._member = ""
         # How often the attempt at hand has called `backward()` and `note_batch()`.
         self._passes = 0
