@@ -1,9 +1,8 @@
 """Keeps a script that `everstep campaign` runs several times from changing any real file.
 
 Each run has a mount namespace in which all mounts are read-only. The directories that the script
-writes to are covered with an
-overlay: it reads the real files, and its changes go to memory. So every run starts from the same
-files.
+writes to are covered with an overlay: it reads the real files, and its changes go to memory. So
+every run starts from the same files.
 """
 
 import os
