@@ -71,7 +71,7 @@ class FiniteWeights:
         """Give this group no weight in the average if it has to fall back."""
         if self.fall_back_if_spoilt():
             self._has_lost_work = True
-            self._engine.step_so_far.count_for_nothing()
+            self._engine.step_so_far.set_zero_weight()
 
     def fall_back_if_spoilt(self) -> bool:
         """Take the agreed weights if any rank's own are not finite. Return whether that was so."""

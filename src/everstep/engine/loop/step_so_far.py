@@ -38,7 +38,7 @@ class StepSoFar:
         self.batches_handed_out = number
         self.has_more_batches = are_more_to_come
 
-    def count_for_nothing(self) -> None:
+    def set_zero_weight(self) -> None:
         self.is_weightless = True
 
     def report_error(self, error: Exception, objection: Objection) -> None:

@@ -13,7 +13,7 @@ from everstep.collectives.torch_private.tensors import copy_each, users_of_memor
 from everstep.engine.reductions.buckets import (
     Bucket,
     allocate_again,
-    can_give_way,
+    can_replace_with_view,
     has_view,
     view_like,
 )
@@ -117,13 +117,13 @@ class Rows:
         """Do for one parameter what `fill` and `swap_in_views` do."""
         parameter = self._parameters[index]
         view = self._views[index]
-        if can_give_way(parameter.grad, view):
+        if can_replace_with_view(parameter.grad, view):
             parameter.grad = view.copy_(parameter.grad).data
 
     def swap_in_views(self, parameter_ids: Container[int]) -> None:
         """Free the gradients of these parameters, by replacing each with its view of the rows."""
         for parameter, view in zip(self._parameters, self._views, strict=True):
-            if id(parameter) in parameter_ids and can_give_way(parameter.grad, view):
+            if id(parameter) in parameter_ids and can_replace_with_view(parameter.grad, view):
                 # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
                 parameter.grad = view.data
 

@@ -184,7 +184,9 @@ def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch
     return flat.as_strided(parameter.shape, strides, offset)
 
 
-def can_give_way(gradient: torch.Tensor | None, view: torch.Tensor) -> TypeGuard[torch.Tensor]:
+def can_replace_with_view(
+    gradient: torch.Tensor | None, view: torch.Tensor
+) -> TypeGuard[torch.Tensor]:
     """Return whether the view can replace this `.grad`, and has not done so already."""
     # A gradient from `create_graph=True` must keep its graph.
     if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
@@ -358,7 +360,7 @@ class GradientReduction:
             gradient = parameter.grad
             if mark < _DENSE:
                 _put_sparse_average(parameter, view, mark)
-            elif gradient is None or gradient.is_sparse or can_give_way(gradient, view):
+            elif gradient is None or gradient.is_sparse or can_replace_with_view(gradient, view):
                 # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
                 parameter.grad = view.data
             elif not has_view(parameter, view):

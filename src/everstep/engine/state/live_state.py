@@ -292,7 +292,7 @@ class LiveState:
         self.is_from_checkpoint = is_from_checkpoint
         self.recovered = state
         self.new_parts.clear()
-        self.rank_values.state_comes(state, is_from_checkpoint=is_from_checkpoint)
+        self.rank_values.before_state_load(state, is_from_checkpoint=is_from_checkpoint)
         # `state` has every registered part, since recovery/fit.py refuses a state that lacks any.
         self._pending_loads = OrderedSet(self._parts)
         self.load_late()

@@ -301,7 +301,7 @@ class RankValues:
         number = self._number(name, key)
         return number in self._jobs and number not in self._own
 
-    def state_comes(self, state: Mapping[str, Any], *, is_from_checkpoint: bool) -> None:
+    def before_state_load(self, state: Mapping[str, Any], *, is_from_checkpoint: bool) -> None:
         """Take over what the job knows of the entries, before any part is loaded."""
         jobs, differing, own = state.get("everstep", {}).get("rank_values", ((), (), ()))
         self._jobs = set(jobs)
