@@ -1,8 +1,8 @@
 """Decides whether a process that connects to the lighthouse may join, rejoin, or must start over.
 
-Hello is a process's first message on a link. A process without state becomes a joiner, which waits
-to enter the quorum. A member that reconnects keeps its place, unless it was evicted meanwhile. This
-is rule G6 of docs/internals/protocol.md.
+Hello is a replica group's first message on a link (a connection), and comes from its rank 0. A
+process without state becomes a joiner, which waits to enter the quorum. A member that reconnects
+keeps its place, unless it was evicted meanwhile. This is rule G6 of docs/internals/protocol.md.
 
 A Hello passes three checks, in this order: that its settings fit the job, that its state may be
 admitted (strangers.py), and that no other live process uses its replica_id.
@@ -141,7 +141,7 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # Nobody is too late before the job's end. `Strangers.check` handles a process with state.
+        # Only a process without state can be too late, and only once the job has ended.
         if not state.quorums.ended or report.has_state:
             return None
         # The job has ended. If joiners wait already, a new run is starting, and this process

@@ -1,8 +1,9 @@
-"""Decides whether a job's work is done, or fails, or needs the code after the loop once more.
+"""Decides in the lighthouse whether a job succeeds, fails, or reruns the code after its loop.
 
 The groups leave the job when the training ends, but their scripts continue: they test the model, or
 export it. Only the agents see how this code after the loop ends. So an agent does not exit
-when its workers have, but sends an EndReport and waits. This is rule G15 of docs/internals/protocol.md:
+when its workers have, but sends an EndReport and waits. This is rule G15 of
+docs/internals/protocol.md:
 
 1. A report shows that the training is over, and no group is left that could train on. All agents
    are told so, and stop the workers that have come too late.
@@ -73,7 +74,7 @@ _IDLE = f"{_UNFINISHED}, and all workers have been idle for {{:.0f}} s (--no-pro
 
 
 class Completion:
-    """Keeps the agents' reports by their links."""
+    """Keeps the latest EndReport of each link. An agent has one link for each of its groups."""
 
     def __init__(
         self,
@@ -113,7 +114,7 @@ class Completion:
         self._has_unwatched_finisher = False
 
     def expect_agents(self, now: float) -> None:
-        """Give agents time to connect again, after a link has closed or the lighthouse restarted."""
+        """Give agents time to reconnect, after a link has closed or the lighthouse restarted."""
         self._patient_until = now + self._state.config.reconnect_timeout_s
 
     def next_deadline(self) -> float | None:
@@ -134,7 +135,7 @@ class Completion:
             return None
         return self._idle_since + self._idle_max_s
 
-    # ---- what is heard
+    # ---- reports and heartbeats
 
     def note_report(self, link: int, report: EndReport, now: float) -> list[Effect]:
         is_new_link = link not in self._reports
@@ -174,6 +175,7 @@ class Completion:
 
     def _note_main_rank(self, report: EndReport) -> list[Effect]:
         # An agent of release 0.5 says only whether the training was over.
+        # Later agents say whether the script has yet to finish its last iteration.
         owes = report.owes_iteration
         if owes or (owes is None and not report.is_after_training):
             return []
@@ -208,7 +210,7 @@ class Completion:
         """Note that a member holds the state of this step. The reports of earlier ends are void."""
         out: list[Effect] = []
         if self._is_open:
-            # The script has a second Manager.
+            # Steps continue although the training seemed over: the script has a second Manager.
             out = _order(EndOrder(EndDecision.GO_AHEAD), self._reports)
             self._after_training.clear()
         self._decision = None
@@ -310,7 +312,7 @@ class Completion:
             )
         if not all(report.may_rerun for report in reports):
             return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
-        # Each node of a group keeps its own ranks' part.
+        # Each agent keeps only its own ranks' part of the final state, so all are needed.
         groups_with_state = {it.group for it in reports if it.final_state is StateSource.KEPT}
         groups_with_state -= {it.group for it in reports if it.final_state is not StateSource.KEPT}
         if not groups_with_state and not any(it.final_state is StateSource.SAVED for it in reports):
@@ -372,7 +374,7 @@ class Completion:
 
 
 def _failure_by_choice(report: EndReport, job_step: int) -> JobFailure | None:
-    """Return the job's failure if this group's script has chosen an end that no restart may undo."""
+    """Return the job's failure if this group's script has quit on purpose, which is final."""
     is_early = report.step < job_step
     if report.deliberate_exit and (report.has_rank_zero_quit or not is_early):
         return JobFailure(_DELIBERATE.format(report.deliberate_exit), CODE_DO_NOT_RESTART)

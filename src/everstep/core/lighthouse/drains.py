@@ -4,8 +4,9 @@ A request comes from the member itself, or from the operator, who may also stop 
 lighthouse.py passes it on. The member is then noted in JobState's `leaving`, and trains on until
 the members adopt a proposal without it (proposals.py).
 
-The job would end with its last members, so they may first wait for a successor (handover.py). This
-file sets how long they wait for one to connect (rule G5 of docs/internals/protocol.md).
+The job would end with its last members, so they may first wait for a successor: a new group that
+copies their state (handover.py). This file sets how long they wait for one to connect (rule G5 of
+docs/internals/protocol.md).
 """
 
 from everstep.core.events import EventKind, of_member
@@ -60,7 +61,7 @@ class Drains:
         return out
 
     def declare_group_dead(self, group: str, now: float) -> list[Effect]:
-        """Take an absent group for dead, so that the job no longer waits for its state."""
+        """Declare an absent group dead, so that the job no longer waits for its state."""
         state = self._state
         if not state.quorums.known_as(group):
             # The group is in no quorum or proposal. It is enough to note that it holds no state.

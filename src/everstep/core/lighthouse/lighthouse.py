@@ -107,7 +107,7 @@ class StartNewHistory(msgspec.Struct, frozen=True):
 class DrainGroup(msgspec.Struct, frozen=True):
     """The operator wants this group to leave at a step boundary.
 
-    If the group is missed, it is declared dead instead.
+    If the group is *missed* (absent, and possibly holding the state), it is declared dead instead.
     """
 
     replica_id: str
@@ -123,7 +123,7 @@ class KeepState(msgspec.Struct, frozen=True):
 
 
 class DuplicateSeen(msgspec.Struct, frozen=True):
-    """The job must halt because of this duplicate. With None it need not."""
+    """A second job has the same name and endpoint, so this job must halt. None ends the halt."""
 
     duplicate: DuplicateJob | None
 
@@ -180,7 +180,7 @@ class LighthouseMachine:
         )
         self._preemption = Preemption(self._state)
         self._own_pauses = OwnPauses()
-        # These four only collect what people are shown of the job.
+        # These four objects only collect data for the status and the logs.
         self._stats = TrainingStats()
         self._stragglers = Stragglers()
         self._recoveries = RecoveryTracker()
@@ -249,7 +249,7 @@ class LighthouseMachine:
         out: list[Effect] = []
         for finding in self._detector.expire(now):
             if isinstance(finding, SilenceWarning):
-                # The member is silent, but no suspect yet. Ask its agents whether it is alive.
+                # The member is silent, but not a suspect yet. Ask its agents whether it is alive.
                 out += self._agents.ask_about(finding.member)
             else:
                 out += self._on_timeout(finding, now)
@@ -293,7 +293,8 @@ class LighthouseMachine:
             return
         self._tidied_in = current.id
         self._blamed_in = {m: at for m, at in self._blamed_in.items() if at == current.id}
-        # Until a living member has made a step, only the dead show that the job has ever trained.
+        # Until a living member has made a step, only the dead processes show that the job has ever
+        # trained.
         if any(map(has_stepped, self._state.connected_holders())):
             self._forget_if_disconnected(
                 p for p in self._roster.peers() if now > p.last_seen_at + DISCONNECTED_KEPT_S
@@ -411,6 +412,8 @@ class LighthouseMachine:
         # computes, or while it defers its join.
         was_not_ready = peer.defers_join or is_busy_in_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.defers_join or is_busy_in_script(beat))
+        # Some scripts admit joiners only at certain places in their loop, which may be hours apart.
+        # A leaver cannot wait that long, so it needs a new proposal without the joiners.
         begins_to_hold = beat.may_hold_joiners and not peer.heartbeat.may_hold_joiners
         peer.heartbeat = beat
         peer.defers_join = beat.defers_join
@@ -482,7 +485,7 @@ class LighthouseMachine:
         if state.suspicions.round is not None:
             # The open round began in the previous quorum. It must now cover the new members too.
             return out + self._rounds.restate_round(now)
-        # A joiner may have failed before the adoption, when it was no member and so caused no
+        # A joiner may have failed before the adoption, when it was not a member and so caused no
         # round. Now that joiner is a member, and without a round the others would wait for it.
         dead = state.current_suspects()
         if dead:

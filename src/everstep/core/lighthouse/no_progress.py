@@ -1,12 +1,12 @@
 """Decides when a job's failures end it (rules G16 and G17 of docs/internals/protocol.md).
 
-Agents restart their groups, and report each failed attempt. NoProgressCheck counts those since the
-job last made progress, and alone decides for the whole job:
+Agents restart their groups, and report each failed attempt to the lighthouse. NoProgressCheck
+counts the failures since the job last made progress, and alone decides for the whole job:
 
     the job                                              ends                           code
     can make steps                                       never
     is stalled, and each group has failed three times
-        at the same place with a certain error           at once                        93
+        at the same place with a permanent error         at once                        93
     needs a group that cannot enter in mid-epoch         at once                        1
     is stalled for any other reason                      after --no-progress-timeout    1
     has never made a step                                at the third attempt           93
@@ -14,9 +14,9 @@ job last made progress, and alone decides for the whole job:
 The job is *stalled* if the groups that do not fail cannot train by themselves. So one broken node
 ends nothing, not even while the others load their data or validate for an hour.
 
-There are two exceptions to the first row. If the main rank makes the same mistake three times in a
-row, without a whole epoch or a checkpoint in between, nobody would ever save. And a converted script
-that is refused on some ranks as the job begins must not train on the others.
+There are two exceptions to the first row. If the main rank raises the same programming error three
+times in a row, without a whole epoch or a checkpoint in between, nobody would ever save. And a
+converted script that is refused on some ranks as the job begins must not train on the others.
 
 The counts are not journalled. A lighthouse that takes over begins to count anew.
 """
@@ -102,7 +102,7 @@ class _Series:
 
     @property
     def is_certain(self) -> bool:
-        """Whether all attempts have raised the same certain error, at the same line and step."""
+        """Whether all attempts have raised the same permanent error at the same line and step."""
         step = self.latest.step
         return self.repeats_error and all(
             it.is_certain and it.step == step for it in self._attempts
@@ -110,8 +110,8 @@ class _Series:
 
     @property
     def cannot_begin(self) -> bool:
-        """Whether the group has had its attempts at the job's first step."""
-        # A number in `--max-restarts` is cut short only for the same error again and again.
+        """Whether the group has used up its attempts at the job's first step."""
+        # With an explicit number in `--max-restarts`, only a repeated error ends the job early.
         return self.repeats_error if self.latest.has_own_budget else self.is_full
 
 
@@ -129,16 +129,17 @@ class NoProgressCheck:
         self._registry = registry
         self._history_start = history_start
         self._setup_hosts = setup_hosts
-        # Heartbeats say only the job's step. Agents also know the loop and the epoch.
+        # A Frontier tracks the furthest point of the training. `_steps` has the job's step, which
+        # is all that heartbeats report. `_places` has the agents' (loop, epoch, step).
         self._steps = Frontier()
         self._places = Frontier()
-        # The history in which the frontiers' current pass runs.
+        # The latest history. A new one resumes from a checkpoint, and may repeat steps.
         self._history = ""
         self._rerun_began_at = float("-inf")
         self._of_main = _Series()
         # The job has not begun with all its ranks, so it ends whatever the others do.
         self.refused_start: JobFailure | None = None
-        # The fields below begin anew at each progress.
+        # The fields below are reset whenever the job makes progress.
         self._failures: dict[str, _Series] = BoundedDict(GROUPS_MAX)
         self._stalled_since: float | None = None
         self._all_ready_since: float | None = None
@@ -146,7 +147,7 @@ class NoProgressCheck:
         # The failure for which the code after the loop runs again, if an agent has reported one.
         self._first_failure: WorkersFailed | None = None
 
-    # ---- what is heard
+    # ---- reports and heartbeats
 
     def note_step(self, step: int) -> list[Effect]:
         """Note that a member has committed this step."""
@@ -185,7 +186,7 @@ class NoProgressCheck:
         self._note_progress()
 
     def _advances(self, frontier: Frontier, position: Position) -> bool:
-        # Between two histories there is none, and the reports that come then are of the old one.
+        # Between two histories the name is "", and any report still belongs to the old history.
         history = self._state.quorums.history
         if history and history != self._history:
             self._history = history
@@ -236,6 +237,7 @@ class NoProgressCheck:
 
     def _check_reruns(self, series: _Series, now: float) -> JobFailure | None:
         if series.latest.error not in ("", _error_of(self._first_failure)):
+            # The rerun has raised a new error, for example because only the loop sets a variable.
             return _ends_for(series, _OTHER_ERROR, CODE_FAILED)
         if self._reruns < ATTEMPTS:
             return None

@@ -51,7 +51,7 @@ class RecoveryTracker:
         out: list[Effect] = []
         before = self._reports.get(member)
         if before is None and report.outcome is RecoveryOutcome.DONE and not is_in_quorum:
-            # An evicted process repeats how it once got its state. That does not make it back.
+            # An evicted process repeats how it once got its state. It has not rejoined.
             return []
         # A report's `quorum_id` tells which of the member's recoveries it is about.
         if before is None or report.quorum_id > before.quorum_id:

@@ -51,7 +51,7 @@ ALIVE_STATES = ("R", "S", "D")
 STOPPED_STATES = ("T",)
 # The process does not exist (""), is a zombie, or is dead.
 EXITED_STATES = ("", "Z", "X", "x")
-# A member is taken for frozen if it holds the GIL for this long after a failure. It may have the
+# A member is killed as frozen if it holds the GIL for this long after a failure. It may have the
 # only state, so this is as long as a collective may take by default.
 FROZEN_AFTER_S = 300.0
 

@@ -1,6 +1,6 @@
-"""Tells the members of a death that a batch may have caused (B1).
+"""Tells the other members that a group has crashed or hung, perhaps on a bad batch (rule B1).
 
-Only the lighthouse hears why a member has ended. What follows from it is up to the members
+Only the lighthouse hears why a member has ended. The members decide what to do about the batch
 (core/batches/).
 """
 
@@ -18,6 +18,7 @@ def announce_death(
     *,
     is_left_behind: bool = False,
 ) -> list[Effect]:
+    """Send the report. With `is_left_behind`, the member is only stuck, and may still wake up."""
     peers = (state.roster.of(each) for each in state.quorums.member_ids if each != member)
     listeners = [
         peer.member for peer in peers if peer is not None and peer.hello.accepts_death_messages

@@ -144,6 +144,7 @@ def resolve(reports: Sequence[Report]) -> Resolution:
     latest = [report for report in reports if (report.step, report.attempt) == (step, attempt)]
     behind = [report for report in reports if (report.step, report.attempt) != (step, attempt)]
     reference = latest[0]
+    # A lineage is a hash chain over the committed steps, so it must be equal at equal steps.
     for report in latest:
         if report.lineage != reference.lineage:
             raise LocalProtocolError(f"survivors on different lineages: {reference} and {report}")

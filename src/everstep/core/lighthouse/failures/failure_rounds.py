@@ -207,7 +207,7 @@ class FailureRounds:
     def await_others_after_outage(
         self, member: MemberId, now: float, *, has_new_link: bool
     ) -> list[Effect]:
-        """If `member` is the first back of members that were all lost, wait for the others (G1b).
+        """If all members were lost and `member` is the first back, wait for the others (G1b).
 
         After a network outage, that member must not get a Grant that evicts all the others. Call
         this while it is still a suspect.

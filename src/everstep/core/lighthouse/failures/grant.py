@@ -3,7 +3,8 @@
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
 there are *survivors*, the members that continue. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
-is *excluded*. Only the joiners of an interrupted tree stay too (rule T1b).
+is *excluded*. The exception is joiners that were relaying the state to each other in a tree. They
+stay, and continue their transfers (rule T1b).
 
 If nobody holds the training state and the history has provably committed no step, there is no
 Grant. `abandon_first_quorum` then closes the round.
@@ -136,7 +137,6 @@ def _remove_members(
 
 def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
     state.begin_joining(member)
-    # The member lives on. "Gone" means only that its group holds no training state.
     state.holders.mark_stateless(member.replica_id)
 
 

@@ -1,8 +1,8 @@
-"""Sends the incidents' lines to the agents, each with the pause that the survivors have measured.
+"""Sends every agent the log line about a group's failure, with how long the other groups paused.
 
-A survivor knows its pause only when it trains again (core/pause.py). With short steps that is so
-within a moment, and the line waits for it. Otherwise the line goes out without the pause, and a
-second line adds it.
+A survivor knows its pause only when it trains again (core/pause.py). With short steps that happens
+almost at once, so the lighthouse holds the line back. Otherwise the line goes out without the
+pause, and a second line, the *afterword*, adds it.
 """
 
 import collections
@@ -17,7 +17,7 @@ from everstep.core.pause import Pause, afterword, how_others_continued
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
 
-# A line waits this long for the pause. That is a reader's patience, whatever the length of a step.
+# A line waits this long for the pause. People read it, so this does not grow with the step time.
 HOLD_S = 2.0
 # The pauses of this many rounds are kept, and at most this many lines wait for an afterword.
 KEPT_MAX = 200
@@ -78,7 +78,7 @@ class IncidentLines:
         return out + self.send_due(now)
 
     def send_due(self, now: float) -> list[Effect]:
-        """Send the held lines. The newest one decides, since it must not overtake the others."""
+        """Send the held lines. If the newest cannot wait, all are sent, to keep their order."""
         out: list[Effect] = []
         while self._held:
             is_overdue = now >= self._held[0].made_at + HOLD_S

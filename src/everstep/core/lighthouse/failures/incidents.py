@@ -1,4 +1,4 @@
-"""Sends every agent an incident to log after each failure of a group.
+"""Builds the *incident*: the line that the lighthouse has every agent log when a group fails.
 
 The line says what happened to the failed group, and how the others continued. Those two parts come
 from two sides, in either order:
@@ -58,7 +58,7 @@ class Incidents:
             maxlen=PENDING_FAILURES_MAX
         )
         self.lines = IncidentLines(state, registry)
-        # This outlasts a history, since a start may die before it has told of its checkpoint.
+        # This is kept across histories, since an attempt may die before it reports its checkpoint.
         self._knows_checkpoint = False
         # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
@@ -187,7 +187,7 @@ class Incidents:
         return out
 
     def end_job(self, why: str, exit_code: int, culprit: WorkersFailed | None) -> list[Effect]:
-        """Have every node log `why` and exit. That line replaces the one on the culprit's failure."""
+        """Have every node log `why` and exit. That replaces the line on the culprit's failure."""
         others = [
             failed
             for failed in self._pending_failures
@@ -207,7 +207,7 @@ class Incidents:
         return out + self.lines.end_job(why, exit_code)
 
     def _has_job_advanced_since_failure_of(self, group: str) -> bool:
-        """Return whether others have trained on since the group's previous failure, and note this."""
+        """Record this failure, and return whether the job has advanced since the group's last."""
         history = self._state.quorums.history
         step = max((peer.heartbeat.step for peer in self._state.connected_holders()), default=0)
         earlier_history, earlier_step = self._failed_at.get(group, ("", step))

@@ -2,8 +2,8 @@
 
 This is rule G7a of docs/internals/protocol.md. The order is the message `Fence`. It is meant for a
 silent or stuck member, which may not end by itself. A stuck member first gets its grace period. If
-it says Hello meanwhile, it keeps that time itself. One that cannot, because a call holds the GIL,
-is killed from here.
+it says Hello meanwhile, it enforces that deadline itself. A member that cannot, because a call
+holds the GIL, is killed from here.
 
 A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
 `kill_evicted` at each tick. A disconnected agent gets its order when it reconnects.
@@ -20,7 +20,7 @@ from everstep.core.types import Cause, Log, MemberId
 
 # Members that are evicted for these causes are not killed. They end by themselves, or come back.
 NOT_KILLED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
-# Agents spare a stuck worker for this much longer than it needs to end by itself.
+# Agents suspend a stuck worker's timeouts for this much longer than it needs to end by itself.
 SPARING_MARGIN_S = 10.0
 
 
@@ -91,7 +91,7 @@ def kill_on_reconnect(
 
 
 def spare(registry: WorkerRegistry, workers: Iterable[str], seconds: float) -> list[Effect]:
-    """Ask the agents not to kill these workers by learned limits, since the lighthouse will."""
+    """Have agents suspend these workers' learned timeouts. The lighthouse decides on the kill."""
     return [
         SendToNodes(VouchFor(worker, seconds + SPARING_MARGIN_S), (registry.agent_of[worker],))
         for worker in workers

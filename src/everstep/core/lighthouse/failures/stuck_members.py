@@ -79,6 +79,7 @@ class StuckMembers:
             kill_s = self._progress.take_charge(member)
             return spare(self._registry, peer.hello.workers, kill_s) if kill_s is not None else []
         if not peer.hello.knows_stuck_grace:
+            # A worker of an older release supports no grace period, and must end at once.
             stuck = msgspec.structs.replace(stuck, grace_s=0.0, why_killed=stuck.detail)
         state.suspicions.note_stuck(stuck)
         effects: list[Effect] = []

@@ -1,8 +1,9 @@
 """Picks a donor, from which a group can fetch the state before it joins the quorum.
 
-The answer is only advice, and the journal does not store it (rule P7 of docs/internals/protocol.md). Such a
-group is a *reader*. It keeps asking during the transfer, and abandons the transfer if the answer
-changes. So it does not wait for a donor that has stopped training.
+The answer is only advice, and the journal does not store it (rule P7 of
+docs/internals/protocol.md). A group that fetches in this way is a *reader*. It keeps asking during
+the transfer, and abandons the transfer if the answer changes. So it does not wait for a donor that
+has stopped training.
 
 A donor has FAN_OUT readers at most. Further groups are told that all donors are busy.
 """
@@ -20,8 +21,8 @@ from everstep.core.messages import AskDonor, Donor
 from everstep.core.recovery import FAN_OUT
 from everstep.core.types import BoundedDict, MemberId
 
-# A reader asks several times a second, however long its transfer takes. One that has not asked for
-# this long counts no more.
+# A reader asks several times a second, however long its transfer takes. It no longer counts as a
+# reader after this long without a request.
 READER_SILENT_S = 3.0
 READERS_MAX = 20_000
 
@@ -45,6 +46,8 @@ class Donors:
         An answer without addresses means that there is none.
         """
         if request.cannot_enter:
+            # The sender cannot join in mid-epoch. It exits, and its restart waits for the next
+            # epoch.
             self._state.wait_for_epoch(request.replica_id, request.cannot_enter)
         answer = self._name_donor(request, now)
         holder = next(iter(self._state.connected_holders()), None)
@@ -86,8 +89,8 @@ class Donors:
     def _fitting(self, request: AskDonor) -> list[Peer]:
         holders = [peer for peer in self._state.connected_holders() if self._stays(peer, request)]
         if len(holders) < self._min_replicas(request, holders):
-            # Fetching before the join only serves to let the members train meanwhile. These are too
-            # few to commit a step, so the group may as well join first.
+            # Fetching before the join only serves to let the members train meanwhile. The members
+            # are too few to commit a step, so the group may as well join first.
             return []
         return [peer for peer in holders if _fits(peer, request)]
 

@@ -1,7 +1,7 @@
-"""Gives each replica group a number, from which its ranks in the whole job follow.
+"""Gives each replica group a number, from which its workers compute `manager.rank`.
 
-A process sends ClaimNumber on each new link, long before its Hello. It gets the first of these
-that no other living group holds:
+A group sends ClaimNumber on each new link to the lighthouse, long before it asks to join. It gets
+the first of these that no other living group holds:
 
 1. the number that is its name, as in "3";
 2. the number that a group of its name has, or had last;
@@ -28,7 +28,8 @@ class GroupNumbers:
     def __init__(self, state: JobState) -> None:
         self._state = state
         self._claims: dict[int, ClaimNumber] = {}
-        # The `groups_max` of each claim that has one. The oldest counts as the job's.
+        # The maximum number of groups, for each link that has named one. The oldest entry applies
+        # to the other links.
         self._sizes: dict[int, int] = {}
         self._number_of: dict[int, int] = {}
         self._links_of: dict[int, list[int]] = {}

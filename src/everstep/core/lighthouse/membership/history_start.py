@@ -8,9 +8,9 @@ All members of a new history copy the state of one, the *initial donor*. No hist
 that state is known to be the right one (rule G8a).
 
 In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
-also the joiners that are proposed for the next quorum. Once a process of a missed group has
-connected and says that it holds state, the process is a stranger, and the group stays in
-`Holders.missed`.
+also the joiners that are proposed for the next quorum. A *missed* group may hold state outside the
+quorum. Once a process of such a group has connected and says that it holds state, the process is a
+stranger, and the group stays in `Holders.missed`.
 """
 
 from collections.abc import Collection, Sequence
@@ -67,10 +67,10 @@ class HistoryStart:
         self._why_waiting = ""
         self._is_advice_withheld = False
         self._next_broadcast_at = 0.0
-        # The group whose state the latest history began with, and that state's step. If that history
-        # is lost, the next one does not begin at an earlier step without this group.
+        # The group whose state the latest history began with, and that state's step. If that
+        # history is lost, the next one does not begin at an earlier step without this group.
         self._initial_donor: tuple[str, int] | None = None
-        # What was lacking when it was last time to begin.
+        # Why no joiner could be the initial donor, at the latest try to start.
         self._why_no_donor = ""
 
     def next_deadline(self) -> float | None:
@@ -428,5 +428,5 @@ class HistoryStart:
 
 
 def _may_hang(joiner: Peer) -> bool:
-    """Return whether the job has left this group behind, and its script has not come back yet."""
+    """Return whether this group has lost its place, and its script is not waiting for the job."""
     return joiner.defers_join and joiner.heartbeat.activity is not Activity.WAITING

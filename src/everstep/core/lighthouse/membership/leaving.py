@@ -1,4 +1,4 @@
-"""Limits how long leavers wait for a newly started group.
+"""Limits how long *leavers*, the groups that are being drained, wait for a newly started group.
 
 The new group may compile for minutes, or hang. It can delay leavers in two ways:
 
@@ -7,8 +7,8 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
 - It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
   the new group has finished its step.
 
-Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md). The
-exceptions are longer steps, and a member that is still fetching: see `check_delay_of_leavers`.
+Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md).
+The exceptions are longer steps, and a member that is still fetching: see `check_delay_of_leavers`.
 """
 
 import itertools
@@ -39,7 +39,7 @@ def patience_s(state: JobState) -> float:
 def check_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
     """Check after a heartbeat whether leavers have waited too long for this member's first steps.
 
-    A newcomer that is still fetching the state is normally given its time, because it may be the
+    A newcomer that is still fetching the state is normally not evicted, because it may be the
     only member with the state once the leavers are gone. If the whole job is being stopped
     (`is_stopped`), nobody needs that state, and the limit applies to the fetch as well.
     """
@@ -49,7 +49,7 @@ def check_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     is_warmed_up = newcomer_beat.steps >= STEPS_ENOUGH
     if not state.leaving or is_warmed_up or newcomer_beat.activity is Activity.WAITING:
         return None
-    # A script with a timeout of its own is given its time, as a fetch is (G3d).
+    # A script with a timeout of its own (`patience_s`) is exempt, as a fetch is (G3d).
     is_given_its_time = newcomer_beat.activity is Activity.RECOVERING or newcomer_beat.patience_s
     if is_given_its_time and not is_stopped:
         return None

@@ -1,8 +1,8 @@
-"""Tells a quorum that a member has a notice which its script handles itself.
+"""Tells all groups that one of them is being preempted, if its script handles the signal itself.
 
 Such a script may stop all groups by a reduction of its own, and the others must not take that for
 the end of the training. The reduction can overtake a message from the lighthouse. So the member
-holds it back until the lighthouse says that every member has answered:
+delays the reduction until the lighthouse says that every member has answered:
 
     member -> lighthouse   Heartbeat(is_preempted)
     lighthouse -> all      Preempted
@@ -19,7 +19,7 @@ from everstep.core.types import MemberId, OrderedSet, QuorumId
 
 
 class Preemption:
-    """Tells each quorum once, since all of its members may have a notice at the same time."""
+    """Tells each quorum once, since all of its members may be preempted at the same time."""
 
     def __init__(self, state: JobState) -> None:
         self._state = state

@@ -142,7 +142,7 @@ class Proposer:
         return added
 
     def _must_wait_for_epoch(self, joiner: Peer, current: Quorum) -> bool:
-        """Return whether the joiner cannot enter in mid-epoch, and the members can finish it (T4f)."""
+        """Return whether the joiner needs a new epoch, and the members can reach one (T4f)."""
         needed = max(self._state.config.min_replicas, joiner.hello.min_replicas)
         cannot_enter = joiner.member.replica_id in self._state.waiting_for_epoch
         return cannot_enter and len(current.members) >= needed

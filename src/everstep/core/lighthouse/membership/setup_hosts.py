@@ -1,7 +1,8 @@
 """Tells groups where they meet for the collectives that their scripts make before the first step.
 
 Those collectives are the script's *setup* (engine/setup/). One group, the *host*, combines them and
-keeps their results. The answer is only advice, and the journal does not store it.
+keeps their results. Each group asks the lighthouse who the host is. The answer is only advice, and
+the journal does not store it.
 
 While the job runs, the host is a member, which has all results. At the job's start it is the group
 that has asked first, of those that still ask.
@@ -55,7 +56,8 @@ class SetupHosts:
         """Stop waiting for a missed group's state, since its present process is in its setup.
 
         That process says Hello only after its setup, for which it needs the groups that hold the
-        state. And a lighthouse without a record admits those only once this group is accounted for.
+        state. And a lighthouse without a record admits those groups only once this group is
+        accounted for.
         """
         holders = self._state.holders
         stranger = holders.strangers.get(group)

@@ -1,8 +1,9 @@
-"""Lets the operator choose when a job has several training states (rule G12 of docs/internals/protocol.md).
+"""Lets the operator resolve a split brain (rule G12 of docs/internals/protocol.md).
 
-If a stranger's state is the served state or an ancestor of it, there is nothing to choose.
-Otherwise the two states conflict, provided that a connected member holds the served state. Both
-stay until the operator keeps one, with `everstep keep`.
+A *stranger* is a group that connects with training state, but is not in the lighthouse's quorum.
+The *served* state is that of the quorum. If a stranger holds it or an ancestor of it, there is
+nothing to choose. Otherwise the two states conflict, provided that a connected member holds the
+served state. Both stay until the operator keeps one, with `everstep keep`.
 """
 
 import msgspec

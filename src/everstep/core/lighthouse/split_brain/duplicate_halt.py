@@ -1,9 +1,9 @@
 """Halts a job while a second one trains under its name (rule V13 of docs/internals/protocol.md).
 
 The duplicate job has a lighthouse of its own. The agents find it, and decide which of the
-two continues (core/failover/duplicate_jobs.py). This file tells them how far our job has come, and
-whether the operator has kept it. The halt is a failure round whose Grant is held back, so nothing
-is lost.
+two continues (core/failover/duplicate_jobs.py). This file tells them how far our job has trained
+(its `Course`), and whether the operator has chosen it with `everstep keep`. The halt is a failure
+round whose Grant is held back, so nothing is lost.
 """
 
 from everstep.core.failover.messages import Course, DuplicateJob
@@ -27,7 +27,7 @@ class DuplicateHalt:
         quorums = self._state.quorums
         step = max((max(p.heartbeat.step, p.hello.report.step) for p in holders), default=0)
         if step <= quorums.start_step:
-            # Before its first step, a job may not know yet that its checkpoint is a rollback's.
+            # Before its first step, a job may not know yet that it has resumed after a rollback.
             return None
         commands = {peer.hello.command for peer in holders}
         return Course(
@@ -71,6 +71,6 @@ class DuplicateHalt:
         self._is_kept = True
 
     def _staying_holders(self) -> list[Peer]:
-        """A job that is being stopped has none. It neither halts nor outlasts another."""
+        """Omit the leavers, so that a job that is being stopped neither halts nor wins."""
         state = self._state
         return [peer for peer in state.connected_holders() if peer.member not in state.leaving]

@@ -1,8 +1,8 @@
-"""Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/internals/protocol.md).
+"""Corrects the job's record in the journal when a connecting group knows of later quorums.
 
 When the lighthouse restarts, the record may be an old copy, or lost. A process may then say Hello
 with a quorum that the record lacks. strangers.py calls these functions for each Hello that it
-checks.
+checks. This is rule G11 of docs/internals/protocol.md.
 
 Each record has an id. `state.quorums.record_id` is the id of this
 record. `hello.record_id` is the id of the record under which the process was last welcomed. An old
@@ -21,7 +21,8 @@ from everstep.core.types import FailureRound, Log, QuorumId
 def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     """Return whether this process proves that the job has moved past the record's quorums.
 
-    `branch` led to the process's training state. It is None if the process has no such state.
+    `branch` is the chain of quorums that led to the process's training state. It is None if the
+    process has no such state.
 
     Suppose that the record ends with quorum 5, and the process is in quorum 7, which descends from
     5. Then the record is an old copy, and the result is True.

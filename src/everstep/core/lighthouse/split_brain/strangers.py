@@ -13,7 +13,7 @@ A process outside the quorum drops its state only in these cases:
 
 Otherwise the process is a stranger. The lighthouse refuses its Hello, but the stranger keeps its
 state, trains on if it can, and says Hello again. No new history begins meanwhile. What follows
-depends on the served state:
+depends on the *served* state, which is that of the lighthouse's current quorum:
 
 - If a connected member holds the served state, the served state and the strangers' state conflict.
   The operator chooses between them (conflicting_states.py).
@@ -98,7 +98,7 @@ class Strangers:
         return result
 
     def _check_state(self, hello: Hello, branch: Branch, now: float) -> HelloResult:
-        """Check the Hello of a process that has state. `branch` led to that state."""
+        """Check a process that has state. `branch` is the chain of quorums that led to it."""
         state = self._state
         name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)

@@ -1,7 +1,10 @@
 """Decides when a quorum that strangers report becomes the current one, and makes that change.
 
-This is rule G11 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each stranger's
-Hello, and conflicting_states.py does it when the operator keeps a stranger's state.
+After the lighthouse has lost journal records, groups may connect with the state of a quorum other
+than its current one. They are *strangers*. A *branch* is the chain of quorums that led to a state.
+
+This is rule G11 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each
+stranger's Hello, and conflicting_states.py does it when the operator keeps a stranger's state.
 """
 
 from everstep.core.branches import Branch

@@ -60,7 +60,7 @@ class _BuildStall(msgspec.Struct):
 
 
 class FailedBuilds:
-    """The failed builds of one job. Groups are named by replica_id, as the fault is their node's."""
+    """The failed builds of one job. They count by replica_id, since the node is at fault."""
 
     def __init__(self, pause_s: float) -> None:
         self._pause_s = pause_s
@@ -77,7 +77,7 @@ class FailedBuilds:
         """Return whom to evict. `reports` are the answers of all members of the quorum."""
         joiners = [report.member for report in reports if not report.has_state]
         if joiners:
-            # Without a sign which joiner it is, each further failure halves them.
+            # Unless a joiner has reported the failure, bisect: blame the newer half of the joiners.
             blamed = [failed.reporter] if failed.reporter in joiners else _newer_half(joiners)
             blamed = [m for m in blamed if self._count_failure(m, now) >= JOINER_FAILURES]
         elif self._must_reporter_go(failed.reporter, reports, leaving):

@@ -1,4 +1,9 @@
-"""Which groups may hold training state outside of the current quorum, and which hold none."""
+"""Which groups may hold training state outside of the current quorum, and which hold none.
+
+The lighthouse must not restart a job from a checkpoint while an absent group may have newer weights
+in memory. Such a group is *missed*. A state is identified by its *branch*, the chain of quorums
+that led to it. `a.continues(b)` means that a is b, or descends from b.
+"""
 
 import msgspec
 
@@ -77,7 +82,7 @@ class Holders:
         self.stateless.discard(group)
 
     def note_stranger(self, hello: Hello, branch: Branch, now: float) -> bool:
-        """Remember a stranger, and miss it and its peers. Returns whether `missed` has grown."""
+        """Record a stranger, and add it and its peers to `missed`. Return whether any is new."""
         name = hello.report.member.replica_id
         before = self.strangers.get(name)
         first_seen_at = before.first_seen_at if before else now
@@ -126,7 +131,7 @@ class Holders:
         self.missed.clear()
 
     def discard_all(self, issued: Branch) -> None:
-        """Mark the record's own branch and every other known one as obsolete, and miss nobody."""
+        """Mark `issued` and every other known branch as obsolete, and wait for no group."""
         branches = [issued, *(missed.branch for missed in self.missed.values())]
         branches += [stranger.branch for stranger in self.strangers.values()]
         # A group may have trained on since the lighthouse learned its branch. So mark each branch's

@@ -83,6 +83,7 @@ class JobState:
         self.incarnation_limit = record.incarnation_limit  # the highest one that is reserved
         if was_served_before:
             self._skip_ids_that_may_be_used()
+        # An incarnation is the number that a group gets anew after each restart or eviction.
         self._last_incarnation = self.incarnation_limit  # all reserved ones may be in use already
         if self.quorums.ended:
             # An ended job's training state is obsolete. The record normally lists its branch as
@@ -174,7 +175,7 @@ class JobState:
 
     def stop_joining(self, member: MemberId) -> None:
         """End the process's wait for a quorum, if it is a joiner."""
-        # The wait for an epoch applies to one process, so a restart with a corrected script ends it.
+        # The wait for an epoch applies to one process, so a restart with a fixed script ends it.
         if member in self.joiners:
             self.waiting_for_epoch.pop(member.replica_id, None)
         self.joiners.discard(member)

@@ -1,7 +1,8 @@
 """Builds the texts that say which groups a job waits for, since when, and how to end the wait.
 
 The groups' logs, `everstep status`, `everstep why` and the dashboard all show the sentences that
-are built here.
+are built here. A group is *missed* if it is unreachable and may hold the job's state. A *stranger*
+has connected with state, but is not in the quorum.
 """
 
 from collections.abc import Sequence

@@ -65,7 +65,7 @@ class _Laggard(msgspec.Struct):
     since: float
     # The member was asked for a fresh heartbeat, because it seemed to have passed its limit.
     is_probed: bool = False
-    # Its agents have been asked to leave it to the lighthouse.
+    # Its agents have been asked to suspend their learned timeouts for it (`take_charge`).
     is_in_charge: bool = False
 
 

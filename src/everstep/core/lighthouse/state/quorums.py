@@ -1,6 +1,8 @@
 """The quorums of one job: the current one, the proposals, their history, and their ids.
 
-A quorum id is a pair (epoch, seq). In each epoch, `seq` counts from 1.
+A quorum id is a pair (epoch, seq). The epoch is not a training epoch: it grows at each start of the
+lighthouse. In each epoch, `seq` counts from 1. The *record* is the job's entry in the journal, and
+a *branch* is the chain of quorums that a history has gone through.
 """
 
 from everstep.core.branches import Branch, Gap, with_gap
@@ -138,7 +140,7 @@ class Quorums:
         return self.current
 
     def _count_groups(self, quorum: Quorum) -> None:
-        # A number that is not known stays so.
+        # 0 means that the history's largest quorum is unknown, as after `adopt_branch`.
         if self.most_groups:
             self.most_groups = max(self.most_groups, len(quorum.members))
 

@@ -1,4 +1,9 @@
-"""The suspects of one job, and the failure round that decides what becomes of them."""
+"""The suspects of one job, and the failure round that decides what becomes of them.
+
+A *suspect* is a member that seems to have failed. In a *failure round* the lighthouse asks all
+members where they are, and then sends the survivors a Grant with their new quorum. This file only
+keeps the data, and failure_rounds.py makes the decisions.
+"""
 
 from collections.abc import Iterable
 
@@ -99,7 +104,7 @@ class Suspicions:
         self.suspects[member] = cause
 
     def stop_suspecting(self, member: MemberId) -> Cause | None:
-        """End the suspicion, and return its cause. Returns None if the member was no suspect."""
+        """End the suspicion, and return its cause. Return None if there was no suspicion."""
         return self.suspects.pop(member, None)
 
     def note_stuck(self, stuck: Stuck) -> None:

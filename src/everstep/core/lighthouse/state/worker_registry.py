@@ -1,7 +1,7 @@
 """Records which agent runs which worker, which workers have ended, and which must be killed.
 
-A worker is known by its name (`worker_name` in agents.py), and an agent by the number of its link.
-agents.py writes the agents' reports into the registry, and kill_orders.py the orders to kill.
+A worker is known by its name (`worker_name` in core/types.py), and an agent by the number of its
+link. agents.py writes the agents' reports into the registry, and kill_orders.py the orders to kill.
 admission.py consults it when a process says Hello.
 """
 
