@@ -1,4 +1,8 @@
-"""Declares what differs among the loops that report their iterations to the machine."""
+"""Describes the loops that a script may use, such as `manager.epochs()` or a sampler's batches.
+
+Each of these iterators reports a `Start` to the worker's LoopMachine before it yields. The machine
+decides whether that is a *boundary*: a place where a restarted group can join, or a resume begin.
+"""
 
 import dataclasses
 from typing import NamedTuple
@@ -41,7 +45,8 @@ class Start(NamedTuple):
     kind: LoopKind
     # The step or the epoch. A batch has the number of its epoch.
     number: int = 0
-    # A batch is in this loop of its epoch, counted from 1, and has this index there.
+    # For a batch: which call of `manager.enumerate()` in the epoch yields it, counted from 1, and
+    # its index in that call.
     call: int = 0
     batch: int = 0
     # The name of the sampler whose `epochs()` counts `number`, or of the ShardedLoader.

@@ -1,18 +1,24 @@
-"""Follows one script through its loop, and says what each place means for the job.
+"""Tracks where a worker's script is in its training loop, in a job with replica groups.
 
-It alone decides three things: where a group may enter, which position a checkpoint has, and where a
-resume begins. phases.py has its transitions. An ordinary iteration reports these events:
+A *boundary* is the start of an iteration that follows a step, with no gradients accumulated. A
+*position* is a boundary and the script's progress since. After loading a checkpoint from within an
+iteration, the script *replays*: it runs from the boundary to the position without changing the
+state. A *range loop* is `manager.epochs()` or, in a converted script, `manager.steps()`.
+
+The machine alone decides three things: where a group may enter, which position a checkpoint has,
+and where a resume begins. phases.py has its transitions. An ordinary iteration reports these
+events:
 
     iteration_starts, boundary_passed    the iterator is about to yield
     forward_begins                       a wrapped module runs with gradients
     reduction_begins, reduction_ends     `backward()`, or a collective of the script's
-    vote_begins, decided                 `optimizer.step()`
+    vote_begins, on_step_decided         `optimizer.step()`
 
 A joiner's script starts at a boundary, so it must get the state that the members have at theirs.
 But joiners are let in by a vote, and at the vote in `optimizer.step()` nobody knows what the script
 does next. So that vote puts joiners off, and an *entry vote* at the next boundary lets them in
-(rule T4d of docs/internals/protocol.md). It commits nothing, and is held only if all members have asked for
-it in the step's header, or after an epoch.
+(rule T4d of docs/internals/protocol.md). It commits nothing, and is held only if all members have
+asked for it in the step's header, or after an epoch.
 """
 
 import dataclasses
@@ -39,7 +45,7 @@ EVICTED_STEPS_MAX = 512
 
 
 class VoteTerms(NamedTuple):
-    """What a vote that is cast now does with a proposal. The fields are as in Ballot."""
+    """Whether a vote cast now may admit joiners or stop the job. The fields are as in Ballot."""
 
     ends_iteration: bool
     holds_joiners: bool
@@ -48,7 +54,7 @@ class VoteTerms(NamedTuple):
 
 
 class Belief(NamedTuple):
-    """What a guesser believes of the script's place (compat/guessed_loop/)."""
+    """What the heuristics of compat/guessed_loop/, the *guesser*, infer from a script's calls."""
 
     # A new process would begin with the step that comes next.
     ends_iteration: bool = True
@@ -70,7 +76,7 @@ class SinceVote:
 
 
 class LoopMachine:
-    """The shell calls the events, and then performs `take_actions()`. It only reads the fields."""
+    """The engine reports events, and then performs `take_actions()`. It only reads the fields."""
 
     def __init__(self) -> None:
         self.phase = Phase.RUNNING
@@ -254,6 +260,8 @@ class LoopMachine:
         if may_be_edited or not ranges[index].unit:
             ranges[index] = msgspec.structs.replace(own, start=ranges[index].start)
         if index < len(ranges) - 1:
+            # The job is already in a later loop, for example past the warm-up that the script
+            # enters.
             self._fire(Event.BEHIND_OTHERS)
 
     def _move_to_start_of(self, ranges: list[Range]) -> None:
@@ -288,7 +296,7 @@ class LoopMachine:
         self._leave_replay()
         self._fire(Event.BOUNDARY)
         self._move_to_boundary(start)
-        # An epoch can afford a vote, which spares a joiner the wait for another one.
+        # One extra vote per epoch is cheap, and saves a joiner from waiting for another epoch.
         self.is_entry_vote_due |= kind is RANGE_EPOCHS and not start.is_first
         return True
 
@@ -337,6 +345,7 @@ class LoopMachine:
         # Other loops have no count of their own. They begin wherever the job is.
         is_comparable = start.kind.is_range or start.sampler == position.sampler != ""
         if is_comparable and own < jobs:
+            # For example, the script starts epoch 3, and the state is from batch 40 of that epoch.
             self._fire(Event.BEHIND_OTHERS if position.is_live else Event.BEHIND_CHECKPOINT)
         elif is_comparable and start.number > position.number:
             self._fire(Event.OFF_COURSE)
@@ -388,7 +397,7 @@ class LoopMachine:
             self.position.is_amid_step = self.since_vote.has_forward
 
     def may_restore(self) -> None:
-        """Note a place where objects may be loaded. A replay ends here if it has come far enough."""
+        """Note a place where objects may be loaded, and end a replay that is at its position."""
         if self.phase is Phase.REPLAYING and self.offset >= self.position.offset:
             self._fire(Event.ARRIVED)
 

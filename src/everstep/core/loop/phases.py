@@ -1,18 +1,19 @@
 """The phases of a script's loop, and the one table of their transitions.
 
-An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each step. The other
-phases are for a script that is not where the job is:
+An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each step. A *boundary* is
+the start of an iteration that follows a step, with no gradients accumulated. The other phases are
+for a script that is not where the job is:
 
 - A group that is evicted from the quorum must get the job's state again, and may do so only at a
   boundary. Until then it is EVICTED: its script continues, but nothing is reduced or voted on.
-- A group that has just got a state is LOADED. When its loop reports where the script is, the state's
-  position may be further on: at a batch within this epoch, in a later epoch, or in a later loop.
-  The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.
+- A group that has just got a state is LOADED. When its loop reports where the script is, the
+  state's position may be further on: at a batch within this epoch, in a later epoch, or in a later
+  loop. The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.
 - A checkpoint may be from within an iteration. From the boundary on, the script is then REPLAYING.
 
 No step commits while a script seeks or replays. But its own lines cannot be held back: they update
 an average, raise a counter, or step a scheduler, and the state has those effects already. So the
-registered objects are copied when the script sets off, and restored when it arrives.
+registered objects are copied when the seek or replay begins, and restored when it ends.
 """
 
 import enum
@@ -61,7 +62,7 @@ class Event(enum.Enum):
 
 
 class Action(enum.Enum):
-    """What the shell does at a transition. The first four concern the registered objects."""
+    """What ScriptLoop does at a transition. The first four concern the registered objects."""
 
     COPY = enum.auto()
     RESTORE = enum.auto()

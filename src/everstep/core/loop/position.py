@@ -1,4 +1,9 @@
-"""Where a script is in its loop. The position is a part of the job's state."""
+"""Where a script is in its loop. The position is a part of the job's state.
+
+Checkpoints store it and joiners receive it, so that a new process continues at the right place. A
+*boundary* is the start of an iteration that follows a step, with no gradients accumulated. A *range
+loop* is `manager.epochs()` or, in a converted script, `manager.steps()`.
+"""
 
 from typing import Any
 
@@ -17,7 +22,7 @@ class Range(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Offset(msgspec.Struct, order=True, array_like=True):
-    """How far a script has come since a boundary. When one count rises, the later ones are reset."""
+    """How far a script has come since a boundary. A count that rises resets the later ones."""
 
     # The steps that were decided, whether they have committed or not.
     steps: int = 0
@@ -44,7 +49,8 @@ _STORED_NAMES = {"family": "tops", "is_live": "is_manned", "values_at_boundary":
 class Position(msgspec.Struct, rename=_STORED_NAMES):
     """A boundary, and an offset from it. Only the LoopMachine changes it."""
 
-    # These five are those of the `Start` that was the boundary.
+    # The boundary, as in `Start`: the kind of loop, its epoch or step, which call of
+    # `manager.enumerate()` in that epoch, the batch's index, and the sampler's name.
     family: str = ""
     number: int = 0
     call: int = 0
@@ -89,6 +95,7 @@ def position_in(state: dict[str, Any], *, is_from_checkpoint: bool) -> Position:
     if "place" in state:
         position = msgspec.convert(state["place"], Position)
     elif loops:
+        # Older releases stored only "range".
         ranges = [Range()] * loops
         position = Position(RANGE_EPOCHS.family, number, ranges=ranges, offset=Offset(steps))
     return msgspec.structs.replace(position, is_live=position.is_live and not is_from_checkpoint)

@@ -1,8 +1,9 @@
-"""Finds out which of the job's range loops the script has come to.
+"""Matches a restarted script's `manager.epochs()` or `manager.steps()` to one of the job's loops.
 
-Counting would not do. A script that has resumed by itself may skip a loop that it finds
-finished, such as a warm-up. So loops are known by their `stop` and their `name`. Their `start`
-depends on the script's checkpoint.
+A script may have several such loops, and the state that it loads lists those that the job has
+begun. Counting the script's loops is not enough. A script that has resumed by itself may skip a
+loop that it finds finished, such as a warm-up. So loops are known by their `stop` and their `name`.
+Their `start` depends on the script's checkpoint.
 """
 
 from typing import NamedTuple
@@ -27,7 +28,7 @@ _LOOP_SKIPPED = (
 
 
 class Refusal(NamedTuple):
-    """Why the script's loop may be another than it seems."""
+    """Why the script's loop cannot be matched safely. The worker raises an error with this text."""
 
     why: str
     # Another attempt can succeed, since the job may be just about to begin this loop.
@@ -37,8 +38,8 @@ class Refusal(NamedTuple):
 def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) -> int | Refusal:
     """Return the index of the script's loop in `job.ranges`, of which it has `passed` some.
 
-    The result is their number for a loop that the job has yet to begin. `may_be_edited` says that
-    `job` is from a checkpoint, which another version of the script may have written.
+    The result is `len(job.ranges)` for a loop that the job has yet to begin. `may_be_edited` says
+    that `job` is from a checkpoint, which another version of the script may have written.
     """
     ahead = range(passed, len(job.ranges))
     if not ahead or not job.ranges[passed].unit:
