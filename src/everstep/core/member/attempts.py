@@ -1,7 +1,7 @@
 """Describes an attempt, which is one try at a step: its id, how it begins, and how it ends.
 
-All ranks of a replica group get the same values from their leader, so that their scripts draw
-matching samples and see the same result.
+All ranks of a replica group get the same values from their leader (rank 0), so that their scripts
+draw matching samples and see the same result.
 """
 
 import msgspec
@@ -22,8 +22,8 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True):
 class Beginning(msgspec.Struct, frozen=True):
     """An attempt, and the quorum at the moment when the leader began it. All ranks get the same.
 
-    `members` are the quorum's members without the learners, ordered by quorum rank. They
-    determine which samples a rank draws.
+    `members` are the quorum's members without the learners (groups that are catching up), ordered
+    by quorum rank. They determine which samples a rank draws.
     """
 
     attempt_id: AttemptId

@@ -1,7 +1,8 @@
 """How the members of a quorum tell from their votes who is still copying the state.
 
-While a quorum has learners, each member sends a stage with its vote. Each member's state machine
-(replica.py) keeps the learners' stages in a dict, by their ranks in the quorum.
+A *learner* is a group that is catching up. While a quorum has learners, each member sends a stage
+with its vote. Each member's state machine (replica.py) keeps the learners' stages in a dict, by
+their ranks in the quorum.
 
 The stages are ordered: ENTERED < FETCHING < CHECKING < FULL. A learner becomes a full member
 when it sends FULL and the step commits. The rules are P1 and P3 in docs/internals/protocol.md.

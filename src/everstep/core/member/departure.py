@@ -1,4 +1,8 @@
-"""Whether and how a member's part in the job ends."""
+"""Whether and how a member's part in the job ends.
+
+A group's state machine (replica.py) records here why the group leaves: a drain, a preemption, the
+end of the job, or a refusal by the lighthouse. The engine then ends the script's loop, or raises.
+"""
 
 import dataclasses
 import math

@@ -1,4 +1,7 @@
-"""Keeps the latest report on a member's fetch of the state, for as long as heartbeats carry it."""
+"""Keeps the latest report on a member's fetch of the state, for as long as heartbeats carry it.
+
+A restarted group reports the progress of its recovery to the lighthouse, for the job's status.
+"""
 
 import dataclasses
 

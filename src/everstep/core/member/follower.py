@@ -90,7 +90,8 @@ class Follower(ReplicaState):
         self._is_comparing = False
         # What this rank has reported to the leader, so that it makes no move twice. Each type of
         # event maps to the *occasion* of its latest report: a quorum's id, or an attempt's StepKey.
-        # For UnitReduced the occasion is the StepKey and the unit's number.
+        # For UnitReduced it is the StepKey and the number of the *unit*: a set of reductions, such
+        # as those of one `backward()`.
         self._reported: dict[type, object] = {}
 
     def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
@@ -107,7 +108,7 @@ class Follower(ReplicaState):
                 self.have_all_scripts_ended = True
                 return []
             case TransfersEnded():
-                # Only the leader's counts, since no rank begins a step before the leader.
+                # Only the leader's event counts, since no rank begins a step before the leader.
                 return []
             case GroupEnds():
                 # FollowerRuntime acts on this message.

@@ -1,6 +1,7 @@
 """Combines the ballots of a replica group's ranks into the one with which the group votes.
 
-The group's leader (leader.py) calls `group_ballot` once it has the ballots of all ranks.
+A *ballot* is one rank's yes or no to committing a step. The group's rank 0 (leader.py) calls
+`group_ballot` once it has the ballots of all ranks.
 """
 
 import hashlib
@@ -36,7 +37,7 @@ def _group_objection(ballots: list[Ballot]) -> str:
         if ballot.objection:
             return ballot.objection if rank == LEADER_RANK else f"rank {rank}: {ballot.objection}"
     # The ranks must agree on how much data each member has drawn (`shares`), and on the quorum in
-    # which the step's first unit was reduced (`reduced_in`). Both differences get the same text.
+    # which the step's first reductions ran (`reduced_in`). Both differences get the same text.
     if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
         return "the ranks of this group contributed different numbers of batches"
     return ""

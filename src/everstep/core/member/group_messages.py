@@ -1,7 +1,8 @@
 """The messages among the ranks of one replica group.
 
-Only the leader's state machine (leader.py) takes part in the protocol with other groups. A follower
-(follower.py) reports its events to the leader, and keeps what the leader has sent last.
+Only the state machine of rank 0, the *leader* (leader.py), takes part in the protocol with other
+groups. A follower (follower.py) reports its events to the leader, and keeps what the leader has
+sent last.
 
 Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is
 never reopened: when it ends, the group ends. docs/internals/protocol.md has the whole picture.
@@ -96,8 +97,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     quorum: Quorum | None
     lineage: Lineage | None
     attempt: int
-    # How many units of this attempt all ranks have reduced. Every rank's script gets the results of
-    # the counted units, whatever fails afterwards.
+    # How many units of this attempt all ranks have reduced. One `backward()` is a unit. Every
+    # rank's script gets the results of the counted units, whatever fails afterwards.
     units: int
     evictions: int
     # The group has passed the quorum's first collective. It also holds the training state, or

@@ -1,4 +1,7 @@
-"""A member's own part in joins: how it serves its state, and how it fares as a joiner."""
+"""The fields of a group's state machine (replica.py) for live recovery, as donor and as joiner.
+
+A joiner that fails to catch up *drops out*: it leaves the quorum, and usually tries again later.
+"""
 
 import dataclasses
 

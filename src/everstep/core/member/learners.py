@@ -1,15 +1,14 @@
 """The progress and the failures of a joiner that copies the state while the others keep training.
 
-A learner takes part in every reduction and vote, but contributes nothing. Meanwhile it copies the
-state of one donor, piece by piece, until its copy is verified. The rules are P1 to P6 of
-docs/internals/protocol.md.
+A joiner that catches up in this way is a *learner*. It takes part in every reduction and vote, but
+contributes nothing. Meanwhile it copies the state of one donor, piece by piece, until its copy is
+verified. The rules are P1 to P6 of docs/internals/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> FULL
 
-If anything keeps a learner from catching up, it drops out: it asks
-for a failure round, leaves the quorum in that round, and defers its next join until its script
-begins another iteration. Then it joins again, or after too many drop-outs *stays out* until it is
-restarted.
+If anything keeps a learner from catching up, it drops out: it asks for a failure round, leaves the
+quorum in that round, and defers its next join until its script begins another iteration. Then it
+joins again, or after too many drop-outs *stays out* until it is restarted.
 """
 
 import collections
@@ -101,8 +100,8 @@ class DropOutCounts:
 
         `longest_compute_s` is how long the full members compute. The margin and the floor double
         with each LATE drop-out, so that a group that never gets faster still joins in the end. With
-        a `longest_compute_s` of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others
-        also rather wait than spend `reentry_s` on this member's leaving and entering again.
+        a `longest_compute_s` of 10 s, the result is 11 s at first, then 12 s, then 14 s.
+        `reentry_s` is added, since a drop-out and a new join would pause the others for that long.
         """
         factor = 2.0 ** self._counts[DropOutReason.LATE]
         return (

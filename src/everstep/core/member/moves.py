@@ -38,14 +38,15 @@ class Recover(msgspec.Struct, frozen=True):
     source: int
     lineage: Lineage
     donors: tuple[int, ...] = ()
-    # The group will be a learner. So it may leave large tensors for later.
+    # The group will catch up while the others train. So it may leave large tensors for later.
     as_learner: bool = False
 
 
 class Reduce(msgspec.Struct, frozen=True):
     """Reduce the step's next unit in this quorum, and report UnitReduced.
 
-    The next unit is the first one that the script has not been given.
+    A unit is the reductions of one `backward()`, or one reduction of the script's own. The next
+    unit is the first whose results the script has not received.
     """
 
     quorum: Quorum

@@ -1,7 +1,8 @@
 """The proposals that a member has received, and which of them it votes for.
 
-With its vote on a step, each member also names the quorum that it wants for the next step. If all
-name the same proposal, they adopt it. The member's state machine (replica.py) is the caller.
+A *proposal* is the lighthouse's plan for the next quorum, which adds joiners or removes drained
+groups. With its vote on a step, each member also names the quorum that it wants for the next step.
+If all name the same proposal, they adopt it. The member's state machine (replica.py) is the caller.
 """
 
 import dataclasses
@@ -23,7 +24,7 @@ class Proposals:
     # For how many steps the member has put off a proposal with joiners, because its script was in
     # the middle of an iteration (T4b).
     joiners_waited_steps: int = 0
-    # Whether any ballot has held joiners, so that they may have to wait for hours (T4d).
+    # Whether any ballot has put off joiners, so that they may have to wait for hours (T4d).
     may_hold_joiners: bool = False
 
     def __bool__(self) -> bool:
@@ -50,7 +51,7 @@ class Proposals:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
     def awaits_boundary(self, quorum: Quorum) -> bool:
-        """Return whether a proposal waits that a vote within an iteration may put off."""
+        """Return whether the newest proposal may have to wait for the end of an iteration."""
         newest = self.newest
         if newest is None or self.have_joiners_waited_too_long:
             return False
@@ -66,7 +67,7 @@ class Proposals:
     def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
-        `quorum` is the current one, and `learners` has the quorum ranks of its learners.
+        `quorum` is the current one, and `learners` has the ranks of groups that are catching up.
 
         The member puts a proposal off, by voting for the current quorum, in five cases:
 
@@ -75,9 +76,9 @@ class Proposals:
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
-        - The proposal has joiners, and the ballot holds them, as in the middle of an epoch of
-          `manager.epochs()`. This wait has no limit (T4d).
-        - The proposal ends the job, and the ballot holds that until the iteration is over. The
+        - The proposal has joiners, and the ballot has `holds_joiners`, as in the middle of an epoch
+          of `manager.epochs()`. This wait has no limit (T4d).
+        - The proposal ends the job, and `holds_end` defers that until the iteration is over. The
           members' grace for leaving limits this wait (T4e).
         - The script is in mid-epoch, and a joiner waits for the start of an epoch (T4f).
         """

@@ -11,14 +11,16 @@ lock, and every call is one critical section:
 
 The machine does no I/O, but returns effects for its caller to carry out. For example, Send is a
 message to the lighthouse, and AbortCollectives interrupts a quorum's process group. The machine's
-fields are described in its base class, in replica_state.py.
+fields are described in its base class, in replica_state.py. A *learner* is a group that is still
+catching up. `lineage` is a hash chain over the committed steps, and is None while the group has no
+state to train with. Labels such as L7 name rules in docs/internals/protocol.md.
 
 A step goes through these phases. After the vote, the next step or the next attempt begins.
 
     RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING
 
-A Notice freezes the machine wherever it is. The round's Grant then says how the step continues, in
-a new quorum. The table of all transitions is in transitions.py.
+After a failure, the lighthouse's Notice freezes the machine wherever it is. Its Grant then says how
+the step continues, in a new quorum. The table of all transitions is in transitions.py.
 
 A result that any script has seen is final, and is never reduced again. Suppose that a group dies
 when member A has completed a unit, such as the reductions of one `backward()`, and member B has
@@ -231,7 +233,7 @@ class Replica(ReplicaState):
         return self._link_up() if self._link.is_up else []
 
     def _allow_catch_up(self, now: float) -> list[Effect]:
-        """Allow catching up from the next claim on, though this member joined without (P1)."""
+        """Enable catching up from the next quorum on, in a member that joined without it (P1)."""
         if self.joining.allows_catch_up:
             return []
         self.joining.allows_catch_up = True
@@ -652,7 +654,7 @@ class Replica(ReplicaState):
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
     def _on_transfers_ended(self, quorum_id: QuorumId) -> None:
-        """End the wait for a tree, unless a failure has come first (T1b)."""
+        """End the wait for relayed transfers, unless a failure has come first (T1b)."""
         if self.quorum is not None and quorum_id == self.quorum.id and not self.is_frozen:
             self.joining.tree_wait.end()
 
@@ -767,8 +769,8 @@ class Replica(ReplicaState):
         """Handle the result of comparing the weights, after a vote has shown that some differ.
 
         That vote's outcome has waited in `deferred_vote`. If this group's weights are right, the
-        step now commits or aborts as voted. A group whose weights are wrong drops its state instead,
-        and may have to end (T4a).
+        step now commits or aborts as voted. A group whose weights are wrong drops its state
+        instead, and may have to end (T4a).
         """
         ended = self.deferred_vote
         if ended is None or not self._is_live(event.quorum_id):

@@ -56,7 +56,7 @@ class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
 
     # The name of the donor from which this rank is reading, if any.
     reads_from: str = ""
-    # This is as in AskDonor.
+    # Why this process cannot join in mid-epoch, or "".
     cannot_enter: str = ""
 
 
@@ -160,7 +160,8 @@ class Difference(enum.IntEnum):
     NONE = 0
     # This group's weights differ from those of the veterans, or of most others.
     HERE = 1
-    # They do, and another copy of the state would not help. This group ends, and no other.
+    # This group's weights differ, and another copy of the state would not help. This group ends,
+    # and no other.
     INCURABLE = 2
     # Nobody can tell whose weights are right.
     NO_MAJORITY = 3

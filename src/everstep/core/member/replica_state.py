@@ -103,8 +103,8 @@ class ReplicaState:
         # The quorum's learners, by rank. Replace this dict, and never change it in place:
         # other objects, such as the result of `beginning()`, keep a reference to it.
         self.learners: dict[int, CatchUpStage] = {}
-        # This member is a learner. Its `lineage` then only says which step it follows, and is
-        # reported neither to the lighthouse nor to other members.
+        # This member is a learner: it is still catching up. Its `lineage` then only says which step
+        # it follows, and is reported neither to the lighthouse nor to other members.
         self.is_learner = False
         # This member has entered the current quorum by adopting a proposal that added joiners.
         self.lets_in = False
@@ -118,12 +118,14 @@ class ReplicaState:
         self._left_quorum: QuorumId | None = None
 
         # -- The step.
-        # This member gets a lineage when it gets the training state, or begins to catch up. If the
-        # member drops the training state, the lineage becomes None again.
+        # A lineage is a hash chain over the committed steps. This member gets one when it gets the
+        # training state, or begins to catch up. If the member drops the training state, the lineage
+        # becomes None again.
         self.lineage: Lineage | None = None
         self.attempt = 0
-        # How many units of this attempt are complete. Their results are final, and the script gets
-        # them whatever fails afterwards.
+        # How many units of this attempt are complete. A unit is a set of reductions, such as those
+        # of one `backward()`. Their results are final, and the script gets them whatever fails
+        # afterwards.
         self.units = 0
         self.phase = Phase.RUNNING
         # This member's vote in this attempt: True for yes, False for no, None before the vote.
@@ -531,7 +533,7 @@ class ReplicaState:
         account = self._account_of(move)
         self.stopwatch.ledger.enter(account, now)
         if self.lineage is None:
-            # This member is no survivor, so its wait says nothing about the job's.
+            # This member has no state, so its wait is not the pause of the surviving groups.
             self.stopwatch.forget_failure(self.round)
         elif account is Account.TRAINING and self.stopwatch.lost_before_failure_ms is not None:
             self.stopwatch.note_survival(self.round, now)

@@ -200,7 +200,7 @@ class Stopwatch:
     # ---- for heartbeats, on any thread
 
     def note_eviction(self) -> None:
-        """Learn nothing from the current stretch, or a hang would raise the limit for the next."""
+        """Do not measure the current stretch, or a hang would raise the learned timeout."""
         _, self._evicted_in = self.doing
 
     def note_heartbeat(self, due_at: float, now: float) -> None:

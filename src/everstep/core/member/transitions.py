@@ -1,7 +1,8 @@
 """The table of transitions between the phases of a member's step, RUNNING and VOTING.
 
-The member's state machine (replica.py) changes its phase only by calling the function `after`. A
-Grant's action is COMMIT, ABORT or CONTINUE.
+The member's state machine (replica.py) changes its phase only by calling the function `after`.
+After a failure, the lighthouse's Grant says what becomes of the step: COMMIT, ABORT or CONTINUE.
+Labels such as T1 name rules in docs/internals/protocol.md.
 """
 
 import enum

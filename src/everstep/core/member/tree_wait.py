@@ -1,4 +1,7 @@
-"""Tells whether a member still waits for a tree of transfers (rule T1b of docs/internals/protocol.md).
+"""Lets the recovery of many groups survive a failure (rule T1b of docs/internals/protocol.md).
+
+If the joiners are too many for the members to serve, they relay the state to each other in a
+*tree*. The members pause until all transfers have ended.
 
 A failure round normally excludes the joiners, since the members may be in the middle of a step.
 That step then outdates all that the joiners have fetched. With a thousand nodes and transfers of
