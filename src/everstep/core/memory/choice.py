@@ -1,5 +1,10 @@
 """Decides whether, and from which checkpoint, a training resumes.
 
+Every rank calls `choose` when its MemoryCheckpointer starts, at `restore()` or at the loop. It
+passes each node's `Holdings`: the checkpoint files that the agent has in memory, and how the
+previous attempt failed. A *stage* is the training of one checkpointer name. The *generation* is a
+number that grows each time that the ranks begin a stage.
+
 `choose` has all the rules, in order. docs/reference/memory-resume.md lists them for users.
 """
 
@@ -92,13 +97,13 @@ class StageCompletion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stored(msgspec.Struct, frozen=True, kw_only=True):
-    """What the directory has."""
+    """The checkpoints on disk, in the checkpointer's `directory`."""
 
     checkpoints: tuple[CheckpointId, ...] = ()
     # What is wrong with those that have turned out to be damaged.
     damaged: tuple[tuple[CheckpointId, str], ...] = ()
     completion: StageCompletion = StageCompletion()
-    # This is the highest of any checkpoint there, even if it is incomplete or set aside.
+    # The highest generation of any checkpoint there, even if it is incomplete or set aside.
     generation: int = 0
 
 
@@ -149,7 +154,7 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
     # With a directory, the script may have no resume code, and would begin at step 0 again.
     may_have_resumed = bounds is None or bounds.start > history.first_start
     choice = Choice(
-        # The generation in between names the copy of a stored checkpoint.
+        # Skip one generation, which names the in-memory copy of a checkpoint from the directory.
         generation=max(attempt.generation, stored.generation) + 2,
         nodes=len(holdings),
         reached=max(node.reached for node in survivors),
@@ -180,11 +185,14 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
             choice, why_rejected=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
         )
     if why := max(choice.why_rejected, *(node.why_rejected for node in holdings)):
+        # The job keeps failing at one place, so the checkpoint itself may be the cause. Fall back
+        # to the script's own resume code, if it may have any. `max` picks a reason that is not
+        # empty.
         if not situation.directory:
             return _rejecting(choice, why, in_all_stages=True)
         if may_have_resumed:
             return replace(choice, reason=why, needs_own_resume=True)
-    # One exception is too little to reject what may be the only copy of the training.
+    # One exception is not enough to reject what may be the only copy of the training.
     if attempt.has_raised_after_resume and not situation.directory:
         return _rejecting(choice, _RAISED.format(attempt.failure.cause), in_all_stages=True)
 
@@ -215,6 +223,7 @@ def _previous_attempt(holdings: Sequence[Holdings]) -> TrainingAttempt:
     records = [node.attempt for node in holdings if node.attempt.generation == generation]
     worst = max(records, key=lambda record: record.failure)
     if len(records) < worst.nodes:
+        # A node of that attempt is missing, so its loss explains the other nodes' failures.
         return replace(worst, failure=WorkerFailure(FailureKind.EXTERNAL))
     return worst
 

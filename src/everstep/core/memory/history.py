@@ -1,6 +1,9 @@
 """What the agents remember of a job's earlier attempts.
 
-Each attempt begins by merging what its nodes know. So a spare learns all of it.
+An in-memory checkpoint may itself cause a failure, which then repeats after each resume. choice.py
+uses these records to detect that. Each attempt begins by merging the records of its nodes, so a
+spare learns them too. A *stage* is the training of one MemoryCheckpointer name, and the
+*generation* grows each time that the ranks begin a stage.
 """
 
 import enum
@@ -46,7 +49,7 @@ class FailureKind(enum.IntEnum):
     RAISED = 2
     # The worker was killed, has crashed, or has hung.
     KILLED = 3
-    # Neither the script nor its state can be the cause: an operator, a broken GPU or a lost node is.
+    # The cause is outside the script and its state: an operator, a broken GPU or a lost node.
     EXTERNAL = 4
 
 
@@ -59,7 +62,7 @@ def kind_of_exception(traceback: str) -> FailureKind:
 
 
 class WorkerFailure(msgspec.Struct, frozen=True, order=True):
-    """Of the failures of one attempt, the greatest is taken for the cause."""
+    """A worker's failure. The one that sorts highest counts as the attempt's root cause."""
 
     kind: FailureKind = FailureKind.NONE
     place: ScriptLocation = ScriptLocation()
@@ -158,5 +161,5 @@ class Holdings(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     # The current attempt has begun a training of this name already.
     is_in_use: bool = False
-    # This is from the choice of the attempt's first stage.
+    # Why the attempt's first stage has rejected its checkpoints after repeated failures, or "".
     why_rejected: str = msgspec.field(default="", name="why_giving_up")

@@ -1,4 +1,7 @@
-"""Chooses the default time between two in-memory checkpoints."""
+"""Chooses the default time between two in-memory checkpoints.
+
+Without `every_steps`, the workers derive it from the measured cost of their recent saves.
+"""
 
 import statistics
 from collections.abc import Sequence
@@ -7,10 +10,10 @@ from typing import NamedTuple
 # Saves usually take this share of the time. The rest of 1 % is for what is not measured.
 USUAL_SHARE = 0.008
 REPORTED_SHARE = 0.01
-# They take more to stay within INTERVAL_MAX_S, but never more than this.
+# Saves may take up to this share, if the interval would otherwise exceed INTERVAL_MAX_S.
 SHARE_MAX = 0.05
 INTERVAL_MAX_S = 300.0
-# The replicas occupy the network for this share of the time, and at most for the second.
+# The usual and the maximum share of the time in which replication occupies the network.
 USUAL_NETWORK_SHARE = 0.1
 NETWORK_SHARE_MAX = 0.5
 # The typical cost is the median of this many saves, so one slow save changes nothing.
@@ -20,7 +23,7 @@ SAVES_COMPARED = 5
 class SaveCost(NamedTuple):
     """The times of one save, on the slowest rank."""
 
-    # The save has taken this much from the training.
+    # How long the training has paused for the save.
     pause_s: float
     transfer_s: float = 0.0
     # A save that is due waits for the end of a step, which takes this long.

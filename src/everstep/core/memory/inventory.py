@@ -1,4 +1,10 @@
-"""Tracks which parts of in-memory checkpoints one agent holds, and how its workers have failed."""
+"""Tracks which parts of in-memory checkpoints one agent holds, and how its workers have failed.
+
+The agent's MemoryServer applies the workers' messages here. After a restart, the new workers ask
+for the `holdings`, and decide from them where to resume. They send that decision back as a
+`Choice`. A *part* is one file of a checkpoint, and a *stage* is the training of one checkpointer
+name.
+"""
 
 import collections
 import dataclasses
@@ -66,7 +72,7 @@ class StageInventory:
         return sum(contents.size for contents in self.parts.values())
 
     def checkpoints(self, kind: CheckpointKind) -> list[CheckpointId]:
-        """Return those of which the node holds parts and that are not rejected, newest first."""
+        """Return the checkpoints with parts on this node, newest first, except rejected ones."""
         held = {part.checkpoint for part in self.parts if part.checkpoint.kind is kind}
         return sorted((it for it in held if it >= self.history.rejected_before), reverse=True)
 
@@ -190,10 +196,10 @@ class Inventory:
             stage.is_in_use = False
 
     def note_failure(self, failure: WorkerFailure) -> bool:
-        """Return whether the checkpoints may have caused this failure, which then is not counted.
+        """Return whether the checkpoints may have caused this failure, which then uses no restart.
 
-        Such failures lead to the script's own resume, so they cannot restart the job forever. If the
-        real cause is a kill on another node, that node counts the restart for all.
+        Such failures lead to the script's own resume, so they cannot restart the job forever. If
+        the real cause is a kill on another node, that node counts the restart for all.
         """
         choice = self._first_choice
         if choice is None or self._has_just_disabled:

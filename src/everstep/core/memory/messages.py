@@ -1,5 +1,8 @@
 """The messages about in-memory checkpoints between a worker and its agent.
 
+The agent holds the checkpoints' files (*parts*) open, so that they outlive the workers. A *stage*
+is the training of one MemoryCheckpointer name.
+
 A running agent may start workers of a later release, so give each new field a default. If an agent
 must understand a change, increase VERSION. Workers do not use an agent of another version.
 A message's tag is sent to the agent, so it must stay the same when its class is renamed.
@@ -45,7 +48,7 @@ class GetNode(msgspec.Struct, frozen=True, tag=True):
 
 
 class GetHoldings(msgspec.Struct, frozen=True, tag=True):
-    """The answer is the Holdings."""
+    """The answer is a Holdings: the agent's parts, and its record of the previous attempt."""
 
 
 class GetWriterState(msgspec.Struct, frozen=True, tag=True):
@@ -75,12 +78,12 @@ class UseDirectory(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     every_s: float
     # This node shows other jobs that the directory is in use.
     holds_claim: bool
-    # These are the script's, with secrets removed.
+    # The script's command-line arguments, with secrets removed.
     arguments: tuple[str, ...] = ()
 
 
 class BeginGeneration(msgspec.Struct, frozen=True, tag="Begin"):
-    """A generation begins, in which this node runs these ranks."""
+    """The stage starts or resumes as `choice` says, and this node runs these ranks."""
 
     choice: Choice
     ranks: tuple[int, ...] = ()

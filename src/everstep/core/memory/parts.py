@@ -1,4 +1,9 @@
-"""Names checkpoints and their files, and says which node holds which."""
+"""Names in-memory checkpoints and their files, and says which node holds which.
+
+Each file is a *part*. The tensors that are equal on all ranks are the *shared state*, of which each
+rank of a node saves one *slice*. The rest of a rank's state is its own part, which is replicated to
+another node.
+"""
 
 import enum
 from collections.abc import Collection
