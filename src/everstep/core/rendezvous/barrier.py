@@ -3,8 +3,8 @@
 With `--replica-groups auto`, group_assignments.py uses the same rules to decide when to number the
 groups.
 
-The *survivors* are the nodes of the last round that are still alive. All times are on the
-lighthouse's clock.
+The *survivors* are the nodes of the last round that are still alive. The *last call* is the wait
+for more nodes once `min_nodes` are here. All times are on the lighthouse's clock.
 
     nodes that have arrived      survivors         the round
     fewer than min_nodes         (do not matter)   fails after the join timeout

@@ -1,7 +1,9 @@
 """Remembers that a rendezvous is closed, and says when it may open again.
 
-A rendezvous stays closed for `closed_kept_s` after its last node has gone, to turn latecomers away.
-It opens sooner if somebody starts the job again. rendezvous.py does the closing and the opening.
+A closed rendezvous forms no more rounds, for example because all nodes have finished. The
+lighthouse keeps it closed for `closed_kept_s` after its last node has gone, to turn latecomers
+away. It opens sooner if somebody starts the job again. rendezvous.py does the closing and the
+opening.
 """
 
 from everstep.core.rendezvous.node_messages import NodeHello, RendezvousClosed
@@ -32,8 +34,8 @@ class Closure:
     def begins_new_run(self, hello: NodeHello) -> bool:
         """Return whether this hello begins a new run, for which a closed rendezvous opens again.
 
-        A node that has left after the closing is no latecomer. If it comes back to join, and is the
-        only node here, somebody has started the job again.
+        A node that has left after the closing is not a latecomer. If it comes back to join, and is
+        the only node here, somebody has started the job again.
         """
         has_been_in_a_round = hello.last is not None
         knows_it_is_closed = hello.is_closed

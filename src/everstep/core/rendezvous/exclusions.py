@@ -3,8 +3,8 @@
 A machine is excluded when its agent asks for that, or after too many *losses*. A loss is an agent
 on that machine that vanishes without leaving, as in a crash.
 
-Nothing of this is written to the lighthouse's journal (docs/internals/protocol.md). Instead every node gets
-the list, and sends it back to a lighthouse that has restarted.
+Nothing of this is written to the lighthouse's journal (docs/internals/protocol.md). Instead every
+node gets the list, and sends it back to a lighthouse that has restarted.
 """
 
 from typing import NamedTuple

@@ -5,6 +5,7 @@ keeps its assignment while it lives. A node that comes later, or comes back, get
 the job has the same groups whichever machines run them. If all `max_nodes` groups are taken, it
 waits as a spare.
 
+A node asks the lighthouse with a `SeatWish`, and `Seated` answers with its assignment, a `Seat`.
 Nothing is written to disk: after a restart of the lighthouse, the nodes report their assignments.
 """
 

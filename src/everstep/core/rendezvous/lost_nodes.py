@@ -1,4 +1,4 @@
-"""Tells people of a node that had a rank and is gone, once that is certain.
+"""Publishes a failure event for a lost node that had a rank, once the loss is certain.
 
 Such a loss uses up no restart, but it is a failure like any other. No agent is left to report it,
 so the rendezvous does. The report waits for proof:
@@ -63,7 +63,7 @@ class LostNodes:
         """Note a node that has not come back after a restart of the lighthouse."""
         name = machine or f"of rank {rank}"
         what = "was lost (it has not reached the new lighthouse)"
-        # No node id has a newline.
+        # The node's id is unknown. This key cannot collide, since no node id has a newline.
         self._losses[f"\n{rank}"] = Loss(name, what)
 
     def forget(self) -> None:

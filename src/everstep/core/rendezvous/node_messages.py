@@ -408,9 +408,9 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     # raised one of the errors that core/error_kinds.py knows.
     error: str = ""
     step: int = 0
-    # That is a programming error, or a lack of GPU memory.
+    # The error is permanent: a programming error, or a lack of GPU memory.
     is_certain: bool = False
-    # That is a programming error, and no bad sample can have caused it.
+    # The error is a programming error, and no bad sample can have caused it.
     is_mistake: bool = False
     is_of_main: bool = False
     # The error does not strike every time: the script has run a whole epoch before it or, without
@@ -506,7 +506,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
     culprit: str = ""
     # These ranks wait for the culprit.
     waiting: tuple[str, ...] = ()
-    # These are the rank's stacks, cut short.
+    # These are the rank's stacks, truncated.
     stacks: str = ""
 
 
@@ -521,7 +521,8 @@ class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     heartbeat_interval_s: Interval
     # The lighthouse answers EndReports. Release 0.4 does not.
     decides_ends: bool = msgspec.field(default=False, name="judges_ends")
-    # The lighthouse ends a job that gets nowhere. Up to release 0.5, each agent did that itself.
+    # The lighthouse ends a job that makes no progress. Up to release 0.5, each agent did that
+    # itself.
     stops_stalled_jobs: bool = msgspec.field(default=False, name="has_clock")
 
 
@@ -551,8 +552,8 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
 class NodeMissed(msgspec.Struct, frozen=True, tag="node_missed"):
     """The round continues, although the lighthouse has lost contact to one of its nodes.
 
-    The round's other nodes are told at once, and the node itself when it is back. Workers may yet
-    fail of that loss: their peers may be dead, or the job may have continued without them.
+    The round's other nodes are told at once, and the node itself when it is back. Workers may still
+    fail because of that loss: their peers may be dead, or the job may have continued without them.
     """
 
     round: RendezvousRound
@@ -614,7 +615,7 @@ class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):
 
 
 class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
-    """The lighthouse asks whether this worker's process lives, since its group is silent or slow."""
+    """The lighthouse asks whether this worker's process lives, as its group is silent or slow."""
 
     worker: str
     # The other groups wait for this worker's, and the lighthouse decides when it is killed. For
@@ -623,7 +624,7 @@ class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
 
 
 class Fence(msgspec.Struct, frozen=True, tag="fence"):
-    """Kill this worker, since the others have continued without it, or else for this reason."""
+    """Kill this worker. Unless `why` gives another reason, its group has been evicted."""
 
     worker: str
     why: str = ""

@@ -1,4 +1,7 @@
-"""Turns a node's report about a hanging rank into an entry of the job's event log."""
+"""Turns a node's report about a hanging rank into an entry of the job's event log.
+
+An agent's rank monitor detects the hang, and the lighthouse's rendezvous receives the report.
+"""
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.rendezvous.node_messages import RankHealth, RankReport

@@ -12,8 +12,8 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     group_exclusions.py           machines that are barred from the job
     lost_nodes.py                 when people are told that a node is lost
 
-All nodes of a job without replica groups meet in one rendezvous, as with torchrun. If its script
-asks for replica groups, the job restarts as groups:
+All nodes of a job without replica groups meet in one rendezvous, the *world*, as with torchrun. If
+its script asks for replica groups, the job restarts as groups:
 
 1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
 2. Each node asks for a group assignment (group_assignments.py), and becomes that group.
@@ -434,7 +434,8 @@ class RendezvousMachine:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         if self._is_from_before_restart(hello):
             self._reconnect_window.note_restart(now)
-            # A spare may be needed at once, so that this lighthouse never sees one node too many.
+            # A node that never had a round or a group was a spare. It may replace a lost node at
+            # once, and `_spare_count` would then never show it.
             has_assignment = hello.wish is not None and hello.wish.assignment is not None
             self._has_had_spares |= hello.last is None and not has_assignment
         if hello.wish is None:

@@ -8,9 +8,10 @@ in the NodeHello with which it reconnects. A round that is still running is *res
 COMPLETE at once, and gains its nodes one by one as they come back. If the reported round is over,
 its nodes only keep their ranks for the next one.
 
-The same serves the nodes of a replica group when the lighthouse lives, but has lost contact to
-them. Their workers may train on, and may hold the job's only weights. So a lost node keeps its
-place for a while, and a round that has lost all its nodes is restored until another has begun.
+Restoration also applies to the nodes of a replica group when the lighthouse keeps running, but has
+lost contact to them. Their workers may train on, and may hold the job's only weights. So a lost
+node keeps its place for a while, and a round that has lost all its nodes is restored until another
+has begun.
 
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.
@@ -129,7 +130,7 @@ class Restoration:
             self._pre_restart_reports[last.rank] = last
 
     def take_missing(self) -> dict[int, str]:
-        """Return the ranks that nobody has reported since the restart, with their machines or ""."""
+        """Return the ranks not reported since the restart, each with its machine or ""."""
         reports = self._pre_restart_reports
         self._pre_restart_reports = {}
         size = max((last.size for last in reports.values()), default=0)

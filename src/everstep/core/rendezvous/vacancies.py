@@ -1,6 +1,7 @@
 """Tracks which groups of a job lack nodes, so that an idle node can be sent to one of them.
 
-A group has a *vacancy* while it has too few nodes for a round.
+A group has a *vacancy* while it has too few nodes for a rendezvous round. A node is *idle* if it is
+a spare, or if its own group has too few nodes to start.
 """
 
 from typing import NamedTuple
