@@ -50,7 +50,7 @@ class GroupAssignments:
     def has_ended(self) -> bool:
         return self._end is not None
 
-    def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
+    def add_node(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
         """Handle a node that connects: it keeps its earlier group if that is free, or waits."""
         node_id = spec.node_id
         self._preferred[node_id] = wish.preferred
@@ -72,7 +72,7 @@ class GroupAssignments:
         # it would claim the group again after a restart of the lighthouse.
         return [SendToNodes(Seated(None), self._roster.links([node_id]))]
 
-    def go(self, node_id: str) -> None:
+    def remove_node(self, node_id: str) -> None:
         """Free the group of a node that is dead or has left."""
         self._barrier.remove(node_id)
         self._preferred.pop(node_id, None)

@@ -443,7 +443,7 @@ class RendezvousMachine:
         # The node wants an assignment. The first such node turns the world into replica groups.
         out += self._restart_as_groups()
         assert self._assignments is not None
-        return out + self._assignments.come(spec, hello.wish)
+        return out + self._assignments.add_node(spec, hello.wish)
 
     def _wait_for_the_others(self, reconnected: Node, hello: NodeHello, now: float) -> None:
         """Keep the places of lost nodes, now that one is back. An outage may just have ended."""
@@ -555,7 +555,7 @@ class RendezvousMachine:
         out += self._rounds.remove(node_id, reason, now, keeps_place=keeps_place)
         out += self._check_round(reason)
         if self._assignments is not None and self._assignments.has(node_id):
-            self._assignments.go(node_id)
+            self._assignments.remove_node(node_id)
             if not self._roster.nodes:
                 # The last node is gone. Undo the switch to groups, since the next job with this id
                 # may want to run as a world.

@@ -167,12 +167,12 @@ def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs()
 
 
 class ForgetsWhatNodesHold(GroupAssignments):
-    def come(self, spec, wish):
-        return super().come(spec, SeatWish(wish.preferred))
+    def add_node(self, spec, wish):
+        return super().add_node(spec, SeatWish(wish.preferred))
 
 
 class NeverFreesAGroup(GroupAssignments):
-    def go(self, node_id):
+    def remove_node(self, node_id):
         self._barrier.remove(node_id)
 
 
