@@ -92,7 +92,7 @@ class Admission:
         if refusal is not None:
             # If a Grant has evicted this process, its agent may have an order to kill it. That
             # is no longer needed, since the refusal tells the process what to do.
-            self._workers.pardon(hello.workers)
+            self._workers.cancel_kill(hello.workers)
             return out + _refuse(link, refusal)
         # The warning must count the job's groups before `_place` adds this one.
         warning = self._warn_if_one_more(link, hello)
@@ -235,7 +235,7 @@ class Admission:
             return [Close(link, f"the process has ended: {ended}")]
         # A Grant may have evicted this process, and ordered its agent to kill it. That order is
         # cancelled, since the process evidently answers.
-        self._workers.pardon(hello.workers)
+        self._workers.cancel_kill(hello.workers)
         out: list[Effect] = []
         member = hello.report.member
         is_new_process = member.incarnation == 0

@@ -54,7 +54,7 @@ def test_a_node_keeps_a_bounded_number_of_ends() -> None:
 def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_kill_orders() -> None:
     registry = WorkerRegistry()
     for n in range(KEPT_MAX + 10):
-        registry.condemn([f"c{n}"], "h")
+        registry.mark_to_kill([f"c{n}"], "h")
         assert registry.record_exit(f"w{n}", "SIGKILL")
     assert registry.why_ended(["w0"]) == ""
     assert registry.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"

@@ -21,7 +21,7 @@ from everstep.core.types import Cause, Log, MemberId
 # Members that are evicted for these causes are not killed. They end by themselves, or come back.
 NOT_KILLED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 # Agents suspend a stuck worker's timeouts for this much longer than it needs to end by itself.
-SPARING_MARGIN_S = 10.0
+SUSPENSION_MARGIN_S = 10.0
 
 
 def kill_evicted(
@@ -30,7 +30,7 @@ def kill_evicted(
     """Have agents kill the members that the last Grant evicted, now or after a grace period."""
     overdue = registry.take_overdue(now)
     out = (
-        _send_kill_orders(registry, registry.condemn(overdue, state.quorums.history))
+        _send_kill_orders(registry, registry.mark_to_kill(overdue, state.quorums.history))
         if overdue
         else []
     )
@@ -51,7 +51,7 @@ def kill_evicted(
             registry.kill_later(workers, until=now + stuck.grace_s)
             continue
         # The registry keeps the order to kill, in case an agent is not connected now.
-        living_workers = registry.condemn(workers, state.quorums.history)
+        living_workers = registry.mark_to_kill(workers, state.quorums.history)
         out += _send_kill_orders(registry, living_workers)
     return out
 
@@ -90,10 +90,12 @@ def kill_on_reconnect(
     return [] if job_needs_their_state else _send_kill_orders(registry, condemned)
 
 
-def spare(registry: WorkerRegistry, workers: Iterable[str], seconds: float) -> list[Effect]:
+def suspend_learned_timeouts(
+    registry: WorkerRegistry, workers: Iterable[str], seconds: float
+) -> list[Effect]:
     """Have agents suspend these workers' learned timeouts. The lighthouse decides on the kill."""
     return [
-        SendToNodes(VouchFor(worker, seconds + SPARING_MARGIN_S), (registry.agent_of[worker],))
+        SendToNodes(VouchFor(worker, seconds + SUSPENSION_MARGIN_S), (registry.agent_of[worker],))
         for worker in workers
         if worker in registry.agent_of
     ]

@@ -12,7 +12,7 @@ import msgspec
 
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
-from everstep.core.lighthouse.failures.kill_orders import spare
+from everstep.core.lighthouse.failures.kill_orders import suspend_learned_timeouts
 from everstep.core.lighthouse.membership import leaving
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.lighthouse_state import JobState
@@ -77,7 +77,11 @@ class StuckMembers:
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
             kill_s = self._progress.take_charge(member)
-            return spare(self._registry, peer.hello.workers, kill_s) if kill_s is not None else []
+            return (
+                suspend_learned_timeouts(self._registry, peer.hello.workers, kill_s)
+                if kill_s is not None
+                else []
+            )
         if not peer.hello.knows_stuck_grace:
             # A worker of an older release supports no grace period, and must end at once.
             stuck = msgspec.structs.replace(stuck, grace_s=0.0, why_killed=stuck.detail)
@@ -86,7 +90,7 @@ class StuckMembers:
         if stuck.cause is Cause.STUCK:
             effects += announce_death(state, member, "it hung", is_left_behind=stuck.grace_s > 0)
         if stuck.grace_s:
-            effects += spare(self._registry, peer.hello.workers, stuck.grace_s)
+            effects += suspend_learned_timeouts(self._registry, peer.hello.workers, stuck.grace_s)
         return effects + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_continue_without(self, newcomer: Peer) -> bool:

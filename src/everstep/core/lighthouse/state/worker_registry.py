@@ -79,7 +79,7 @@ class WorkerRegistry:
                 return why if len(workers) == 1 else f"rank {rank}: {why}"
         return ""
 
-    def condemn(self, workers: Iterable[str], history: str) -> list[str]:
+    def mark_to_kill(self, workers: Iterable[str], history: str) -> list[str]:
         """Mark these workers to be killed, and return those that still live.
 
         An agent that is disconnected gets the order when it reconnects.
@@ -89,7 +89,7 @@ class WorkerRegistry:
             self._to_kill[worker] = history
         return living
 
-    def pardon(self, workers: Iterable[str]) -> None:
+    def cancel_kill(self, workers: Iterable[str]) -> None:
         """Cancel the order to kill these workers, because they have said Hello.
 
         The reply to that Hello tells them if they were evicted. They then start over by themselves.
@@ -99,7 +99,7 @@ class WorkerRegistry:
             self._kill_at.pop(worker, None)
 
     def kill_later(self, workers: Iterable[str], until: float) -> None:
-        """Note that these workers must be killed later, unless they are pardoned by then."""
+        """Note that these workers must be killed later, unless `cancel_kill` comes first."""
         for worker in workers:
             self._kill_at[worker] = until
 
@@ -118,7 +118,7 @@ class WorkerRegistry:
         return overdue
 
     def marked_to_kill(self, workers: Iterable[str], history: str) -> list[str]:
-        """Return those of `workers` that `condemn` has marked to be killed in this history."""
+        """Return those of `workers` that `mark_to_kill` has marked to be killed in this history."""
         return [worker for worker in workers if self._to_kill.get(worker) == history]
 
     def job_ended(self, finishers: Iterable[str], now: float) -> None:
