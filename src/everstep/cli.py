@@ -342,6 +342,7 @@ def campaign(args: Namespace) -> int:
     if args.run_options is not None:
         given["run_options"] = tuple(shlex.split(args.run_options))
     environ = _without_foreign_variables()
+    # `code` is None if the options or the script's es.Manager call for replica groups.
     without_groups = plan.Plan(**comparison.DEFAULTS | given)
     code = None if without_groups.asks_for_groups else comparison.run(without_groups, environ)
     return course.run(plan.Plan(**given), environ) if code is None else code

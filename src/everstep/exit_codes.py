@@ -1,4 +1,7 @@
-"""The exit codes of Everstep's processes. The table in docs/reference/command-line.md is made from them."""
+"""The exit codes of Everstep's processes.
+
+The table in docs/reference/command-line.md is made from them.
+"""
 
 import enum
 

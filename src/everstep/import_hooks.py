@@ -1,7 +1,7 @@
 """Calls a function when other code imports a module, without importing that module itself.
 
-A worker begins before its script, and must not import torch or a trainer for it: that takes
-seconds, and the script may set variables first that the import reads.
+Everstep's code runs in a worker before the script does, and must not import torch or a trainer:
+that takes seconds, and the script may set variables first that the import reads.
 
 Merely looking for a module, as libraries do to see whether it is installed, calls nothing.
 
@@ -68,7 +68,7 @@ class _Finder:
 class _Loader:
     """Stands for a module's own loader until the module runs.
 
-    The own loader is not changed, since it may serve other modules too, as that of an archive does.
+    That loader is not patched, since it may serve other modules too, as a zip importer does.
     """
 
     def __init__(self, spec: ModuleSpec, hooks: _Hooks) -> None:

@@ -1,4 +1,8 @@
-"""Tells a Manager of the restartable function within which it runs, if there is one (inprocess/)."""
+"""Gives the rest of a worker access to the `es.restartable` function that is running, if any.
+
+When that function fails, the process calls it again instead of exiting. So a Manager or a
+MemoryCheckpointer registers its cleanup here, and a stuck worker fails the function.
+"""
 
 from collections.abc import Callable
 from typing import Protocol

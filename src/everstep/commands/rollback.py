@@ -1,7 +1,8 @@
-"""The course of `everstep rollback`: find the job, change its checkpoints, and restart it.
+"""Implements `everstep rollback`: find the job, change its checkpoints, and restart it.
 
-The folder alone decides where a job resumes, so the job may be running, ended or out of reach. The
-work in the folder needs torch, and cli.py hands it in (train/checkpoints/rollback.py).
+The Checkpointer's folder alone decides where a job resumes, so the job may be running, ended or out
+of reach. The work in the folder needs torch, and cli.py hands it in
+(train/checkpoints/rollback.py).
 """
 
 from argparse import Namespace
@@ -23,6 +24,8 @@ _GIVE_FOLDER = "specify the directory of its es.Checkpointer with --folder"
 
 
 class Folder(Protocol):
+    """A Checkpointer's directory. A job saves to a subfolder if another job has claimed it."""
+
     url: str
 
     @property
@@ -64,7 +67,7 @@ def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
 
 
 def _status_of_job(args: Namespace) -> dict[str, Any] | None:
-    """Return what the job's lighthouse knows of it, or None if the command proceeds without."""
+    """Return the job's status, or None if the rollback is to proceed without a lighthouse."""
     if not is_lighthouse_given(args) and not local_lighthouses.running(named_job(args.job)):
         return None
     target = target_of(args)
@@ -104,6 +107,7 @@ def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bo
     if not saves_to:
         return False
     if subfolder := folder.subfolder_used_by(status["history"]):
+        # Two jobs were given the same directory, and this job had to save to a subfolder.
         if args.folder and not any(member["connected"] for member in status["members"]):
             return False
         command = everstep_command("rollback", args.step, folder=subfolder)

@@ -145,7 +145,8 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
     today = {**summary, "at": summary["at"] + age_s}
     if summary["saved_s_ago"] is not None:
         today["saved_s_ago"] += age_s
-    # The lighthouse is gone. If it went before the job's last agent, some advice still needs it.
+    # The lighthouse is gone. If it ended before the job's last agent, the saved advice may name
+    # commands that need it, so that advice is replaced.
     start_again = as_entries((how_to_start_again(),))
     today["groups"] = [
         group | start_again if group.get("next_around_lighthouse") else group
