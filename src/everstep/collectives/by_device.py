@@ -1,6 +1,6 @@
 """A process group that serves both CPU and CUDA tensors, by joining two process groups into one.
 
-engine/member/runtime.py makes it from a Gloo and an NCCL process group.
+A worker that trains on GPUs uses it between the replica groups, with a Gloo and an NCCL group.
 """
 
 from torch import Tensor

@@ -30,7 +30,8 @@ class Confirmations:
     """The operations of one communicator, numbered from 1, and how many of them are confirmed."""
 
     def __init__(self) -> None:
-        # Without wires, an operation is confirmed as soon as this member's own kernel has ended.
+        # The members confirm over these TCP connections. Without them, an operation is confirmed as
+        # soon as this member's own kernel has ended.
         self.wires: Wires | None = None
         self.confirmed = 0
         self._changed = threading.Condition()

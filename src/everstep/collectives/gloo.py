@@ -3,7 +3,8 @@
 Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A build costs
 a member O(log size) connections:
 
-1. In the store it learns the addresses of a few members, and connects its wires to them (wires.py).
+1. In the store it learns the addresses of a few members, and opens plain TCP connections to them,
+   the *wires* (wires.py).
 2. Over the wires all members introduce themselves.
 3. Gloo connects it to its two neighbours. That *ring* is all that an allreduce needs. The first
    operation of another kind connects every member to every other, which is the *full mesh*.
@@ -244,7 +245,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # A group without wires has one member, and so no connections.
         if self.is_condemned or self.wires is None:
             return
-        # In a full mesh, Gloo's own connections show every death. They are the better witness,
+        # In a full mesh, Gloo's own connections show every death. They are more reliable,
         # since they end only after the last bytes of a member that has finished and left.
         has_lost_wire = not self._is_full_mesh and self.wires.has_closed_connection()
         is_lost = self._sockets.has_lost_connection(has_lost_wire=has_lost_wire)

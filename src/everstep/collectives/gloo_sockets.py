@@ -1,9 +1,10 @@
 """Finds, watches and shuts down the sockets of one Gloo group, for the GlooGroup in gloo.py.
 
-torch does not expose the sockets, so we have to find them. Each group listens on a port of its
-own, and the members exchange these ports before they connect. Every connection of the group was
-either accepted at our port or leads to a peer's port. So the group's sockets are known exactly,
-whatever else the process opens.
+Gloo's own abort does nothing, so a worker interrupts a collective after a peer's failure by
+shutting down the sockets. torch does not expose them, so we have to find them. Each group listens
+on a port of its own, and the members exchange these ports before they connect. Every connection of
+the group was either accepted at our port or leads to a peer's port. So the group's sockets are
+known exactly, whatever else the process opens.
 """
 
 import socket

@@ -31,8 +31,8 @@ _REFUSED_VALUES = {
     "TORCH_DISTRIBUTED_DEBUG": ("detail",),
 }
 # NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. It
-# then takes that algorithm's buffers from the driver. So a warm-up tries several sizes, up to that of
-# a full bucket of gradients.
+# then takes that algorithm's buffers from the driver. So the warm-up tries several sizes, up to
+# that of a full bucket of gradients.
 WARM_UP_BYTES = (4 << 10, 64 << 10, 1 << 20, 25 << 20)
 
 _log = logging.getLogger(__name__)

@@ -57,7 +57,7 @@ _groups_lock = threading.Lock()
 
 
 def condemn_all_groups() -> None:
-    """Let no further result of this process count. Call this before you abort the script's groups.
+    """Reject all further NCCL results. Call this before aborting the script's process groups.
 
     Their aborted kernels leave garbage in the gradients, which our next kernels would reduce.
     """
@@ -141,7 +141,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
     """The NCCL communicator of one quorum."""
 
     def __init__(self, membership: Membership, gpu: Gpu, votes: Wires | None = None) -> None:
-        """If the members are connected by `votes` already, they need not meet in the store."""
+        """`votes` are the Gloo group's TCP connections. With them, the build needs no store."""
         super().__init__(membership)
         self._votes = votes
         if votes is not None:
@@ -237,7 +237,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def _to_peer_lost(self, error: str) -> PeerLost:
         """Return PeerLost. It names the peer only in a group of two, since NCCL names none."""
         me = self.membership
-        # torch's text ends with NCCL's own words, which say most. Readers cut a long line short.
+        # torch's text ends with NCCL's own words, which say most. They go first, since a long line
+        # gets truncated.
         text, _, _stack = error.partition("\nException raised from")
         lines = [line.strip() for line in text.replace("Last error:", "").splitlines()]
         one_line = " | ".join(filter(None, reversed(lines)))[:_ERROR_CHARS_MAX]
@@ -337,7 +338,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 self.stream = self.gpu.new_stream(self.gpu.device)
                 self.stream.query()
         except RuntimeError as error:
-            # This is no lost peer. An error of CUDA's sticks, so only a new process can fix it.
+            # This is not a lost peer. CUDA errors are sticky, so only a new process can fix it.
             self.condemn(error)
             return
         try:

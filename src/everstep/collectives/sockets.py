@@ -1,5 +1,7 @@
 """Finds this process's TCP sockets through /proc, and shuts down some of them. It needs Linux.
 
+That is how a worker interrupts a Gloo collective or a wait for a TCPStore after a failure.
+
 torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
 the local and the remote address. It is remembered by descriptor and inode, because the descriptor
 alone may have been reused for another file.
@@ -89,7 +91,7 @@ def find_without_duplicates(
 
 
 def ends_of(opened: OpenSocket) -> Ends | None:
-    """Return the socket's two ends, or None if it is gone or is no TCP socket."""
+    """Return the socket's two ends, or None if it is gone or is not a TCP socket."""
     sock = _duplicate(opened)
     if sock is None:
         return None

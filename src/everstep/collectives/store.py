@@ -20,7 +20,7 @@ keys that it will use. Then both sides send frames (net/frames.py):
     member   AskMissing(key)
     store    Missing(ranks)                   the ranks that have not sent a value yet
 
-The ranks of a group also have *boards*, for values at which they cannot wait for each other. A
+The ranks of a group also have *boards*, to exchange values without blocking. A
 board keeps the values in the order of their arrival, even after their senders have disconnected.
 
     member   Post(key, values, start)         appends the values, if there are any

@@ -15,10 +15,10 @@ An exchange can also all-gather a few bytes from each member, which are called i
 `all_gather` takes the same hops with values of any size. The members use it to introduce themselves
 while they build a group, so no process has to serve all the others.
 
-All of that flows from a caller to the member that it has called. The other direction of a
-connection carries only the notice that a member is lost (`pass_on_loss`). A member that has such a
-notice also makes it the last bytes on its other wires. So its peers can tell it from the lost one,
-whose wires end without a word.
+All of that flows from the member that opened a connection (the *caller*) to the one that accepted.
+The other direction of a connection carries only the notice that a member is lost (`pass_on_loss`).
+A member that has such a notice also makes it the last bytes on its other wires. So its peers can
+tell it from the lost one, whose wires close without a notice.
 """
 
 import contextlib
@@ -176,7 +176,7 @@ class Wires:
         return any(map(_peek, self.outgoing))
 
     def has_closed_connection(self) -> bool:
-        """Return whether a member that this one has called is gone without a word."""
+        """Return whether a member that this one has called has disconnected without a notice."""
         return b"" in map(_peek, self.outgoing)
 
     def who_left(self) -> int | None:
@@ -341,7 +341,7 @@ class Wires:
         """Return every member's value, by rank. The values may differ in length.
 
         Unlike `exchange`, this cannot cope with members that are at different operations, so it is
-        only for the fixed course of a build. It raises StepInterrupted and PeerLost as that does.
+        only for the fixed sequence of a build. It too raises StepInterrupted and PeerLost.
         """
         me = self.membership
         # The list has this rank's value first, then that of the rank before it, and so on.

@@ -1,5 +1,6 @@
 """Collectives among the ranks of one replica group, over Gloo and NCCL.
 
+They serve, for example, to average the gradients when each rank of a group has the whole model.
 These ranks start and fail together. So their process group is built once, not for each quorum.
 
 On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
@@ -31,9 +32,10 @@ from everstep.collectives.torch_private.streams import OnStream, current_stream
 from everstep.collectives.votes import ProcessGroupWithVotes, backends_work
 from everstep.collectives.wires import CONTENT_MAX
 
-# Early gathers wait for other groups, so they have an NCCL communicator of their own, by this name.
-# On the usual one they would hold up the reduce-scatters, and with those the backward pass. A GPU
-# that waits for a straggler would then look slow itself.
+# An *early gather* is the all-gather of a bucket's averaged gradients while the backward pass still
+# runs. Early gathers wait for other groups, so they have an NCCL communicator of their own, by this
+# name. On the usual one they would hold up the reduce-scatters, and with those the backward pass. A
+# GPU that waits for a straggler would then look slow itself.
 _EARLY = "early gathers"
 
 
@@ -63,7 +65,7 @@ class WithinGroup:
         self.on_cpu = ProcessGroupWithVotes(self._gloo)
 
     def connect(self) -> None:
-        """Connect all ranks over Gloo. NCCL connects in `connect_gpu`, or at its first operation."""
+        """Connect all ranks over Gloo. NCCL connects in `connect_gpu`, or at its first use."""
         self.on_cpu.configure(self._membership)
 
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
@@ -75,7 +77,7 @@ class WithinGroup:
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
-        """Average `rows` over all ranks. Rank r gets row r of that. Its other rows are undefined."""
+        """Average `rows` over all ranks. Rank r gets row r. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._nccl_group(rows.device)
             # torch before 2.13 has only the second name.

@@ -28,6 +28,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     schedulers.py        the private attributes of those schedulers
     optimizer_steps.py   one hook before the steps of all optimizers, for all Managers
     loader_errors.py     recognises a DataLoader's errors, and wraps its handler of SIGCHLD
+    loaders.py           tells whether a DataLoader can be recreated from its settings
     stateful_loader.py   skips the indices of torchdata's StatefulDataLoader
     numa.py              the CPUs that are near each GPU
 

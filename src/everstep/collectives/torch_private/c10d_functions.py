@@ -1,5 +1,8 @@
 """Changes what a function of torch.distributed does.
 
+A converted script's calls must keep working while ranks fail and rejoin, so Everstep substitutes
+its own implementations.
+
 A script may have written `from torch.distributed import new_group`, so replacing the module's
 attribute would not reach it. But these functions are wrapped by torch's loggers, and the wrapper
 finds the body in its closure.
@@ -24,7 +27,8 @@ _lock = threading.Lock()
 def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo:
     """Have torch's function call `body`, under whichever name it was imported.
 
-    Several Managers may run in one process. The original comes back when all have called the result.
+    Several Managers may run in one process. The original is restored when all have called the
+    returned function.
     """
     original = inspect.unwrap(function)
     wrapper = inspect.unwrap(function, stop=lambda outer: vars(outer)["__wrapped__"] is original)

@@ -1,7 +1,10 @@
 """Gives access to the calls of `torch.distributed.checkpoint.save` and `load`.
 
-A script may have imported them by name. But each hands its work to a private function of its
-module, which it looks up at every call, and which does all the collectives.
+A converted script needs that, since torch would divide the work among all ranks, and some may be
+down (train/world/own_checkpoints.py).
+
+A script may have imported the two functions by name. But each hands its work to a private function
+of its module, which it looks up at every call, and which does all the collectives.
 """
 
 import contextlib

@@ -1,5 +1,7 @@
 """Reads the timeout of the script's default process group.
 
+Under a trainer, Everstep allows that much time for work outside of training steps.
+
 torch has no public getter, so this uses `_device_types`, `_get_backend` and `options._timeout`.
 """
 

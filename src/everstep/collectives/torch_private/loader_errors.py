@@ -2,10 +2,10 @@
 
 When a DataLoader's worker dies, torch raises an error from its handler of SIGCHLD, in whatever line
 the main thread has reached. That may be within `optimizer.step()`, and the weights are then half
-updated, and cannot be saved. It is no rare event: a shutdown sends SIGTERM to these workers too.
+updated, and cannot be saved. That is common: a shutdown sends SIGTERM to these workers too.
 
 The loader also notices a dead worker by itself, when it waits for a batch. So the handler's error
-is only printed here, and the script gets the loader's own error at a draw.
+is only printed here, and the script gets the loader's own error when it asks for a batch.
 
 torch has no exception class for either, and no public name for its handler. So both are recognised
 by the module that their code belongs to.

@@ -1,5 +1,7 @@
 """Tells whether a new DataLoader with the same settings would yield the same batches.
 
+`memory.enumerate(loader)` asks this to choose how to restore the loader's position after a restart.
+
 The private names are `_get_iterator`, which a subclass may override, and `_iterator`, which holds
 the persistent workers once they run. `_BaseDataLoaderIter` is the class of a loader's iterators.
 """

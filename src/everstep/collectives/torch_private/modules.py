@@ -17,7 +17,7 @@ half a minute, in which the other groups wait for a joiner. Nor can it skip a la
 their parameters and buffers, without a call of each layer's `state_dict()`.
 
 FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
-joiner's rank needs only its own shards. FSDP1's `state_dict` is no way to get them: depending on
+joiner's rank needs only its own shards. FSDP1's `state_dict` cannot provide them: depending on
 its settings, it gathers the whole model on every rank, or refuses `use_orig_params`. The flat
 parameter's `_param_infos`, `_shared_param_infos`, `_shapes` and `_shard_param_infos` say which
 elements of which parameter a shard has.
@@ -65,7 +65,7 @@ def without_wrappers(name: str) -> str:
 
 
 def has_own_saver(module: torch.nn.Module) -> bool:
-    """Return whether the module has a say of its own in what its `state_dict()` holds."""
+    """Return whether the module customizes its `state_dict()`, by an override or a hook."""
     kind = type(module)
     return (
         kind._save_to_state_dict is not torch.nn.Module._save_to_state_dict

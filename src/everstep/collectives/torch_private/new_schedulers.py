@@ -1,8 +1,8 @@
 """Notes the learning-rate schedulers that are made while a Manager runs.
 
-train/optim/scheduler_search.py reads them. torch has no hook for a new scheduler, so `__init__` is
-wrapped. One `__new__` would serve all classes, but could not be taken back: once it is deleted,
-CPython lets the class take no arguments any more.
+They become part of the state without being registered (train/optim/scheduler_search.py). torch has
+no hook for a new scheduler, so `__init__` is wrapped. One `__new__` would serve all classes, but
+could not be taken back: once it is deleted, CPython lets the class take no arguments any more.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ class _NewSchedulers:
 
     def __init__(self) -> None:
         self.count = 0
-        # How many times without a watch have ended. In those, schedulers were made unnoticed.
+        # The number of past periods without a `watch`, in which new schedulers went unnoticed.
         self.gaps = 0
         self._by_number: weakref.WeakValueDictionary[int, LRScheduler]
         self._by_number = weakref.WeakValueDictionary()

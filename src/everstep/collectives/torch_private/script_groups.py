@@ -5,7 +5,7 @@ call fails (inprocess/). These private names are used:
 
 `_get_default_store`: nothing else returns the store that `init_process_group` has made.
 
-`_world.pg_map` and `_world.pg_backend_config`: they list every process group that the script has made.
+`_world.pg_map` and `_world.pg_backend_config`: they list all of the script's process groups.
 We abort them, and free them on a thread that nobody waits for.
 
 `_world.group_count`: torch names the next group after this counter, so it must be the same on all
@@ -53,7 +53,7 @@ def abort_nccl_groups() -> None:
 
 
 def has_nccl_failed() -> bool | None:
-    """Return whether a collective of the script's NCCL groups has failed, or None if torch hides it.
+    """Return whether one of the script's NCCL collectives has failed, or None if torch hides it.
 
     torch's watchdog records the error before it aborts the collective.
     """

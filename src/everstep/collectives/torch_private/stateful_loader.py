@@ -1,5 +1,7 @@
 """Positions torchdata's StatefulDataLoader where its `state_dict()` is not enough.
 
+`memory.enumerate(loader)` needs this to continue at the right batch after a restart.
+
 The private names are the loader's `_iterator` and `_initial_iter_for_state_dict`, and its
 iterator's `_sampler_iter`, `_sampler_iter_yielded` and `_num_yielded`. The keys of its state are
 undocumented too.
@@ -29,7 +31,7 @@ def has_begun_a_pass(loader: Any) -> bool:
 
 
 def has_stateless_iterator(state: Any) -> bool:
-    """Return whether the loader's state shows that the iterator of its stream has none."""
+    """Return whether this loader state shows that the dataset's iterator saves no state."""
     by_worker = state.get("_snapshot", {}).get("_worker_snapshots") or {"main": state}
     fetcher = (next(iter(by_worker.values())) or {}).get("fetcher_state") or {}
     return fetcher.get("dataset_iter_state", True) is None
@@ -41,7 +43,7 @@ def prefetched_count(iterator: Any) -> int:
 
 
 def upcoming_indices(iterator: Any, offset: int) -> list[Any]:
-    """Return the sampler's item that follows `offset` others, in a list that is empty at the end."""
+    """Return the sampler's item `offset` places ahead, as a list that is empty past the end."""
     upcoming = list(itertools.islice(iterator._sampler_iter, offset + 1))
     iterator._sampler_iter = itertools.chain(upcoming, iterator._sampler_iter)
     return upcoming[offset:]

@@ -1,7 +1,7 @@
 """Looks up and switches the current CUDA stream, cheaply enough for a hook on every gradient.
 
 torch's own functions parse their device argument, and make a new Stream object, at each call. That
-would be a third of the hooks' time. `_cuda_getCurrentStream` returns three numbers that identify it.
+would be a third of the hooks' time. `_cuda_getCurrentStream` returns just the stream's three ids.
 """
 
 import functools

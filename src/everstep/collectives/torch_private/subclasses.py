@@ -1,9 +1,11 @@
-"""Takes tensors apart that are not plain, and makes a DTensor without a copy.
+"""Takes sparse tensors apart, and makes a DTensor without a copy.
 
-`DTensorSpec` and `TensorMeta`: `DTensor.from_local` moves the local tensor to the mesh's device, but
-FSDP2's CPU offload keeps it on the host.
+In-memory checkpoints need this to save and restore such tensors exactly. The private names are:
 
-`Tensor._indices` and `_values`: the public methods refuse a sparse tensor that is not coalesced, and
+`DTensorSpec` and `TensorMeta`: `DTensor.from_local` would move the local tensor to the mesh's
+device, but FSDP2's CPU offload keeps it on the host.
+
+`Tensor._indices` and `_values`: the public methods refuse an uncoalesced sparse tensor, and
 coalescing it would change the rounding of later sums.
 """
 
@@ -30,7 +32,7 @@ def dtensor_around(
 
 
 def has_own_memory(tensor: Tensor) -> bool:
-    """Return whether torch's kernels compute on the tensor itself, and not on ones that it wraps."""
+    """Return whether torch's kernels compute on the tensor itself, not on tensors it wraps."""
     return type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__
 
 
