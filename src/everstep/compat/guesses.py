@@ -1,4 +1,8 @@
-"""Brings in guessed_loop/ once a script needs it, and keeps the guesses' state until then."""
+"""Loads the heuristics of guessed_loop/ in a worker, once its script turns out to need them.
+
+A restarted group must join at the start of an iteration. That place has to be guessed if the script
+uses none of Everstep's loops (`Guesser`), or may alternate between optimizers (`Rhythm`).
+"""
 
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -14,14 +18,14 @@ _KEYS = ("turns", "entrances", "loop_top", "rhythm")
 
 
 class Guess(Protocol):
-    """What guessed_loop/ adds to the listeners."""
+    """A `Guesser` or a `Rhythm`."""
 
     def take_over(self, state: dict[str, Any]) -> None:
         """Load what earlier processes have learned of the script's loop."""
 
 
 class Guesses(Listener):
-    """Each Manager has one."""
+    """Creates one Manager's guesses on demand, and keeps their loaded state until then."""
 
     order = Order.LOOP
 
@@ -51,6 +55,7 @@ class Guesses(Listener):
         if self._has_rhythm or len(engine.registry.wrapped_optimizers) < 2:
             return
         kind = engine.loop.machine.kind
+        # A native loop or a trainer has several optimizers, as for a GAN.
         if kind is not NO_LOOP and not kind.is_range:
             from everstep.compat.guessed_loop.rhythm import Rhythm
 
@@ -65,7 +70,7 @@ class Guesses(Listener):
         self._guesses.append(guess)
 
     def state_dict(self) -> dict[str, object]:
-        # The guesses that have joined come later among the listeners, so their entries win.
+        # Guesses that exist by now come later among the listeners, so their entries override these.
         return self._saved
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

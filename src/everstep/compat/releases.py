@@ -1,8 +1,9 @@
 """Holds the shims that keep the APIs of earlier releases working.
 
-A program written for an earlier release must keep working (see compatibility.md). A shim may log one line
-that names the replacement (`say_outdated`). Shims of a line or two are not here, but where they are
-used. launcher/config/former_options.py adapts the former options of `everstep run`.
+A program written for an earlier release must keep working (docs/reference/compatibility.md). A shim
+may log one line that names the replacement (`say_outdated`). Shims of a line or two are not here,
+but where they are used. launcher/config/former_options.py adapts the former options of `everstep
+run`.
 
 Every layer may import this file, so importing it must load neither a higher layer nor torch.
 """

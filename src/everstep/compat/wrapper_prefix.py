@@ -92,7 +92,7 @@ def _rename_if_better(module: Any, state: dict[str, Any], path: str, *, old: str
     renamed = {key: new + key.removeprefix(old) for key in state if key.startswith(old)}
     if not renamed:
         return
-    # `state_dict()` is no way to get the keys, since under FSDP1 it is a collective.
+    # `state_dict()` cannot provide the keys, since under FSDP1 it is a collective.
     tensors = (
         *module.named_parameters(remove_duplicate=False),
         *module.named_buffers(remove_duplicate=False),
@@ -100,8 +100,8 @@ def _rename_if_better(module: Any, state: dict[str, Any], path: str, *, old: str
     own = {path + _NOT_IN_KEYS.sub("", name): tensor for name, tensor in tensors}
     if all(key in own or new_key not in own for key, new_key in renamed.items()):
         return
-    # A script may merge a checkpoint into the module's own `state_dict()`. The entries that are left
-    # of the latter load nothing, so they do not count as a match.
+    # A script may merge a checkpoint into the module's own `state_dict()`. The module's own entries
+    # then load nothing, so they do not count as a match.
     unchanged = {key for key in own.keys() & state if _is_same_memory(own[key], state[key])}
     renamed = {key: new_key for key, new_key in renamed.items() if key not in unchanged}
     loaded_as_is = (own.keys() & state) - unchanged
@@ -123,7 +123,7 @@ def _is_same_memory(own: Any, value: Any) -> bool:
     try:
         return bool(own.data_ptr() == value.data_ptr() != 0)
     except (AttributeError, RuntimeError, ValueError):
-        # The value is no tensor, or one of the two has no storage of its own.
+        # The value is not a tensor, or one of the two has no storage of its own.
         return False
 
 

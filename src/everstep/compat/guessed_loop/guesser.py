@@ -1,4 +1,8 @@
-"""Tells the loop's machine where the iterations seem to begin in a script without a loop of ours.
+"""Guesses where the iterations begin in a script that uses none of Everstep's loops.
+
+A restarted group begins at the top of its loop, so it must join when the others are there too. Each
+worker infers that place from calls such as `zero_grad()`, and tells the state machine that tracks
+its loop (core/loop/machine.py). A *draw* is a request for a batch from our sampler or loader.
 
 Joiners are let in at the vote that seems to end an iteration, and their transfer of state starts
 when the next step begins. So if the script is about to reach an iteration start
@@ -202,7 +206,7 @@ class Guesser(Listener):
         return self._top_of_loop == place
 
     def _stop_awaiting_start(self) -> None:
-        """The script is about to reduce or vote, so an iteration start that is awaited has not come.
+        """The script is about to reduce or vote, so an awaited iteration start has not come.
 
         A group that has waited to send its state begins the step now, since the other members need
         it. If it has been evicted since the vote, stale_gradients.py guards the step. A group that
@@ -216,7 +220,7 @@ class Guesser(Listener):
             self._misses_one_step = True
             self._machine.note_evicted()
 
-    # ---- what it hears as a listener
+    # ---- the engine's events
 
     def before_step_begins(self) -> None:
         """Any transfer that is due begins with the step."""

@@ -2,7 +2,7 @@
 
 Within an iteration, a script may change its weights for a moment: it adds noise, or swaps an
 average in. A joiner must not copy those weights. So the state is fetched at an iteration start: a
-draw from our sampler or loader, `start_step()`, or the call in a loop's
+request for a batch (a *draw*) from our sampler or loader, `start_step()`, or the call in a loop's
 condition such as `while manager.current_step() < 1000`.
 
 An iteration may have several steps, as in PPO. So the steps from one iteration start to the next

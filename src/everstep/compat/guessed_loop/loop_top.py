@@ -1,9 +1,11 @@
 """Lets joiners in at the top of a loop that reduces tensors between its steps.
 
+This is for a script that uses none of Everstep's loops, so the top is guessed from its calls.
+
 Joiners are let in by a vote. But at the vote in `optimizer.step()` nobody knows whether the script
 proceeds to reduce a loss for its log, which a joiner at the top of its loop would not do. So once a
 script has reduced between two steps, only a vote at the top of its loop lets joiners in.
-That is the entry vote of core/loop/machine.py.
+That *entry vote* commits nothing (core/loop/machine.py).
 """
 
 import enum

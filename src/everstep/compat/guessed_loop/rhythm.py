@@ -1,8 +1,8 @@
 """Guesses which boundaries begin an iteration in a script whose optimizers take turns.
 
 A GAN may step its generator only at every fifth batch, by a counter of its own, or draw a batch for
-each of its optimizers. Every batch has a boundary, but a joiner's script begins with the
-first of them.
+each of its optimizers. Each new batch then looks like the start of an iteration (a *boundary*). But
+a restarted group's script begins at the start of the optimizers' cycle, so it must join there.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ from everstep.engine.state.registry import Registry
 
 
 class Rhythm(Listener):
-    """Only a script with several optimizers has one."""
+    """Tracks the order in which the script's optimizers step, on the training thread."""
 
     order = Order.LOOP
 
@@ -36,12 +36,13 @@ class Rhythm(Listener):
             self._steps_since_boundary += 1
 
     def at_boundary(self) -> None:
-        """Hold joiners off in mid-order. Steps that follow no order do not keep them out for ever."""
+        """Defer joiners in mid-cycle, but not for ever: the steps may follow no cycle at all."""
         steps, self._steps_since_boundary = self._steps_since_boundary, 0
         is_refused = False
         if steps:
             is_in_order = not self._order.ends_iteration()
             self._boundaries_refused = self._boundaries_refused + 1 if is_in_order else 0
+            # An iteration of `manager.steps()` with several steps is taken to be a whole cycle.
             has_all_step_kinds = self._loop.kind is STEPS and steps > 1
             is_refused = (
                 0 < self._boundaries_refused < JOINER_WAIT_STEPS_MAX and not has_all_step_kinds
