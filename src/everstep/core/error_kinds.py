@@ -1,9 +1,9 @@
 """Classifies exceptions, both for restarts and for data that cannot be read.
 
-This file has a short list of errors that are *certain*: a second try would meet them again.
-Everything else may pass, so it needs to know no library for networks or storage.
+This file has a short list of errors that are permanent: a second try would meet them again.
+Everything else counts as transient (MAY_PASS), so the list needs no network or storage errors.
 
-An exception proves no more than the least certain of its causes. fsspec, for example, reports a
+An exception proves no more than the least conclusive of its causes. fsspec, for example, reports a
 server's 503 as a FileNotFoundError, and only that error's cause tells the difference.
 
 Some exceptions are known only as a traceback's text. A DataLoader passes on those of its workers
@@ -23,8 +23,8 @@ class ErrorKind(enum.IntEnum):
     # A decoder's input has ended early. The file may be truncated, but a download that fails or
     # breaks off looks the same, for example if it is read through a pipe.
     TRUNCATED = 1
-    # A file is missing, or a decoder has refused it. That is certain only of data, and only while
-    # other data can be read. A file system that is not mounted raises the same.
+    # A file is missing, or a decoder has refused it. That is permanent only for data, and only
+    # while other data can be read. A file system that is not mounted raises the same.
     BAD_DATA = 2
     # A value, a key or an index is wrong. An empty mount also leads to that, so it counts as a
     # programming error only in a script that has been able to train.

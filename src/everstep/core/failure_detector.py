@@ -1,5 +1,7 @@
 """Detects members or nodes that have been silent or disconnected for too long.
 
+The lighthouse uses it to decide when a replica group or an agent counts as failed.
+
 Two ideas are from HashiCorp's memberlist. A silent member is first *overdue*, and only later
 *suspected*, which means that it is held to have failed. And if the detector itself runs late,
 because its process was stopped or its loop was blocked, it first extends every deadline by that

@@ -37,7 +37,7 @@ LATE_READ_PREFIXES = (
 ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 
 
-# This is no msgspec struct, since a worker must import no library before its script.
+# This is not a msgspec struct, since a worker must import no library before its script.
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ImportPlan:
     """What a script has imported so far, and what it had done before."""

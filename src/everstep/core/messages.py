@@ -357,7 +357,7 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     is_failure: bool = False
     # The script has come to the end of its `with` block, and nobody has asked it to leave.
     has_finished: bool = False
-    # With `is_failure`: what the script held, unless the exception says nothing against that.
+    # With `is_failure`: the script's current batch, if that may have caused the exception.
     death: Death | None = None
 
 

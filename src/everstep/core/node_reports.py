@@ -1,6 +1,6 @@
 """What an agent reports to the lighthouse for the status, and an operator's orders to an agent.
 
-Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. No rule of the protocol
+Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. No protocol rule
 depends on them.
 """
 
@@ -78,7 +78,7 @@ class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str = ""
     generation: int = 0
-    # The newest checkpoint's step and age. A spare does not know the age of one that it has fetched.
+    # The newest checkpoint's step and age. A spare does not know the age of a fetched one.
     step: int | None = None
     age_s: Seconds | None = None
     # The workers have resumed from this step, and repeat this many.

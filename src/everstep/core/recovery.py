@@ -179,8 +179,8 @@ def _may_catch_up(claims: Sequence[Claim], lineage: Lineage, holder_count: int) 
     - The history has no step yet, or the holders are too few to commit. Waiting then costs nothing.
     - There is just one holder, and a joiner has an older state. If the holder dies, that state is
       the only one left, and catching up would have overwritten it.
-    - The joiners are a crowd. A learner cannot be a relay, so each holder would send many states,
-      while most of the job's machines contribute nothing.
+    - The joiners are so many that they need a tree. A learner cannot be a relay, so each holder
+      would send many states, while most of the job's machines contribute nothing.
     """
     if _needs_tree(claims, len(claims) - holder_count, holder_count):
         return False

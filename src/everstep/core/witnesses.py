@@ -1,4 +1,7 @@
-"""Decides whose weights are right when the members' weights differ (rule T4c of docs/internals/protocol.md).
+"""Decides whose weights are right when the members' weights differ.
+
+The workers ask this after the checksums in a step's vote have disagreed, to find the groups that
+have drifted (rule T4c of docs/internals/protocol.md). A rank here is a group's index in the quorum.
 
 A *newcomer* has lately copied its weights from members that were there before it. All other members
 are *veterans*. A newcomer's script may lack state that the others' have, and several newcomers then
@@ -17,7 +20,7 @@ NEWCOMER_STEPS = 2500
 
 
 def veterans_among(joined_at: Sequence[int], step: int) -> set[int]:
-    """Return the ranks of the veterans. `joined_at` has the step at which each rank got its state."""
+    """Return the veterans' ranks. `joined_at` has the step at which each rank got its state."""
     latest = max(min(joined_at), step - NEWCOMER_STEPS)
     return {rank for rank, at in enumerate(joined_at) if at <= latest}
 
@@ -35,7 +38,7 @@ def outvoted(
         (right,) = candidates
     else:
         votes = Counter(digests[rank] for rank in {*veterans, *compared})
-        # Weights that no witness has may stem from one that has died. They get that one's vote.
+        # Weights that no witness has may stem from a witness that has died, so they get one vote.
         for digest in digests:
             votes.setdefault(digest, 1)
         ((right, count),) = votes.most_common(1)
