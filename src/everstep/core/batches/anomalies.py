@@ -1,4 +1,4 @@
-"""What a member's heartbeats tell people of aborts, skipped batches and divergence."""
+"""The aborts, skipped batches and NaN weights that a group's heartbeats report for the status."""
 
 import msgspec
 

@@ -1,7 +1,10 @@
 """Gives suspect batches to other groups, by letting groups change places (B2).
 
-A source deals its batches out by the groups' order. So two groups that change places in that order
-draw each other's batches, and nothing else changes.
+After a group has failed with a batch, a retry on another group shows whether the data or the
+machine is at fault.
+
+Everstep's samplers and loaders assign batches by the groups' order. So two groups that change
+places in that order draw each other's batches, and nothing else changes.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,8 @@
-"""The deaths that a member has heard of from the lighthouse, and will report in an inquiry."""
+"""Keeps the lighthouse's reports of groups that may have died because of their batch.
+
+A surviving worker holds them until the ranks next exchange their evidence on failed batches
+(evidence.py), so that such a batch can be retried or skipped.
+"""
 
 import dataclasses
 from collections.abc import Collection

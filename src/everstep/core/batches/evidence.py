@@ -1,4 +1,9 @@
-"""What the ranks tell each other in an inquiry, and who is at fault by that (B1)."""
+"""Finds the groups and batches behind an aborted step or a group's death.
+
+Before the next attempt at a step, the workers exchange RankReports (an *inquiry*), and each derives
+the same Faults from them (rule B1 of docs/internals/protocol.md). A failed batch is then an open
+*case* until it has passed or is skipped (suspect_batches.py).
+"""
 
 import enum
 import hashlib
@@ -9,7 +14,8 @@ import msgspec
 
 from everstep.core.types import MemberId
 
-# A sample is the name of its source, and a number that only this source understands.
+# A sample is the name of its source (a sampler or loader), and a number that only this source
+# understands.
 Sample = tuple[str, int]
 # No batch has more samples in a row. The limit keeps a damaged message from filling the memory.
 SPAN_MAX = 1 << 24
@@ -50,14 +56,14 @@ def samples_of(batch: Batch) -> set[Sample]:
 class Death(msgspec.Struct, frozen=True, tag="death"):
     """A member has raised, hung, crashed or run out of memory, so its batch may be the cause.
 
-    A kill or the loss of a node says nothing against a batch, and is no such death.
+    A kill or the loss of a node says nothing against a batch, and does not count here.
     """
 
     member: MemberId
     why: str
-    # What it held, or None if it could not tell. The survivors then work out what it was dealt.
+    # Its batch, or None if it could not tell. The survivors then work out which it was assigned.
     batch: Batch | None = None
-    # It is only stuck so far, and may wake up.
+    # The member is only stuck so far, and may wake up.
     is_left_behind: bool = False
 
 
@@ -116,7 +122,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deaths: tuple[Death, ...] = ()
     # The samples of open cases that are no longer to be drawn, as after their commit.
     settled: Batch = ()
-    # The script's loop can neither continue nor end without what is set aside.
+    # The script's loop can neither continue nor end without the samples whose retry is postponed.
     is_blocked: bool = False
     unreadable: tuple[Unreadable, ...] = ()
     # The rank has a shard that is not ready.
@@ -148,7 +154,8 @@ def of_group(ranks: Sequence[RankReport], suspects: set[Sample]) -> list[RankRep
     for each in ranks:
         rank_report = each
         if len(each.held) > fewest and each.objection < Objection.BAD_AVERAGE:
-            # The script has trained on its last batch at least.
+            # This rank has drawn more batches than another, so its script has skipped one. It has
+            # trained on the last batch at least, so only the earlier ones are blamed.
             blamed = tuple(range(len(each.held) - 1))
             rank_report = msgspec.structs.replace(
                 each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
@@ -167,10 +174,10 @@ def checksum_of(members: Iterable[MemberId]) -> bytes:
 
 
 def without_hearsay(rank_report: RankReport) -> RankReport:
-    """Return what a report proves if a member of its attempt may be missing.
+    """Return what a report proves if the members have changed since its attempt began.
 
-    A NaN of that member has made all others object. So their batches have neither failed nor
-    passed.
+    A NaN from a member that is now gone may have made all others vote no. So their batches have
+    neither failed nor passed.
     """
     if not rank_report.has_problem or rank_report.bad_pass == 1:
         return rank_report

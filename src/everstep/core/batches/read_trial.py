@@ -1,9 +1,9 @@
 """Decides whether a stream's data is broken, from one rank's attempts to read it (B7).
 
-One failed read proves nothing, since the storage may be down. So before each further attempt the
-rank reads a *control*, which is other data. A failure is *proven* if a control has passed just
-before it. Data is *suspect* after one proven failure, and *broken* after an unbroken run of them at
-the same place.
+A worker's ShardedLoader uses this after a read has raised. One failed read proves nothing, since
+the storage may be down. So before each further attempt the rank reads a *control*, which is other
+data. A failure is *proven* if a control has passed just before it. Data is *suspect* after one
+proven failure, and *broken* after an unbroken run of them at the same place.
 """
 
 from collections.abc import Hashable
@@ -11,8 +11,8 @@ from collections.abc import Hashable
 # Data is broken once its proven failures are this many, and span the patience for its error.
 PROOFS_NEEDED = 3
 PATIENCE_S = 5.0
-# That is for an error that is certain (core/error_kinds.py). Any other may pass although other data
-# can be read, as when one of several servers is down.
+# PATIENCE_S is for a permanent error (core/error_kinds.py). Any other may be transient although
+# other data can be read, as when one of several servers is down.
 LONG_PATIENCE_S = 1800.0
 # A rank that can read nothing while other groups train ends after this time, so that another group
 # gets its shard.

@@ -1,5 +1,8 @@
 """Tracks which samples have been trained on, and divides the rest among the replica groups.
 
+`es.DistributedSampler` keeps this in each worker. A *position* is an index into the job's order of
+samples, and a *slot* is a group's index in the order in which batches are assigned.
+
 A step cuts the uncommitted positions into blocks, and deals them out round-robin. So a member's
 j-th batch is block `j * slots + slot`. With three members and two batches each:
 
@@ -19,7 +22,8 @@ class SampleStream:
 
     def __init__(self) -> None:
         self.cursor = 0
-        # Both lists are ascending. Nobody draws the positions that are set aside.
+        # Both lists are ascending. Nobody draws the positions in `aside`: their batch may have
+        # killed a group, and its retry is postponed.
         self.holes: list[int] = []
         self.aside: list[int] = []
 

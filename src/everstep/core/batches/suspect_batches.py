@@ -1,6 +1,9 @@
 """Decides whether a failure is the batch's or the machine's, and when the job fails.
 
-Every rank has a SuspectBatches. All hear the same reports, and joiners fetch it with the job's
+After an aborted step or a group's death, the ranks exchange reports (an *inquiry*). A failure is
+*fatal* if it has ended its group. B1 to B7 are rules of docs/internals/protocol.md.
+
+Every rank has a SuspectBatches. All get the same reports, and joiners fetch it with the job's
 state, so it is the same everywhere. The lighthouse has no part in this.
 
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
@@ -70,8 +73,7 @@ class Resolution:
     skips: list[Skip] = dataclasses.field(default_factory=list)
     # What is postponed or skipped, of the streams' data that cannot be read.
     unreadable: list[Unreadable] = dataclasses.field(default_factory=list)
-    # All samples that nobody may draw for now. Those of earlier resolutions that are missing here
-    # return.
+    # All samples that nobody may draw for now. This replaces the set of earlier resolutions.
     set_aside: set[Sample] = dataclasses.field(default_factory=set)
     # These batches should go to other groups than the ones that have failed with them.
     trials: list[Case] = dataclasses.field(default_factory=list)
@@ -131,6 +133,7 @@ class SuspectBatches(msgspec.Struct):
             *self._try_cases(resolution, members, is_fatal=False),
         ]
         if any(each.is_blocked for each in rank_reports):
+            # The loop needs the samples that are set aside, but a sole group must not risk them.
             self._skip_untried(resolution, members)
         self._count_abort(resolution, rank_reports)
         self._count_skips(resolution, min((each.max_skips for each in rank_reports), default=0))
@@ -177,7 +180,7 @@ class SuspectBatches(msgspec.Struct):
         return of_machines
 
     def _has_passed_elsewhere(self, case: Case, groups: set[str | None]) -> bool:
-        """`groups` have passed with the case's samples. None stands for samples that nobody tried."""
+        """`groups` have passed with the case's samples. None stands for untried samples."""
         return groups.isdisjoint({None, case.member.replica_id})
 
     def _try_cases(
