@@ -1,11 +1,11 @@
 """Tracks which agents of a job answer, which are willing to vote, and which are lost.
 
-The leader keeps this list (raft_cluster.py).
+Raft's leader, the agent that runs the lighthouse, uses this to choose the voters for a failover.
 
-Machines are often taken away together, some with a notice and some without. A change of the voters
-that counts on one of them may cost the majority for good. So the leader first makes a *check*: it
-polls the voters, and changes nothing until they have answered or their time is up. A new leader
-checks all nodes, since it has heard none yet.
+Machines are often taken away together, some with a preemption notice and some without. A change of
+the voters that counts on one of them may cost the majority for good. So the leader first makes a
+*check*: it polls the voters, and changes nothing until they have answered or their time is up. A
+new leader checks all nodes, since it has heard none yet.
 """
 
 import math
@@ -33,6 +33,7 @@ class _LastContact(msgspec.Struct):
     at: float
     # Whether the agent is willing to be a voter.
     volunteers: bool = False
+    # The agent's node is about to be shut down, but it would lead if no volunteer were left.
     stands_in: bool = False
 
 

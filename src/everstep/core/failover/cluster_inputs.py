@@ -43,7 +43,7 @@ class NoAnswer(msgspec.Struct, frozen=True):
 
 
 class Resign(msgspec.Struct, frozen=True):
-    """This node has had its notice. The agent runs on, but its power may be cut at any time."""
+    """This node may be switched off at any time, as after a preemption notice."""
 
 
 class Listed(msgspec.Struct, frozen=True):

@@ -1,8 +1,11 @@
-"""Decides which of two jobs with one name and endpoint continues (rule V13 of docs/internals/protocol.md).
+"""Decides which of two jobs with one name and endpoint continues.
+
+This runs in the agents, which elect the lighthouse's node by Raft (rule V13 of
+docs/internals/protocol.md).
 
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
 then a duplicate of the other. When they meet, their leaders tell each other how far they have
-trained.
+trained (their `Course`). A cluster *yields* by dropping its state and joining the other.
 
 A cluster yields only by a decision that it has *accepted* itself, in view of both present courses.
 The two take turns, so they never both accept one. The cluster with the lower id has the first turn.
@@ -25,7 +28,7 @@ HALT_AFTER_S = 3.0
 # A duplicate that is not heard for this long is forgotten: the operator may have ended it by hand.
 FORGET_AFTER_S = 15.0
 # A cluster's agents need a few polls to leave it. If it still trains after this time, it withdraws
-# the decision that it has accepted. One of release 0.3 cannot, and the kept job warns of it.
+# the decision that it has accepted. A cluster of release 0.3 cannot, and the kept job warns of it.
 YIELD_WITHIN_S = 5.0
 DUPLICATES_MAX = 16
 DECISIONS_MAX = 16
@@ -158,6 +161,8 @@ class DuplicateJobs:
         known = functools.reduce(with_decision, written, self.decisions)
         if any(each.is_accepted and each.yields in (ours, theirs) for each in known):
             return None
+        # The cluster that the last decision asks to yield has the turn. `first` stands in for that
+        # decision until one is written.
         first = YieldDecision(kept=max(ours, theirs), yields=min(ours, theirs))
         last = next((each for each in known if each.pair == first.pair), first)
         if last.yields != ours:

@@ -171,7 +171,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     phase: JobPhase = JobPhase.NEW
     # The sender is willing to be a voter. One that is about to end is not.
     volunteers: bool = False
-    # The sender has had its notice, but still runs. It leads if no volunteer is left.
+    # The sender's node is about to be shut down. It leads if no volunteer is left.
     stands_in: bool = False
     # The addresses that the agents of the sender's job were given as `--rdzv-endpoint`.
     endpoints: tuple[str, ...] = ()

@@ -1,6 +1,9 @@
 """The addresses of all nodes of a job, living and lost (rule V12 of docs/internals/protocol.md).
 
-The leader keeps the list in Raft's entry, so its successor knows whom to call. Every other agent
+The agent that runs the lighthouse (Raft's leader) polls lost addresses, so that a restarted node
+finds the job. These polls are *invitations*.
+
+The leader keeps the list in Raft's entry, so its successor knows whom to poll. Every other agent
 has a copy, since the operator may force the lead on any of them.
 """
 
@@ -24,8 +27,9 @@ def revised(
 ) -> NodeList:
     """Return the list in which just the `present` addresses are living.
 
-    A lost address is kept only if it `is_stable`. The oldest are dropped when new machines come, so
-    the list never has much more than twice as many addresses as the job has had nodes at once.
+    A lost address is kept only if it `is_stable`: a restarted agent would listen there again. The
+    oldest are dropped when new machines come, so the list never has much more than twice as many
+    addresses as the job has had nodes at once.
     """
     is_present = set(present).__contains__
     living = tuple(dict.fromkeys((*filter(is_present, before.living), *present)))

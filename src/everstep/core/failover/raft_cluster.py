@@ -92,9 +92,10 @@ class RaftCluster:
         self._config = config
         # The simulator passes subclasses of Raft here.
         self._raft_type = raft_type
-        # A *volunteer* is willing to be a voter. An agent that is leaving is no volunteer.
+        # A *volunteer* is willing to be a voter. An agent that is leaving is not one.
         self._is_volunteer = config.volunteers
-        # A former volunteer *stands in* from its node's notice until it exits.
+        # A former volunteer *stands in* from its node's preemption notice until it exits: it takes
+        # the lead only if no volunteer is left.
         self._stands_in = False
         self._started_at = now
         self._poll_at = now
