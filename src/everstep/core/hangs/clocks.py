@@ -1,6 +1,7 @@
 """Which timeouts are running for a rank, given what a poll of it has shown (rank_view.py).
 
-hang.py asks `running_clocks`, and decides what follows when a clock runs out.
+A *clock* is one running timeout. The agent's rank monitor (hang.py) asks `running_clocks`, and
+decides what follows when a clock runs out.
 
 These are the rules. hang.py has the others, R5 to R7 and R9.
 
@@ -126,7 +127,8 @@ def running_clocks(
     if (heartbeat_since := _heartbeat_since(view, limits)) is not None:
         add(Mechanism.HEARTBEAT, heartbeat_since, limit_of(HEARTBEAT))
     for section in view.sections:
-        # This is the row that stands for all sections that have found no room in the page.
+        # Everstep's own waits were handled above. So this can only be the placeholder for sections
+        # that did not fit into the rank's shared memory.
         if section.has_own_timeout:
             continue
         # A *cold* section is still warming up: the process has opened it only a few times. Mixed

@@ -1,4 +1,4 @@
-"""What the search for hangs (hang.py) reports about a rank: it is suspect, cleared, or hung."""
+"""What the agent's rank monitor (hang.py) reports about a rank: it is suspect, cleared, or hung."""
 
 import msgspec
 
@@ -13,7 +13,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Suspected(Finding, frozen=True):
-    """The rank has passed the soft deadline of `clock`."""
+    """The rank has passed a share of the timeout `clock`, by default half."""
 
     clock: Clock
 
@@ -23,7 +23,7 @@ class Cleared(Finding, frozen=True):
 
 
 class Hung(Finding, frozen=True):
-    """The rank has passed the hard deadline of `clock`."""
+    """The rank has exceeded the timeout `clock`."""
 
     clock: Clock
     # The ranks that wait for the hung one, each with the section in which it waits.

@@ -9,13 +9,13 @@ hung process also ends if the lighthouse dies meanwhile, or the others finish th
 
 from everstep.core.messages import Activity, Heartbeat
 
-# By default a group is killed after this factor times the limit at which it is left behind, and
+# By default a group is killed after this factor times the limit at which it is evicted, and
 # after KILL_FLOOR_S at the earliest.
 KILL_FACTOR = 6.0
 KILL_FLOOR_S = 60.0
 # Users write a huge number for "never", and a message cannot carry every number.
 KILL_MAX_S = 1e9
-# A follower's report is a little old, so the end of a grace period may need a second look.
+# The reports of a group's other ranks lag a little, so the deadline may need a second check.
 CHECK_AGAIN_S = 0.25
 REMEDY = "wrap slow work in `with manager.section(NAME):`"
 

@@ -4,11 +4,13 @@ The monitor (monitor/reader.py, in the agent) polls the ranks. It asks `HangDete
 to poll, and passes a `View` of each (rank_view.py) to `receive`. That checks the views, schedules
 the next polls, and returns what it has found (findings.py).
 
-The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds four:
+A *clock* is one running timeout. At its *soft* deadline the rank becomes suspect, and at its *hard*
+deadline it hangs. The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds
+four:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is subject to its own limits or, if it has
-    none, by the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
+    none, to the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is checked again.
 R9  While other groups wait for a rank's group, the lighthouse decides when that is killed. It has
@@ -59,7 +61,7 @@ class _Rank(msgspec.Struct):
     # When the rank's clocks were last restarted: it had waited for a rank that hung, or was held
     # up.
     timeouts_restarted_at: float = -math.inf
-    # R8 applies: the rank is held up, or another rank moves its state.
+    # R8 applies: Everstep keeps the rank waiting, or another rank saves or fetches its state.
     is_excused: bool = False
     # When the rank was last spared, and until when (R9).
     spared_at: float = -math.inf

@@ -3,13 +3,14 @@
 A process times some recurring interval, skips the first few, and remembers the longest recent one.
 The limit is a safety factor times the longest interval of any process, but at least a floor.
 
-There are four detectors, because each can see something else of a script:
+There are four detectors, because each sees a different part of a script. The last is in
+core/lighthouse/.
 
     the detector            the interval                         factor
     hangs/limits.py         a section, or between heartbeats     5, or --ft-safety-factor
     hangs/stalls.py         between two steps of an optimizer    5, or --ft-safety-factor
     inprocess/progress.py   between two heartbeats of a call     5
-    lighthouse/progress.py  computing between two collectives    10
+    state/progress.py       computing between two collectives    10
 
 For the first three, the longest interval fades with time (`Peak`). For the last,
 each member measures its own intervals, and forgets a little with each one (member/stopwatch.py).

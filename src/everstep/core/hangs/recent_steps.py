@@ -1,5 +1,7 @@
 """Tells whether a rank was stalled when it failed, so that the failure may have been a timeout.
 
+The agent asks this so that a node is not blamed for a rank that only waited for another.
+
 A collective's timeout may be shorter than the limit at which stalls.py reports a stall. So the
 limit here is much lower. A mistake only means that a failure counts against no node.
 """

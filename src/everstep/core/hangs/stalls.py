@@ -1,8 +1,9 @@
 """Finds that a script without a Manager has stopped stepping, and says where its ranks are.
 
-All that is known of such a script is when its optimizers step. A stall need not be a hang, since a
-long first validation or a final upload makes no steps either. So a stall is at first only reported,
-and `--restart-on-hang` acts only once it is overdue. A stall is overdue in either of two cases:
+All that the agent knows of such a script is when its optimizers step. A stall need not be a hang,
+since a long first validation or a final upload makes no steps either. So a stall is at first only
+reported, and `--restart-on-hang` acts only once it is overdue. A stall is overdue in either of two
+cases:
 
 - No rank has been busy for a while, a minute by default. A rank that hangs is not busy.
 - The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
@@ -288,7 +289,7 @@ class StallDetector:
         """Return whether this stall is overdue by its length alone.
 
         If so, the agent need not know what the ranks on other nodes do. That never holds for a
-        startup, since this node's ranks may be such as never step.
+        startup, since this node's ranks may never step an optimizer at all.
         """
         return not self.is_in_timed_startup and self._is_overdue_by_length(stall.for_s)
 
