@@ -159,7 +159,7 @@ class Monitor:
     def spare(self, rank: int, seconds: float) -> None:
         """Let no learned limit end what the rank is doing now, for this long."""
         with self._lock:
-            self._detector.spare(rank, seconds, time.monotonic())
+            self._detector.extend_learned_limits(rank, seconds, time.monotonic())
 
     def restarts_itself(self, rank: int) -> bool:
         """Return whether the rank runs an `es.restartable` function, and so restarts in-process."""

@@ -143,7 +143,7 @@ class HangStage:
 
     def _spare(self, seconds: str, *ranks: str) -> None:
         for rank in ranks:
-            self.detector.spare(int(rank), float(seconds), self.now)
+            self.detector.extend_learned_limits(int(rank), float(seconds), self.now)
 
     def _asleep(self, seconds: str) -> None:
         self.detector.next_deadline()  # it has gone to sleep until then

@@ -13,9 +13,8 @@ R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. T
     none, to the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is checked again.
-R9  While other groups wait for a rank's group, the lighthouse decides when that is killed. It has
-    the rank *spared*: the clocks that run at that moment get more time, if their limits are
-    learned.
+R9  While other groups wait for a rank's group, the lighthouse decides when that is killed. At its
+    request, the clocks that run at that moment are extended, if their limits are learned.
 """
 
 import math
@@ -63,9 +62,9 @@ class _Rank(msgspec.Struct):
     timeouts_restarted_at: float = -math.inf
     # R8 applies: Everstep keeps the rank waiting, or another rank saves or fetches its state.
     is_excused: bool = False
-    # When the rank was last spared, and until when (R9).
-    spared_at: float = -math.inf
-    spared_until: float = -math.inf
+    # When the rank's learned limits were last extended, and until when (R9).
+    extended_at: float = -math.inf
+    extended_until: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
 
@@ -108,11 +107,11 @@ class HangDetector:
             if rank in self._ranks:
                 self._ranks[rank].timeouts_restarted_at = now
 
-    def spare(self, rank: int, seconds: float, now: float) -> None:
-        """Let no learned limit end what the rank is doing now, for this long (R9)."""
+    def extend_learned_limits(self, rank: int, seconds: float, now: float) -> None:
+        """Keep the rank's running clocks from expiring for `seconds`, if they are learned (R9)."""
         if rank in self._ranks:
-            self._ranks[rank].spared_at = now
-            self._ranks[rank].spared_until = now + seconds
+            self._ranks[rank].extended_at = now
+            self._ranks[rank].extended_until = now + seconds
 
     def next_deadline(self) -> float | None:
         self._wake_at = min((rank.poll_at for rank in self._ranks_not_hung()), default=None)
@@ -192,11 +191,13 @@ class HangDetector:
 
     def _hard_deadline(self, rank: _Rank, clock: Clock) -> float:
         deadline = self._deadline(rank, clock, clock.limit_s)
-        return max(deadline, rank.spared_until) if self._is_spared(rank, clock) else deadline
+        return max(deadline, rank.extended_until) if self._is_extended(rank, clock) else deadline
 
-    def _is_spared(self, rank: _Rank, clock: Clock) -> bool:
+    def _is_extended(self, rank: _Rank, clock: Clock) -> bool:
         key = _KEY_OF.get(clock.mechanism, clock.section)
-        return clock.since <= rank.spared_at and bool(key) and self.limits.is_left_to_learning(key)
+        return (
+            clock.since <= rank.extended_at and bool(key) and self.limits.is_left_to_learning(key)
+        )
 
     def _soft_deadline(self, rank: _Rank, clock: Clock) -> float:
         return self._deadline(rank, clock, clock.limit_s * self._policy.soft_share)
