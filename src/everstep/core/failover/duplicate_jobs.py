@@ -1,7 +1,7 @@
 """Decides which of two jobs with one name and endpoint continues.
 
-This runs in the agents, which elect the lighthouse's node by Raft (rule V13 of
-docs/internals/protocol.md).
+This is rule V13 of docs/internals/protocol.md. It runs in the agents, which elect the lighthouse's
+node by Raft.
 
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
 then a duplicate of the other. When they meet, their leaders tell each other how far they have
