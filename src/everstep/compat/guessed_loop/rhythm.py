@@ -40,8 +40,8 @@ class Rhythm(Listener):
         steps, self._steps_since_boundary = self._steps_since_boundary, 0
         is_refused = False
         if steps:
-            is_in_order = not self._order.ends_iteration()
-            self._boundaries_refused = self._boundaries_refused + 1 if is_in_order else 0
+            is_mid_cycle = not self._order.ends_iteration()
+            self._boundaries_refused = self._boundaries_refused + 1 if is_mid_cycle else 0
             # An iteration of `manager.steps()` with several steps is taken to be a whole cycle.
             has_all_step_kinds = self._loop.kind is STEPS and steps > 1
             is_refused = (
