@@ -1,6 +1,6 @@
 """Turns the script's objects into plain values and tensors, and back, without pickle.
 
-An *adapter* reads and loads the state of one kind of object. Whatever is not a plain value is stored
+An *adapter* reads and loads the state of one kind of object. Anything but a plain value is stored
 as a *tag*, which says what it was, and a *content*.
 
     tags.py         the tags, which are part of the stored format

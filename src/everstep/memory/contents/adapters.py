@@ -1,4 +1,8 @@
-"""Chooses the adapter of an object, and checks that the object has taken all of a saved state."""
+"""Reads and loads the state of any object that the script has passed to `es.MemoryCheckpointer`.
+
+Each kind of object has an *adapter* for that. Its state is a `Tagged`: the `content`, with a `tag`
+that names the kind. A resume also checks that the object has loaded all the saved tensors.
+"""
 
 from collections.abc import Iterable
 from typing import Any, Protocol
@@ -35,7 +39,7 @@ class StatefulAdapter:
 
 
 class DataAdapter:
-    """Serves a dict, or an object that decoder.py restores in place."""
+    """The adapter for a dict, or for an object that decoder.py restores in place."""
 
     def __init__(self, data: Any) -> None:
         self._data = data
@@ -89,7 +93,8 @@ def load_completely(
     except KeyError as error:
         raise StateMismatch(f"the checkpoint's {path} has no {first_line(error)}") from error
     except (RuntimeError, ValueError) as error:
-        # The device may have failed instead, which says nothing about the checkpoint.
+        # Report a mismatch only if the shapes show one. The error may also be a failure of the
+        # device, which says nothing about the checkpoint.
         if not isinstance(error, torch.OutOfMemoryError):
             require_equal(shapes, shapes_in(adapter.state(), path) or shapes)
         raise

@@ -1,6 +1,8 @@
 """Puts the ranks' shards of a tensor together, without a process group.
 
-This repeats how torch divides a DTensor, so that a stored one does not depend on torch's release.
+`MemoryCheckpointer.read()` needs this to return full tensors in a single process. Each shard was
+saved with a *tag* that describes its placement. This file repeats how torch divides a DTensor, so
+that reading a checkpoint does not depend on torch's release.
 """
 
 import itertools

@@ -1,6 +1,7 @@
 """Names classes and functions, finds them again, and reads the attributes of an object.
 
-A name from a checkpoint is looked up only among what the process has imported already.
+In-memory checkpoints save the script's own objects without pickle, as a class name and attributes.
+At a resume, that name is looked up only among what the process has imported already.
 """
 
 import contextlib

@@ -1,7 +1,9 @@
-"""Makes the values that encoder.py has replaced with tags.
+"""Rebuilds the script's values when an in-memory checkpoint is loaded.
 
-Each saved value is decoded beside the *current* one, which the restarted script has at the same
-path. An object that exists there is restored in place, since the script may refer to it.
+encoder.py has stored whatever is not plain data as a `Tagged`: a `tag` that says what it was, and
+its `content`. Each saved value is decoded beside the *current* one, which the restarted script has
+at the same path. An object that exists there is restored in place, since the script may refer to
+it.
 """
 
 import collections
@@ -86,7 +88,7 @@ class Decoder:
         return Tagged(tag, self.decode(content, current, path))
 
     def unavailable(self, path: str, name: str, _substitute: object, /) -> object:
-        """Handle a value that only the script can make. The substitute has its data."""
+        """Handle a value that only the script can make. A subclass may use the substitute."""
         raise StateMismatch(
             f"{path} is a {classes.short_name(name)} in the checkpoint, and the script has none "
             "there. Create it before the loop"
@@ -140,6 +142,8 @@ class Decoder:
         if tag.number in self._instances:
             return self._instances[tag.number]
         kind = self._class(tag.class_name, current)
+        # Reuse the script's object only once. It may now be at two paths that had different objects
+        # at the save, as after `best = latest = Stats()`.
         exists = type(current) is kind and id(current) not in self._used
         if exists and has_state_dict(current) == ("state" in content):
             instance = current
@@ -155,6 +159,7 @@ class Decoder:
             load_completely(adapter_of(instance), content["state"], path)
             return instance
         if "items" in content and not replace_items(instance, own.get("items"), content["items"]):
+            # The container is immutable, or could not be created empty.
             instance = _constructed(kind, content["items"])
         if instance is None:
             data = content.get("state", content.get("items", content.get("attributes")))

@@ -1,7 +1,7 @@
-"""Reads and loads what one rank holds of a DeepSpeed engine. All of its names that we use are here.
+"""Reads and loads one rank's part of a DeepSpeed engine, for `es.MemoryCheckpointer`.
 
 The engine's own `state_dict()` has neither the optimizer nor the float32 master weights, and its
-`save_checkpoint()` makes many collectives.
+`save_checkpoint()` makes many collectives. So this file accesses the engine's attributes directly.
 """
 
 import inspect
@@ -29,7 +29,8 @@ _MASTERS = (
     "fp32_groups_flat",
     "fp32_groups",
 )
-# Subclasses of these update the weights in the background, or in another process.
+# DeepSpeed's wrappers around a torch optimizer. Their subclasses are not supported, since those
+# update the weights in the background, or in another process.
 _WRAPPERS = (
     *("DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3"),
     *("BF16_Optimizer", "FP16_Optimizer", "FP16_UnfusedOptimizer"),
@@ -180,7 +181,7 @@ def _is_wrapper(value: object) -> bool:
 
 
 def _outline(content: dict[str, Any], path: str) -> dict[str, str]:
-    """Describe what a new engine has too. It may lack the optimizer's moments."""
+    """Describe the entries to compare before a load. A new engine may lack optimizer moments."""
     outline = shapes_in(content["module"], f"{path}.module")
     outline |= {f"{path}.{name}": "" for name in content["parts"]}
     if (optimizer := content["optimizer"]) is not None:

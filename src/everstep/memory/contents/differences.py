@@ -1,4 +1,7 @@
-"""Names the tensors in which a saved state differs from that of the script's object."""
+"""Names the tensors in which a saved state differs from that of the script's object.
+
+A resume from an in-memory checkpoint reports them, for example if the user has resized a layer.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -13,7 +16,7 @@ from everstep.recovery.sharded import is_sharded
 
 DIFFERENCES_MAX = 5
 
-# This gets each difference in spite of which a state can be loaded. It may raise, or warn.
+# A callback for differences that do not prevent loading. It may raise, or only warn.
 OnDifference = Callable[[str], None]
 
 
@@ -22,7 +25,7 @@ def refuse(difference: str) -> None:
 
 
 def shapes_in(state: object, path: str) -> dict[str, str]:
-    """Describe each floating-point tensor that is no scalar, by path."""
+    """Describe each floating-point tensor that is not a scalar, by path."""
     return dict(_shapes_in(state, path))
 
 

@@ -1,4 +1,8 @@
-"""Describes how a DTensor is divided, and rebuilds it on the mesh of a restarted rank."""
+"""Describes how a DTensor is divided, and rebuilds it on the mesh of a restarted rank.
+
+An in-memory checkpoint stores the local shard with this description, its *tag*. A DeviceMesh has
+process groups and cannot be stored, so a resume takes the matching mesh of the script's tensors.
+"""
 
 from collections.abc import Iterable, MutableMapping
 from typing import Any
@@ -31,7 +35,7 @@ def describe(tensor: Any) -> tags.DTensorTag:
 
 
 class Builder:
-    """Makes DTensors on the meshes of those that this process has."""
+    """Makes DTensors on the meshes of the script's `existing` DTensors."""
 
     def __init__(self, existing: Iterable[Any]) -> None:
         self._meshes: dict[tags.Mesh, Any] = {}

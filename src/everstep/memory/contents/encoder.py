@@ -1,4 +1,8 @@
-"""Replaces each value of a state that recovery/layout.py would refuse with a tag and a content."""
+"""Reduces a state to plain values and tensors, so that an in-memory checkpoint needs no pickle.
+
+Any other value, such as a DTensor or an instance of the script's own class, becomes a `Tagged`: a
+`tag` that says what it was, and its `content`. decoder.py reverses that at a resume.
+"""
 
 import collections
 import copy
@@ -126,6 +130,7 @@ class Encoder:
             raise ConfigError(_NESTED_LOADER.format(path, kind.__name__))
         number, _ = self._numbers.setdefault(id(value), (len(self._numbers), value))
         tag = tags.InstanceTag(classes.name_of(kind), number)
+        # In a reference cycle, such as a child that points to its parent, the number suffices.
         if number in self._enclosing or (has_state_dict(value) and not self._calls_state_dict):
             return Tagged(tag, {})
         self._enclosing.add(number)
@@ -162,7 +167,8 @@ def instance_content(value: Any, path: str) -> dict[str, Any]:
             raise ConfigError(_CANNOT_SAVE.format(path, kind.__name__))
         return {"attributes": classes.attributes_of(value)}
 
-    # Such a class says that its attributes cannot simply be copied. OmegaConf's have their parents.
+    # With `__getstate__`, a class says that its attributes cannot simply be copied. Those of an
+    # OmegaConf node include its parent.
     has_internals = any("__getstate__" in vars(base) for base in kind.__mro__[:-1])
     attributes = {} if has_internals else classes.attributes_of(value)
     if is_plain and attributes and not issubclass(kind, dict | list):

@@ -1,4 +1,4 @@
-"""Puts saved values into the containers and tensors that the script has already."""
+"""Loads an in-memory checkpoint's values into the script's existing containers and tensors."""
 
 import collections
 from collections.abc import MutableMapping, MutableSequence
@@ -64,6 +64,8 @@ def _refill(current: Any, saved: Any, used: set[int]) -> Any:
     if isinstance(current, torch.Tensor) and isinstance(saved, torch.Tensor):
         # state_files.py has overwritten the tensor already, if it could.
         return current if is_same_tensor(current, saved) else saved
+    # `used` has the containers that were refilled already. If the script has one list under two
+    # keys, the second key's saved items must not overwrite those of the first.
     if current is saved or id(current) in used:
         return saved
     used.add(id(current))

@@ -1,4 +1,7 @@
-"""Reads and loads the tensors that this rank holds of a module."""
+"""Reads and loads this rank's tensors of a module that was passed to `es.MemoryCheckpointer`.
+
+The state is a `Tagged`: its `content` is a state dict, and its `tag` lists the parameters' keys.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -43,7 +46,7 @@ class ModuleAdapter:
 
 
 class FlatModuleAdapter:
-    """Serves FSDP1, whose `state_dict()` gathers the parameters, and ZeRO-3, where it lacks them."""
+    """Reads the local shards: FSDP1's `state_dict()` gathers them, and ZeRO-3's omits them."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module

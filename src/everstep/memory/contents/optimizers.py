@@ -1,7 +1,8 @@
-"""Reads and loads an optimizer's state, and those of its parameters that no module saves.
+"""Reads and loads the state of an optimizer that was passed to `es.MemoryCheckpointer`.
 
-Those are usually float32 master weights. The others are known by their names in the modules, so a
-parameter group that the script has added during the training can be added again.
+The state includes the parameters that no module saves, usually float32 master weights. The other
+parameters are identified by their names in the modules, so a parameter group that the script has
+added during the training can be added again.
 """
 
 import itertools
@@ -32,7 +33,11 @@ class OptimizerAdapter:
         is_final: bool = True,
         on_difference: OnDifference = refuse,
     ) -> None:
-        """Only a final load adds missing groups. Before that, the script may add them itself."""
+        """A resume may load several times, as in `memory.restore()` and again in the loop.
+
+        Only the last load, which `is_final`, adds missing parameter groups. Before that, the script
+        may add them itself.
+        """
         self._optimizer = optimizer
         self._modules = modules
         self._is_final = is_final
@@ -79,6 +84,7 @@ class OptimizerAdapter:
         elif is_complete:
             _load(optimizer, state)
         elif is_standard(state):
+            # The script has yet to add some of the saved groups. Load those that it has.
             _load(optimizer, _with_groups(state, numbers))
 
     def _match_groups(self, saved: Sequence[Group], path: str) -> list[int]:

@@ -1,4 +1,6 @@
-"""The tags that say what a stored value was (docs/internals/memory-format.md).
+"""Tags say what a value in an in-memory checkpoint was (docs/internals/memory-format.md).
+
+A value that is not plain data is stored as a `Tagged`: one of these tags, and a *content*.
 
 Checkpoints on storage have them. Never rename a tag or a field, and give a new field a default.
 """
@@ -125,7 +127,8 @@ class SparseTag(_Tag, frozen=True, tag="sparse"):
 class InstanceTag(_Tag, frozen=True, tag="instance"):
     """The content has an object's "state", or its "attributes" and a container's "items".
 
-    All occurrences of one object have the same number. One within itself has an empty content.
+    All occurrences of one object have the same number. An occurrence within the object itself, in a
+    reference cycle, has an empty content.
     """
 
     class_name: str
