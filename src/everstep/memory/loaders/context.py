@@ -1,4 +1,8 @@
-"""What the readers of one checkpointer share."""
+"""The state that all loader readers of one `es.MemoryCheckpointer` share.
+
+A *reader* iterates once over a loader, as for `memory.enumerate()`. At a resume it *seeks* to the
+checkpoint's batch. How far to skip depends on whether the script has positioned the loader itself.
+"""
 
 import dataclasses
 import enum
@@ -45,14 +49,14 @@ class ScriptStart(enum.Enum):
 
 @dataclasses.dataclass
 class Context:
-    """Whoever resumes sets `script_start` and `any_rank` before the first seek."""
+    """The loop or trainer adapter sets `script_start` and `any_rank` before the first seek."""
 
     objects: Objects
     agent: AgentClient
     script_start: ScriptStart = ScriptStart.UNCHANGED
     # This waits for all ranks without a timeout, and returns whether any of them has passed True.
     any_rank: Callable[[bool], bool] = bool
-    # The datasets of accelerate's loaders that a seek has moved to another pass, and its number.
+    # (dataset, pass number) for each loader of accelerate whose pass number a seek has changed.
     moved_passes: list[tuple[object, int]] = dataclasses.field(default_factory=list)
 
 

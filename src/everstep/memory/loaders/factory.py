@@ -1,4 +1,8 @@
-"""Picks the reader for a loader."""
+"""Picks the reader for a loader that is passed to `memory.enumerate()` or `memory.iter()`.
+
+A *reader* iterates once over the loader, and can return to a checkpoint's batch after a restart.
+Depending on the loader, it skips indices, loads a `state_dict()`, or reads and discards batches.
+"""
 
 import inspect
 import weakref
@@ -44,7 +48,8 @@ class Readers:
         if _has_state(loader):
             return StatefulReader(loader, context, mode, loader)
         if _streams_without_workers(loader) and _has_state(loader.dataset):
-            # Another stream might apply a loaded state to all its later passes too.
+            # An unknown stream might apply a loaded state to all its later passes too. So its state
+            # is used only if the user has asked for that.
             is_passed = any(it is loader.dataset for it in context.objects.by_name.values())
             if is_passed or mode is Seek.STATE or is_hugging_face_stream(loader.dataset):
                 return StatefulReader(loader, context, mode, loader.dataset)

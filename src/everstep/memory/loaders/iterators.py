@@ -60,6 +60,7 @@ class BatchIterator:
         self.epoch = options.first_epoch
         self.passes = 0
         self.created_in = owner.iteration
+        # This reads the current pass, and knows its position. It is None between passes.
         self.tracker: PositionTracker | None = None
 
     def __iter__(self) -> Iterator[Any]:
@@ -126,7 +127,7 @@ class Iterators:
         self.is_saving = True
         # This grows with each epoch and each iteration of the script's loops.
         self.iteration = 0
-        # This gets the number of a saved iterator, and each batch of it.
+        # This is called after each read of a saved iterator, with its index and the batch.
         self.on_read: Callable[[int, object], None] | None = None
         # The saved iterators have returned this many batches.
         self.reads = 0

@@ -1,4 +1,7 @@
-"""Recognizes the loaders and datasets of other libraries, without importing those."""
+"""Recognizes the loaders and datasets of other libraries, without importing those.
+
+They need special handling to continue in mid-epoch after a resume from an in-memory checkpoint.
+"""
 
 import sys
 from typing import Any

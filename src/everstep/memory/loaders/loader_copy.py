@@ -1,8 +1,9 @@
 """A copy of a map-style DataLoader that can begin at any batch, with the same augmentations.
 
-Its sampler can skip indices, and its workers return the states of their random number generators
-with each batch. Otherwise the copy does exactly what the original would, and draws the same random
-numbers.
+`memory.enumerate()` iterates over the copy instead of the script's loader, so that a resume in
+mid-epoch is exact. Its sampler can skip indices, and its workers return the states of their random
+number generators with each batch. Otherwise the copy does exactly what the original would, and
+draws the same random numbers.
 
 torch gives batch i to worker i % num_workers. So when a pass resumes, the workers before the one
 whose turn it is each load a batch that is discarded.
@@ -125,7 +126,7 @@ class LoaderCopy:
         self._count = 0
         # The indices of the batch that was returned last.
         self.last_indices: Any = None
-        # The workers were started in this pass, and have their seeds from it.
+        # The random state at the start of the pass that started the workers, and so seeded them.
         self.first_opening: Inputs | None = None
 
     def __iter__(self) -> Iterator[Any]:
@@ -150,7 +151,7 @@ class LoaderCopy:
         iter(self._loader)
 
     def drain(self) -> None:
-        """Receive what persistent workers have loaded, with random numbers, after an early exit."""
+        """Discard what was prefetched before a `break`, to get the workers' latest random state."""
         self._indices.is_paused = True
         for _ in self:
             pass

@@ -1,7 +1,8 @@
 """Continues a map-style DataLoader by skipping its sampler's indices, which loads nothing.
 
-After a restart, the script's sampler may itself skip to the position of a checkpoint on disk. So
-the indices are compared, and only the rest of the way is skipped.
+A resume from an in-memory checkpoint uses this to reach the saved position, the *bookmark*. But the
+restarted script's sampler may itself skip to the position of a checkpoint on disk. So the indices
+are compared, and only the rest of the way is skipped.
 """
 
 import collections
@@ -27,7 +28,7 @@ SEARCH_BATCHES_MAX = 100_000
 class _Details(msgspec.Struct, frozen=True, kw_only=True):
     # The states of each worker's generators, after the last batch that it has delivered.
     worker_states: list[bytes]
-    # This is set if the workers persist from an earlier pass.
+    # If the workers persist from an earlier pass, this is the random state that seeded them.
     first_opening: Inputs | None
     # These are hashes of the indices of the pass's first batch, and of its latest batches.
     first_indices: int
@@ -131,7 +132,7 @@ class MapReader(LoaderReader):
         copy.finish_skip()
 
     def _skip(self, indices: Iterator[Any], bookmark: ReaderBookmark, length: int | None) -> Any:
-        """Return the sampler's indices from the bookmark on. `length` is the loader's today."""
+        """Return the sampler's indices from the bookmark on. `length` is `len(loader)` now."""
         indices, trial = itertools.tee(indices)
         count = self._count_to_skip(map(_hash, trial), bookmark, length)
         del trial
@@ -145,6 +146,7 @@ class MapReader(LoaderReader):
             return bookmark.index
         first = list(itertools.islice(hashes, 1))
         left = None if bookmark.length is None else bookmark.length - bookmark.index
+        # If only the unread batches remain, the script has skipped to the bookmark itself.
         if length is not None and length == left:
             return 0
         if first == [self._first_indices]:
@@ -154,6 +156,8 @@ class MapReader(LoaderReader):
         if self.mode is Seek.NONE:
             return 0
 
+        # The sampler begins elsewhere, perhaps at the position of an older checkpoint on disk.
+        # Search it for the last batches that were read before the save.
         recent = list(self._recent)
         window: collections.deque[int] = collections.deque(maxlen=len(recent))
         limit = max(length or 0, bookmark.index + SEARCH_BATCHES_MAX)

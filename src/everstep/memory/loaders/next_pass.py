@@ -1,7 +1,8 @@
 """Carries the training loader's state from the last epoch of one job into the next job's first.
 
-The checkpoint at the end of the training has no open pass. But if a later job adds epochs, their
-batches depend on what the earlier passes have left in the loader, such as its sampler's generator.
+The final checkpoint of an `es.MemoryCheckpointer` is not within a pass through the loader. But if a
+later job adds epochs, their batches depend on what the earlier passes have left in the loader, such
+as the state of its sampler's generator. Those are the `Leftovers`.
 """
 
 import contextlib

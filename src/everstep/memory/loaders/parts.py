@@ -1,7 +1,8 @@
 """Reads and sets the state on which a loader's batches depend, apart from its position.
 
-A loader draws its seeds and its order from random number generators. So a reader notes their states
-when it opens the loader, and sets them before it opens the loader again.
+A loader draws its seeds and its order from random number generators. So an in-memory checkpoint has
+their states from when the epoch began, and a resume sets them before it calls `iter(loader)` again.
+`Inputs` is such a record, and `Leftovers` is what carries over to the next epoch.
 """
 
 import contextlib
@@ -30,7 +31,7 @@ class Parts:
         self._dataset = dataset = getattr(loader, "dataset", loader)
         samplers = samplers_of(loader)
         parts = [*samplers, *(getattr(loader, it, None) for it in ("dataset", "collate_fn"))]
-        # These parts are among the script's objects.
+        # The script has also passed these parts to its MemoryCheckpointer.
         self.given = [
             it
             for it in objects.by_name.values()

@@ -1,4 +1,7 @@
-"""Gives a reader's position to a save that comes between two reads, or after the batch was read.
+"""Knows a loader's position for an in-memory checkpoint that may be saved after any read.
+
+`memory.iter()` needs this, and so does a loader that reads ahead, such as accelerate's. A
+*bookmark* is a position to which the loader's reader can return (*seek*) after a restart.
 
 A bookmark must be taken before a read, and a loader's state is verified by the batch that follows
 it. Reading that batch early would change the order in which random numbers are drawn. So a tracker
@@ -28,7 +31,7 @@ class ReaderPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A bookmark with the reads that have followed it. This is a stored format."""
 
     bookmark: ReaderBookmark
-    # The inputs before each of these reads, and after the last.
+    # The states of the generators and samplers before each of these reads, and after the last.
     reads: list[Inputs]
     current: Inputs
     # A seek returns the batches from this index on.
@@ -74,7 +77,7 @@ class PositionTracker:
         return batch
 
     def position(self, index: int | None = None) -> ReaderPosition:
-        """Return the position from which `seek` returns the batches from `index` on, or none."""
+        """Return the position from which `seek` returns the batches from `index` on."""
         index = self.reader.index if index is None else index
         current = self.reader.parts.get()
         if not self._bookmarks or (index == self.reader.index and not self.reader.needs_checksum):
@@ -86,7 +89,7 @@ class PositionTracker:
         return ReaderPosition(bookmark=bookmark, reads=reads, current=current, index=index)
 
     def seek(self, position: ReaderPosition) -> list[Any]:
-        """Bring the reader to where it was, and return what it had read from `position.index` on."""
+        """Restore the reader's position, and return the batches read from `position.index` on."""
         reader = self.reader
         reader.seek(position.bookmark)
         batches = []

@@ -1,10 +1,11 @@
-"""Continues a loader from `accelerator.prepare()`.
+"""Continues a loader from `accelerator.prepare()` at the batch of an in-memory checkpoint.
 
 Such a loader wraps a base loader, reads one batch ahead, counts its passes, and tells the
 accelerator when a pass ends. All of that stays with accelerate. Only the iterator over the base
 loader is ours: it gets its batches from the reader for that kind of loader.
 
-A seek lets accelerate deliver one batch, which is discarded. It has then read ahead as at the save.
+At a resume, `_seek` lets accelerate deliver one batch, which is discarded. It has then read ahead
+as at the save. A *dispatcher* is accelerate's loader in which rank 0 reads for all ranks.
 """
 
 import collections
@@ -85,7 +86,8 @@ class PreparedReader(LoaderReader):
     def _iterate(self) -> Iterator[Any]:
         # This is a generator, which opens the base loader when it is first read.
         self._is_open = False
-        # The seek may have moved a copy from `skip_first_batches()`, which serves only one pass.
+        # The resume may have set the pass number only on a copy from `skip_first_batches()`, which
+        # serves one pass. The original loader must then continue with the next number.
         for dataset, iteration in self._context.moved_passes:
             if (
                 dataset is self.loader.dataset

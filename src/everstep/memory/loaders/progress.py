@@ -1,4 +1,8 @@
-"""Shows the user and the agent that reading a loader forward advances."""
+"""Reports progress while a resuming worker reads and discards the earlier batches of an epoch.
+
+Some loaders have no faster way to the position of an in-memory checkpoint. It can take long, so the
+agent must not mistake it for a hang.
+"""
 
 import time
 from collections.abc import Iterator

@@ -1,4 +1,8 @@
-"""Reads the numbers of `memory.steps()`, with the methods of a loader's reader."""
+"""Reads the numbers of `memory.steps()`, with the methods of a loader's reader.
+
+So one implementation of the loop serves ranges and loaders. An in-memory checkpoint stores the
+`bookmark()`, and a restarted worker passes it to `resume`.
+"""
 
 from typing import Any
 

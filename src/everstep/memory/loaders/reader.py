@@ -1,4 +1,7 @@
-"""The reader for any iterable. To seek, it reads and discards the pass's earlier batches.
+"""Iterates over the script's loader, and continues at an in-memory checkpoint after a restart.
+
+The checkpoint stores the position as a *bookmark*, and to *seek* is to return to it. This base
+class takes any iterable, and seeks by *reading forward*: it reads and discards the earlier batches.
 
 That is right only if the loader begins where it did before. A script may instead open its stream at
 a position that it has saved itself, so the first batch is compared before anything is skipped.
@@ -240,7 +243,7 @@ class LoaderReader:
             self._read_forward(bookmark.index, "the script has opened the loader at its beginning")
 
     def _find(self, bookmark: ReaderBookmark) -> None:
-        """Seek in a loader whose first batch differs: it is either positioned, or random."""
+        """Seek in a loader whose first batch differs: the script moved it, or it is random."""
         agent = self._context.agent
         if self._is_at(bookmark):
             agent.tell(LogOnce("the script has opened its loader at the checkpoint's batch"))

@@ -1,4 +1,8 @@
-"""What a checkpoint stores of a reader. These are stored formats, so new fields need defaults."""
+"""What an in-memory checkpoint stores of the position in a loader.
+
+A *reader* makes one *pass* through the loader, usually an epoch. After a restart it continues at
+its bookmark. These are stored formats, so new fields need defaults.
+"""
 
 from typing import Any, TypeVar
 
@@ -58,7 +62,7 @@ class ReaderBookmark(msgspec.Struct, kw_only=True):
     # These two show whether the script opens the loader elsewhere after a restart.
     length: int | None = None
     first_checksum: int = UNKNOWN
-    # This is an encoded struct of a subclass of LoaderReader.
+    # Whatever else this kind of loader needs. Each subclass of LoaderReader encodes its own struct.
     details: bytes = b""
     # The checksum of the batch that was read next. Whoever reads that batch sets it.
     checksum: int = UNKNOWN

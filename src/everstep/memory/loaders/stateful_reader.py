@@ -1,4 +1,8 @@
-"""Continues a loader from a `state_dict()`, by the rule in recovery/state_rule.py."""
+"""Continues a loader from its `state_dict()`, at a resume from an in-memory checkpoint.
+
+A state may be incomplete, so by default the next batch must match the checksum in the saved
+position, the *bookmark*. Otherwise the epoch is read again up to there (recovery/state_rule.py).
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -176,7 +180,8 @@ class StatefulReader(LoaderReader):
         self._reopen(bookmark)
         if self._agree(self._begins_as_before(bookmark)):
             return True
-        # If the script has left the previous pass early, the state may lead to the rest of that.
+        # If the script has left the previous pass early, the loaded state may continue that pass.
+        # So open the loader once more.
         self._reopen(bookmark)
         return self._begins_as_before(bookmark)
 

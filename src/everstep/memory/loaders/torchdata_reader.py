@@ -1,8 +1,9 @@
 """Continues a StatefulDataLoader whose sampler and dataset have no state of their own.
 
 accelerate's `use_stateful_dataloader` makes such loaders. Their `state_dict()` is only a count, and
-lacks the sampler's order. So the pass is opened as it was the first time, and then indices are
-skipped. No copy is used, because the script may save the loader's state in its own checkpoints.
+lacks the sampler's order. So at a resume from an in-memory checkpoint, the pass is opened as it was
+the first time, and then indices are skipped. The script's own loader is used rather than a copy,
+because the script may save the loader's state in its own checkpoints.
 """
 
 import inspect
@@ -32,8 +33,9 @@ _RANDOM_WORKERS = (
 
 
 class _Opening(msgspec.Struct, frozen=True, kw_only=True):
-    """What the loader's `iter()` has found. That decides which random numbers it draws."""
+    """The loader's condition before `iter()`, which decides which random numbers it draws."""
 
+    # `state_dict()` had created an iterator already, which `iter()` then reuses.
     has_waiting_iterator: bool
     reuses_workers: bool = False
     # The script had loaded this packed state from a checkpoint of its own.
@@ -123,7 +125,7 @@ class TorchdataReader(LoaderReader):
         return True
 
     def _loads_alike(self, offset: int, checksum: int) -> bool:
-        """Return whether a new worker loads the same batch as the one that had read all before it."""
+        """Return whether a new worker loads the saved batch. Random augmentations prevent that."""
         indices = stateful_loader.upcoming_indices(self._batches, offset)
         trial = loader_like(self.loader, indices, num_workers=1, persistent_workers=False)
         return checksum != UNKNOWN and checksum_of(list(trial)) == checksum
