@@ -1,6 +1,7 @@
 """Tells whether a worker that makes no steps is working, by CPU time and I/O.
 
-The work may be done by any of its descendants, such as a DataLoader's worker or an upload tool.
+The agent uses this to tell a long evaluation or upload from a hang. The work may be done by any of
+its descendants, such as a DataLoader's worker or an upload tool.
 """
 
 import collections
@@ -54,7 +55,7 @@ class ActivityMeter:
     def measure(
         self, workers: Iterable[int], now: float, waiting: Collection[int] = ()
     ) -> Activity | None:
-        """Return what these processes have done of late, or None after the first sample.
+        """Return what these processes have done recently, or None after the first sample.
 
         The CPU time of the `waiting` processes does not count: a wait for a GPU spins.
         """

@@ -120,7 +120,10 @@ def is_own_history(digest: str) -> bool:
 
 
 def note_error_of_whole_epoch(digest: str) -> None:
-    """Record that a worker has raised this error although it had not entered in mid-epoch."""
+    """Record that a worker has raised this error in an epoch that it ran from the start.
+
+    The error is then a bug in the script, and does not come from rejoining in mid-epoch.
+    """
     _write(_ERROR_PREFIX + digest, "")
 
 
@@ -201,7 +204,7 @@ class WarningReader:
 
 
 def announce_job_failure(folder: os.PathLike[str]) -> None:
-    """Tell the workers that no group will train on after they have left."""
+    """Tell the workers that no group will keep training after they have left."""
     with contextlib.suppress(OSError):
         open(os.path.join(folder, _JOB_FAILS), "wb").close()
 
@@ -217,7 +220,7 @@ def wants_job_ranks(folder: os.PathLike[str]) -> bool:
 
 
 def waits_for_job_ranks(steps_file: os.PathLike[str]) -> bool:
-    """Return whether the worker with this steps file has asked for them."""
+    """Return whether the worker with this steps file has called `ask_for_job_ranks`."""
     folder, name = os.path.split(steps_file)
     return os.path.exists(os.path.join(folder, _WAITS_PREFIX + name))
 

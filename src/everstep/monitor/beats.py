@@ -1,8 +1,8 @@
 """Records this process's heartbeats and sections, from which its agent detects hangs.
 
-They go into the page. Each `with es.section(name):` has a row in it (page.py). This file allocates
-the rows, and writes the heartbeats. A section's start and end are written by its SectionHandle, in
-sections.py.
+They go into the *page*, a block of memory that the worker shares with its agent. Each `with
+es.section(name):` has a row in it (page.py). This file allocates the rows, and writes the
+heartbeats. A section's start and end are written by its SectionHandle, in sections.py.
 
 A process begins with a private page that nobody reads. Its first heartbeat or section switches to
 the agent's page, if there is an agent (`attach`). A forked child, such as a DataLoader worker, goes
@@ -234,7 +234,7 @@ class Beats:
         return self.words[page.W_SAFETY_FACTOR] / page.FACTOR_UNIT or None
 
     def note_patience(self, seconds: float) -> None:
-        """Tell the agent that no limit that it learns for this process may be shorter."""
+        """Set a lower bound for the timeouts that the agent learns for this process."""
         self.words[page.W_PATIENCE_MS] = int(seconds * 1e3)
 
     def turn_monitoring_off(self) -> None:

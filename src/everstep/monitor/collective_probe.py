@@ -1,7 +1,9 @@
 """Lets the agent ask a worker how far it has come in its collectives.
 
-A request is one byte in the pipe of step_probe.py. The worker (flight_recorder.py) writes its answer
-into a file in memory, and then counts it in the page. Only one request is outstanding at a time.
+The answers come from torch's flight recorder, and show which rank a hung collective waits for. A
+request is one byte in the pipe of step_probe.py. The worker (flight_recorder.py) writes its answer
+into a file in memory, and then increments a counter in `words`, the memory that it shares with the
+agent. Only one request is outstanding at a time.
 """
 
 import contextlib

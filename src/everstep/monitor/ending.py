@@ -1,4 +1,4 @@
-"""Ends a rank that hangs: takes the stacks, works out who is to blame, and sends the signals.
+"""Kills a hung rank from its agent: dumps the stacks, finds the root cause, and sends signals.
 
 A rank that runs an `es.restartable` function (inprocess/) is first asked to abort the current call
 of that function. The rank is killed only if it fails to do so in time.
@@ -30,7 +30,8 @@ OTHER_RANKS_MAX = 16
 OTHER_DUMPS_TIMEOUT_S = 0.02
 # The extra time that a rank gets to notice the request to abort its restartable function.
 ABORT_GRACE_S = 2.0
-# A rank has this long to notice the request to save. Its answer is looked for at this interval.
+# A rank has this long to notice the request to save. The agent polls for its answer at this
+# interval.
 SAVE_GRACE_S = 3.0
 SAVE_POLL_S = 0.1
 

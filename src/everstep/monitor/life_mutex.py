@@ -1,12 +1,13 @@
 """Wakes the agent at the moment when a worker begins to die.
 
-The worker's main thread locks a *robust* mutex in the page, and never unlocks it. The kernel
-releases such a mutex as one of the first things when the thread ends: before it frees the process's
-memory, and so before sockets close or wait(2) returns. A forked child does not inherit the lock.
+The worker's main thread locks a *robust* mutex in the memory that it shares with its agent (the
+*page*), and never unlocks it. The kernel releases such a mutex as one of the first things when the
+thread ends: before it frees the process's memory, and so before sockets close or wait(2) returns. A
+forked child does not inherit the lock.
 
-A release proves no death. It also comes with an exec, or if the main thread ends alone. And a
-program (`--no-python`), or a worker of release 0.3.0, never takes the lock. So the mutex only tells
-the agent when to look (launcher/workers/death_watch.py).
+A release does not prove that the worker has died. It also comes with an exec, or if the main thread
+ends alone. And a program (`--no-python`), or a worker of release 0.3.0, never takes the lock. So
+the mutex only tells the agent when to look (launcher/workers/death_watch.py).
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""The layout of the page, through which the agent watches a worker for hangs.
+"""The layout of the *page*: shared memory through which the agent watches a worker for hangs.
 
 The worker writes its heartbeats into the page, and its agent (`everstep run`) reads them.
 

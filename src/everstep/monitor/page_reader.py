@@ -1,4 +1,4 @@
-"""Reads one rank's heartbeats from its page.
+"""Lets the agent read a rank's heartbeats from the memory that the two share, the *page*.
 
 The result is a View, from which core/hangs/hang.py detects hangs.
 

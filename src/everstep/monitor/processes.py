@@ -1,8 +1,8 @@
 """Reads the state of a rank's process and its children from /proc, and dumps their Python stacks.
 
-On a signal, faulthandler writes the stacks. Its handler is C code, which needs no GIL. The rank's
-process and its forked children, such as DataLoader workers, all append to the file that holds the
-rank's shared memory (page.py).
+The agent does this to detect and report a hang. On a signal, faulthandler writes the stacks. Its
+handler is C code, which needs no GIL. The rank's process and its forked children, such as
+DataLoader workers, all append to the file that holds the rank's shared memory (page.py).
 """
 
 import contextlib

@@ -48,7 +48,7 @@ class ProgressFile:
         self._lock = threading.Lock()
 
     def open(self, step: int, began_at: float) -> None:
-        """The rank has looked for its checkpoint, and fetched it, since `began_at`."""
+        """Create the file. `began_at` is when the rank began to find and fetch its checkpoint."""
         self.descriptor = memory_file("everstep-progress")
         self.update(step=step, began_at=began_at, restore_s=time.monotonic() - began_at)
 

@@ -1,7 +1,8 @@
 """The agent's rank monitor, which detects and ends hung ranks on this node.
 
-Each rank writes heartbeats into its page (page.py). The monitor reads a page only when one of the
-rank's deadlines may have passed. It reports what it finds (events.py) to the agent.
+Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
+page only when one of the rank's deadlines may have passed. It reports what it finds (events.py) to
+the agent.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py checks it, and
@@ -157,7 +158,10 @@ class Monitor:
         self._wake()
 
     def spare(self, rank: int, seconds: float) -> None:
-        """Let no learned limit end what the rank is doing now, for this long."""
+        """Suspend the learned timeouts of the rank's current activity for `seconds`.
+
+        The lighthouse requests this while it applies its own timeout to a slow worker.
+        """
         with self._lock:
             self._detector.extend_learned_limits(rank, seconds, time.monotonic())
 

@@ -1,11 +1,13 @@
-"""The worker's side of what keeps it and its agent from killing weights that are not saved yet.
+"""Lets a worker keep its agent from killing it before its state is saved.
 
-- The time in which a rank saves, loads or copies its state is no hang.
+- Hang timeouts pause while a rank saves, loads or copies its state.
 - Before the agent kills a rank that hangs, it asks the rank to save, if the rank has offered that.
 - While a rank asks for time because it saves, the agent puts off killing it.
-- The agent says that it has sent SIGTERM, so that the rank does not take that for a second one.
+- The agent says that it has sent SIGTERM, so that the rank does not count it as a second shutdown
+  request.
 
-All go through the page (page.py). Without an agent nobody reads it, and nobody asks.
+All of this goes through `here.words`, the memory that this worker shares with its agent (page.py).
+Without an agent nobody reads it, and nobody asks.
 """
 
 import contextlib
@@ -19,7 +21,7 @@ from everstep.monitor.beats import attach, here
 SECTION = "everstep:checkpoint"
 # This one is opened for each batch that a resume reads again (memory/loaders/progress.py).
 REREAD_SECTION = "everstep:reread"
-# A save that continues asks for this much more time, again and again.
+# A save in progress repeatedly asks for this much more time.
 MORE_TIME_S = 5.0
 # SIGTERMs that come within this time belong to one shutdown. Another launcher or a shell may pass
 # its own signal on to a process that has got one directly, too.

@@ -1,7 +1,8 @@
-"""Keeps how the script has ended, for the exit handlers that run after it.
+"""Records how the script has ended, for the exit handlers that run after it.
 
-Python shows an exit handler an uncaught exception, but no SystemExit. So there `sys.exit(1)` looks
-like the script's last line. Only launcher/script.py, which runs the script, can tell them apart.
+Python shows an exit handler an uncaught exception, but not a SystemExit. So to a handler,
+`sys.exit(1)` looks like a successful end. Only launcher/script.py, which runs the script, can tell
+them apart.
 """
 
 import sys

@@ -7,7 +7,7 @@ from everstep.core.hangs.stacks import own_line
 
 
 def script_line(thread: threading.Thread | None = None) -> str:
-    """Return the line as "train.py:48", or "" if there is none. The default is the own thread."""
+    """Return the line as "train.py:48", or "" if there is none. The default is this thread."""
     frame = sys._getframe(1) if thread is None else sys._current_frames().get(thread.ident or 0)
     places = []
     while frame is not None:

@@ -1,7 +1,7 @@
 """Implements `with es.section(name):`, which tells the agent when a block begins and ends.
 
-Entering and leaving each write one 64-bit word into the page (page.py). In the page, each section
-has a row of words for each thread that uses it.
+Entering and leaving each write one 64-bit word into the *page*, the memory that the worker shares
+with its agent (page.py). In the page, each section has a row of words for each thread that uses it.
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
 creates the SectionHandles.

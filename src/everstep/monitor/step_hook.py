@@ -1,7 +1,8 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The count goes into the page (page.py). step_probe.py is the agent's side. Steps do not count as
-heartbeats, so they activate none of the rank monitor's timeouts.
+This runs in the worker, and lets the agent notice a stall without any change to the script. The
+count goes into the *page*, the memory that the two share (page.py). step_probe.py is the agent's
+side. Steps do not count as heartbeats, so they activate none of the rank monitor's timeouts.
 
 Dumping the stacks without the GIL may crash a process with running threads. So a thread of ours
 dumps them while it holds the GIL. The agent takes the risk of a crash only if that thread has
@@ -70,7 +71,8 @@ def count_steps() -> None:
 def _is_initializing_state() -> bool:
     """Return whether torch steps an optimizer only to create its state, before that is loaded.
 
-    Nothing but the caller tells this from a step of a warm-up, whose learning rate may be 0 too.
+    Only the call stack distinguishes this from a step of a warm-up, whose learning rate may be 0
+    too.
     """
     modules = (
         frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())

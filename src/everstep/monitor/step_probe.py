@@ -1,7 +1,8 @@
 """Lets the agent read a worker's count of optimizer steps, and request the worker's stacks.
 
-step_hook.py is the worker's side. The two share the page, a file in memory (page.py). It begins
-with 64-bit words, whose indexes are the constants `page.W_*`. The stack dumps follow.
+That is how it notices and reports a stall in a script that sends no heartbeats. step_hook.py is the
+worker's side. The two share the page, a file in memory (page.py). It begins with 64-bit words,
+whose indexes are the constants `page.W_*`. The stack dumps follow.
 """
 
 import contextlib

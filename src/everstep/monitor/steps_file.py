@@ -3,7 +3,8 @@
 The agent (`everstep run`) reads the file after the worker has ended. If the worker's replica group
 makes progress, the agent refills that group's restart budget (core/restarts/restart_policy.py).
 
-A second file beside it has the ScriptNote, which changes less often.
+A second file beside it has the ScriptNote, which says where the script is, for example past its
+training loop. That changes less often.
 """
 
 import contextlib
@@ -96,8 +97,8 @@ class StepsFile:
     def disown_steps(self, step: int) -> None:
         """Let this attempt count as one without progress, since its machine is suspect.
 
-        Otherwise the steps in which it was only catching up would buy it a restart each time.
-        `step` is the job's step number.
+        Otherwise the steps in which it was only catching up would refill its restart budget each
+        time. `step` is the job's step number.
         """
         self._steps = 0
         self._write(_FIELDS.pack(0, step, False), offset=0)

@@ -1,7 +1,8 @@
 """Reads how many bytes a process's TCP connections have moved, as `ss --info` does.
 
-/proc/PID/io does not count `send` and `recv`, so it misses an upload from memory. The kernel has
-these counters only in sock_diag(7). Reading them needs no privilege, and touches no connection.
+The agent uses this to tell a worker that transfers data from one that hangs. /proc/PID/io does not
+count `send` and `recv`, so it misses an upload from memory. The kernel has these counters only in
+sock_diag(7). Reading them needs no privilege, and touches no connection.
 """
 
 import contextlib
