@@ -176,7 +176,7 @@ def complete(
 def check_interval_s(began_at: float) -> float:
     """Return how long a wait for a handshake may sleep before it looks for an abort.
 
-    The interval grows, so that many callers do not take the processor from a listener that is busy.
+    The interval grows, so that many callers do not take CPU time from a listener that is busy.
     """
     waited_s = time.monotonic() - began_at
     return min(max(CHECK_INTERVAL_S, waited_s / 4), CHECK_INTERVAL_MAX_S)

@@ -1,4 +1,7 @@
-"""Raises this process's limit of open descriptors, which is usually 1,024 at its start."""
+"""Raises this process's limit of open descriptors, which is usually 1,024 at its start.
+
+The lighthouse, the agent and the workers may need more connections than that in a large job.
+"""
 
 import contextlib
 import resource

@@ -1,6 +1,7 @@
 """Finds this machine's addresses: those of its interfaces, and the one that leads to a host.
 
-Python's standard library has the interfaces' names, but not their addresses.
+Workers and agents choose among them the address at which their peers connect. Python's standard
+library has the interfaces' names, but not their addresses.
 """
 
 import ctypes

@@ -1,4 +1,7 @@
-"""Sends a frame (frames.py) over a Unix socket, optionally with a file descriptor attached."""
+"""Sends a message over a Unix socket, optionally with a file descriptor attached.
+
+A worker and its agent pass the files of in-memory checkpoints this way, without copying them.
+"""
 
 import functools
 import os

@@ -1,4 +1,8 @@
-"""Answers requests from this user's processes on an abstract Unix socket (local_messages.py)."""
+"""Answers requests from this user's processes on an abstract Unix socket (local_messages.py).
+
+The agent runs this server to take the files of in-memory checkpoints from its workers, and to hand
+them back after a restart. An abstract socket has no permissions, so each client's uid is checked.
+"""
 
 import contextlib
 import os

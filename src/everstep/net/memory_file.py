@@ -1,4 +1,8 @@
-"""Makes a file without a name, whose descriptor can be handed to another process."""
+"""Makes a file without a name, whose descriptor can be handed to another process.
+
+Workers and their agent share heartbeats and in-memory checkpoints through such files. These take
+host memory, so this module also reads how much is free, and counts the kernel's OOM kills.
+"""
 
 import contextlib
 import os
