@@ -1,7 +1,8 @@
 """The buffer in which a joining group receives the state, and its record of the verified chunks.
 
-The donor first sends the manifest (manifest.py). Each chunk that follows is verified against its
-digest.
+The donor first sends the *manifest*, which describes the state without its tensors' bytes. A
+*region* is the memory of one tensor, or of several that overlap. The regions follow in chunks, and
+each chunk is verified against its digest.
 """
 
 import time
@@ -172,7 +173,7 @@ class Arrival:
         return path, begin // (RUN_CHUNKS_MAX * self._manifest.chunk_bytes)
 
     def destination(self) -> tuple[Callable[[int], Sequence[torch.Tensor]], Staging | None]:
-        """Return what gives the regions that hold a verified chunk, and what reads those on a GPU.
+        """Return a function from a verified chunk's index to its regions, and the GPU's Staging.
 
         Call `begin` first. Both stay valid after `discard`.
         """
@@ -285,7 +286,7 @@ class Arrival:
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def _use_kept_regions(self, manifest: Manifest) -> None:
-        """Make `_regions` complete: with our own region if all of it is kept, or else by copying."""
+        """Complete `_regions`: use our own region if all of it is kept, or else copy from it."""
         if not self._kept_chunks:
             return
         regions_of = [

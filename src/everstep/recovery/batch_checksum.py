@@ -1,4 +1,7 @@
-"""Hashes batches of any class, so that two processes can tell whether they have read the same."""
+"""Hashes batches of any class, so that two processes can tell whether they have read the same.
+
+After a restart, that shows whether a loader is back at its saved position.
+"""
 
 import contextlib
 from collections import UserDict

@@ -1,4 +1,8 @@
-"""Computes checksums of tensors on their own devices, to find the tensors that ranks share."""
+"""Computes checksums of tensors, without copying a GPU's tensors to the host.
+
+A checkpoint uses them to write a tensor only once if several ranks have it. Other callers detect
+tensors that have changed, or that differ between ranks.
+"""
 
 import functools
 import logging

@@ -1,8 +1,9 @@
 """Decides which donor a joiner asks for which chunks of a state. It uses no clock, I/O or lock.
 
 The donors' states may differ in some bytes: each donor has its own random number generators, for
-example. So a chunk that has not come from the primary is accepted only after its check. Otherwise
-it is fetched again. A chunk has these states:
+example. So one donor, the *primary*, defines the state. A chunk from elsewhere is accepted only
+after a *check*: its digest must equal the primary's. Otherwise it is fetched again. A chunk has
+these states:
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──matches───> done
@@ -11,8 +12,9 @@ it is fetched again. A chunk has these states:
 A chunk *lands* when it arrives intact. A damaged one is free again. A chunk that the joiner already
 held begins as unchecked, and becomes free if it differs.
 
-A chunk of a group peer's slice (slices.py) waits for that group peer instead of being free. It
-lands as unchecked too, and becomes free only if the group peer cannot send it.
+A *group peer* is another rank of the joining group, which fetches some chunks and passes them on
+(slices.py). Such a chunk waits for that group peer instead of being free. It lands as unchecked
+too, and becomes free only if the group peer cannot send it.
 """
 
 from collections import defaultdict, deque
@@ -215,7 +217,7 @@ class ChunkPlan:
             self._remaining -= 1
 
     def limit_group_peer(self, group_peer: int, available: Container[int]) -> None:
-        """Leave this group peer's chunks to the donors, except those that are `available` from it."""
+        """Leave this group peer's chunks to the donors, except those `available` from it."""
         self._group_peer_of = {
             chunk: sender
             for chunk, sender in self._group_peer_of.items()

@@ -1,16 +1,19 @@
 """Holds what the threads of one fetch share: which donors are left, and which chunks have come.
 
-A fetch has one thread for each donor (http_fetch.py). A thread asks the pool for work, and reports
-what came of it. chunk_plan.py decides which donor is asked for which chunks. The chunks are written
-into an `Arrival` (arrival.py).
+A joining rank fetches the state with one thread for each donor (http_fetch.py). A thread asks the
+pool for work, and reports what came of it. chunk_plan.py decides which donor is asked for which
+chunks. The chunks are written into the `Arrival`, the joiner's receive buffer. Where donors differ,
+the bytes of one of them count: the *primary*.
 
 The joiner's own state may already contain some chunks. Such a *held* chunk is copied from there
 into the arrival, and checked against the primary's digest. It is fetched only if the check fails.
 
-In a fetch in slices, the first donor is the primary from start to end, and its loss fails the
-fetch. Groups may differ, as DiLoCo's inner optimizers do, and all ranks must get the state of the
-same one. A rank cannot choose another by itself, since its group peers may have finished already.
-A relay keeps its primary too, since it has passed that one's manifest and bytes on.
+With `slices`, the ranks of the joining group (*group peers*) each fetch a part and exchange the
+parts. The first donor is then the primary from start to end, and its loss fails the fetch. Groups
+may differ, as DiLoCo's inner optimizers do, and all ranks must get the state of the same one. A
+rank cannot choose another by itself, since its group peers may have finished already. A joiner that
+relays the state to other joiners keeps its primary too, since it has passed that donor's manifest
+and bytes on.
 
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
 chunks that it has claimed.
@@ -329,7 +332,7 @@ class DonorPool:
         return self._plan is not None and self._plan.has_free_chunks
 
     def next_from(self, group_peer: Donor) -> int | None:
-        """Wait for the next chunk to ask this group peer for. Return None when the fetch is over."""
+        """Wait for the next chunk to ask this group peer for. Return None if the fetch ends."""
         with self._changed:
             while not (self.is_over or self.is_complete):
                 chunk = None if self._plan is None else self._plan.next_from(group_peer.number)

@@ -1,6 +1,7 @@
 """Checks that a peer's state has the same names, shapes and dtypes as this replica group's state.
 
-The check runs before any tensor data is fetched. Checkpoints are checked by the same rules.
+A joining group runs the check on its donor's state, before any tensor data is fetched. Checkpoints
+are checked by the same rules.
 """
 
 import itertools

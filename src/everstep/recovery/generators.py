@@ -1,7 +1,8 @@
 """Lists the global random number generators of a process, and saves, restores and seeds generators.
 
-A generator is one of torch, NumPy or Python. The modules `random`, `numpy.random` and `torch.cuda`
-stand for the generators behind their functions. The generators' names are keys in checkpoints.
+A resumed script needs their states to draw the same numbers again. A generator may be from torch,
+NumPy or Python. The modules `random`, `numpy.random` and `torch.cuda` stand for the generators
+behind their functions. The generators' names are keys in checkpoints.
 """
 
 import random

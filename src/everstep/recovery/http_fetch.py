@@ -1,8 +1,10 @@
 """Fetches the job's state over HTTP for a group that joins, from all its donors at once.
 
 http_transport.py is the donor's side. This file runs one thread for each donor. The thread
-connects, gets the donor's manifest, and then fetches chunks into an `Arrival` (arrival.py).
-A fetch in slices (slices.py) also has a thread for each group peer.
+connects, gets the donor's description of the state (the *manifest*), and then fetches chunks into
+the receive buffer, an `Arrival`. All chunks must match the digests of one donor, the *primary*.
+With `slices`, the group's other ranks (*group peers*) each supply a part of the state, and each has
+a thread here too.
 
 The requests are in http_requests.py. What the threads share is in donor_pool.py, with its lock.
 """

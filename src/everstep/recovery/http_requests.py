@@ -1,7 +1,7 @@
 """Makes a joiner's HTTP requests to one donor, and reads the answers.
 
 http_transport.py is the donor's side, and lists the requests. Each chunk is followed by its digest.
-The joiner receives them into an `Arrival` (arrival.py).
+The chunks of the state go into the joiner's receive buffer, an `Arrival`.
 
 The threads of a fetch (http_fetch.py) call these functions, which block and take no lock. They
 raise OSError if a new connection may help, and RemoteProtocolError for an answer that no working
@@ -52,8 +52,8 @@ def request_work(
     """Ask for the range of chunks in `work`, and return the answer with its body still unread.
 
     With `work.is_check`, only the chunks' digests are asked for. `arrival` knows the chunks' sizes.
-    Return None if the donor is a relay that has yet to fetch them. Raises RecoveryFailed if the
-    snapshot has been withdrawn.
+    Return None if the donor is itself a joiner (a relay), and has yet to fetch them. Raises
+    RecoveryFailed if the snapshot has been withdrawn.
     """
     chunks = work.chunks
     resource = "digests" if work.is_check else "chunks"
@@ -68,7 +68,7 @@ def request_work(
 def request_from_group_peer(
     connection: http.client.HTTPConnection, url: str, snapshot_id: str, chunk: int, chunk_bytes: int
 ) -> http.client.HTTPResponse | None:
-    """Do as `request_work` for one chunk. Return None if the group peer has yet to fetch it."""
+    """Ask another rank of this group for one chunk. Return None if it has yet to fetch it."""
     size = chunk_bytes + DIGEST_BYTES
     response = _get(connection, f"/{snapshot_id}/chunks/{chunk}-{chunk + 1}", size)
     return _checked(response, url, size)

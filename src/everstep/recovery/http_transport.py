@@ -1,6 +1,7 @@
 """The default transport for live state, over HTTP. This file is the donor's side.
 
-A joiner fetches from all donors at once (http_fetch.py):
+A *snapshot* is a view of the donor's state, and its *manifest* describes the tensors in it. A
+joiner fetches from all donors at once (http_fetch.py):
 
     GET /manifest                     200 the snapshot's id and manifest, preceded by their digest
                                       404 nothing is offered yet
@@ -9,8 +10,9 @@ A joiner fetches from all donors at once (http_fetch.py):
                                       410 (for both) the snapshot has been withdrawn
     any request                       503 too many are connected; the joiner waits and tries again
 
-A joiner serves its group peers and other joiners in the same way (relay.py). It answers 404 for
-chunks that it has yet to fetch, and 410 for those of another slice.
+A joiner serves the other ranks of its group, and other joiners, in the same way (relay.py). It
+answers 404 for chunks that it has yet to fetch, and 410 for those that another rank of its group
+serves.
 
 Each snapshot is served under a *key*, a name that donor and joiner both compute, so that the joiner
 can ask for it. A later snapshot may have the same key (engine/joining/serving.py). So each also has

@@ -1,6 +1,7 @@
 """Prepares a state for sending: checks its values, and finds the memory that its tensors cover.
 
-The result is a manifest (manifest.py).
+A donor does this in a live recovery, and checkpoints use it too. The result is a *manifest*, which
+describes the state without its tensors' bytes.
 
 The bytes are sent in regions. Suppose that the state holds the views `b[0:10]`, `b[5:20]` and
 `b[50:60]` of a large buffer `b`. The first two overlap, so they form one region: their bytes are

@@ -1,7 +1,8 @@
 """Defines the manifest, which describes a state's structure without its tensors' bytes.
 
-Those bytes are the payload, which is little endian and is sent in chunks. It consists of regions,
-one after another without gaps.
+A donor sends it first, so that the joiner can check the state and allocate memory. The tensors'
+bytes are the payload, which is little endian and is sent in chunks. It consists of regions, one
+after another without gaps. A *region* is the memory of one tensor, or of several that overlap.
 
 The manifest's `tree` is the state's nested containers and plain values, encoded as MessagePack.
 `pack` encodes the types that MessagePack lacks as extension types: references to tensors,
@@ -118,8 +119,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     region_bytes: tuple[int, ...]
     tensors: tuple[TensorNode, ...]
     tree: bytes
-    # A sample for each chunk. With it a joiner can tell cheaply that its own version of a chunk
-    # differs. A manifest on disk has no samples.
+    # The digest of each chunk's first bytes. With it a joiner can tell cheaply that its own version
+    # of a chunk differs. A manifest on disk has no samples.
     samples: bytes = b""
     # These regions were on a GPU in the process that sent or saved them. None means unknown.
     # Stored checksums of batches cover the encoded manifest, so the default must not change.

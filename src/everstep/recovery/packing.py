@@ -1,4 +1,9 @@
-"""Turns a small state into bytes, in the format in which a joiner gets the training state."""
+"""Turns a small state into bytes, in the format in which a joiner gets the training state.
+
+This stores values such as a loader's `state_dict()` without pickle. It runs both ends of a transfer
+locally: a `Snapshot` gives a description of the state (the manifest) and its tensors' bytes, and an
+`Arrival` rebuilds the state from them.
+"""
 
 from typing import Any
 

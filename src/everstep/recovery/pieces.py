@@ -1,6 +1,7 @@
 """Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
-`LiveSnapshot` is the donor's side, and `Pieces` is the joiner's.
+This is how a restarted group catches up. `LiveSnapshot` is the donor's side, and `Pieces` is the
+joiner's receive buffer. A *region* is the memory of one tensor, or of several that overlap.
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
@@ -162,7 +163,7 @@ class Pieces(Arrival):
 
         - `reusable_regions` are the `new_regions()` of an earlier `Pieces`. They are treated as our
           own tensors, so what has arrived in them need not be fetched again.
-        - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
+        - `must_fit`: if False, a tensor whose shape differs from ours is not an error, and gets new
           memory. A script's state may hold a tensor that grows from step to step, such as a cache.
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `replaced_weights`.

@@ -1,8 +1,13 @@
 """Lets a joiner serve the chunks of a state while it still fetches the rest.
 
-A relay serves them to other joining groups (core/recovery.py has the tree), and a rank serves its
-slice to its group peers (slices.py). Both serve from the memory in which the chunks have landed,
-under their donor's manifest. So that takes no memory, and calls none of the script's functions.
+If many groups join and few have the state, the donors' network would be the bottleneck. So the
+state spreads as a tree (core/recovery.py), in which a joiner that serves others is a *relay*.
+Likewise, the ranks of one joining group may each fetch a part, and serve it to the rest
+(slices.py).
+
+A transport sends from a `Snapshot`, and receives into a buffer, the `Arrival`. This file presents
+that buffer as a Snapshot, with the donor's own description of the tensors (the *manifest*). So
+serving needs no second copy of the state, and calls none of the script's functions.
 """
 
 import threading
@@ -22,7 +27,10 @@ RELAYED_CHUNK_BYTES_MIN = 16 << 10
 
 
 def snapshot_for_relays(state: Mapping[str, object], *, trained: Collection[int] = ()) -> Snapshot:
-    """Do as `Snapshot.lend`, but cut a small state into smaller chunks."""
+    """Return the snapshot that a root of the tree serves. A small state gets smaller chunks.
+
+    `trained` has the `data_ptr()` of each tensor that a step changes. Those are sent first.
+    """
     snapshot = Snapshot.lend(state, trained=trained)
     chunk_bytes = max(RELAYED_CHUNK_BYTES_MIN, snapshot.total_bytes // RELAYED_CHUNKS_MIN)
     if chunk_bytes >= CHUNK_BYTES:
@@ -31,13 +39,14 @@ def snapshot_for_relays(state: Mapping[str, object], *, trained: Collection[int]
 
 
 class ArrivingSnapshot(Snapshot):
-    """The memory of an arrival, as others read it. Call `wait_for` before you read a chunk."""
+    """Serves a receive buffer that is still being filled. Call `wait_for` before `chunk`."""
 
     def __init__(
         self, manifest: Manifest, arrival: Arrival, served: Container[int], pending: Iterable[int]
     ) -> None:
-        """`pending` are the chunks that the fetch has yet to verify."""
-        # The base class would read a GPU on a side stream, which does not wait for the uploads.
+        """Peers may request the `served` chunks. The `pending` ones are not verified yet."""
+        # The base class gets no tensors. It would read a GPU on a side stream, which does not wait
+        # for received chunks to be copied there. `_staging` uses the stream of those copies.
         super().__init__(manifest, regions=())
         self._regions_of, self._staging = arrival.destination()
         self._served = served
@@ -62,7 +71,7 @@ class ArrivingSnapshot(Snapshot):
         return all(chunk in self._served for chunk in chunks)
 
     def wait_for(self, chunks: range, timeout_s: float | None) -> bool:
-        """Return whether the chunks are done within that time. `revoke` ends the wait."""
+        """Return whether the chunks are verified within that time. `revoke` ends the wait."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self.is_revoked or self._pending.isdisjoint(chunks), timeout_s
@@ -70,8 +79,10 @@ class ArrivingSnapshot(Snapshot):
             return self._pending.isdisjoint(chunks)
 
     def chunk(self, index: int) -> list[memoryview]:
+        # A region is a tensor's memory as flat bytes, and a chunk has a range of one or more.
         regions = self._regions_of(index)
         pieces = list(self.chunks.pieces(index))
+        # A rank that catches up runs the script meanwhile, and offloading may free a storage.
         if not all(has_memory(regions[region]) for region, _, _ in pieces):
             raise ConnectionAbortedError("the script has offloaded a tensor")
         parts = [regions[region][low:high] for region, low, high in pieces]
@@ -82,10 +93,11 @@ class ArrivingSnapshot(Snapshot):
 
 
 class RelayedArrival(Arrival):
-    """The arrival of a relay. Each chunk can be read by others as soon as it is verified.
+    """A relay's receive buffer. Other joiners can read each chunk as soon as it is verified.
 
-    `offer` gets the snapshot when the manifest has come, on a thread of the fetch. The snapshot
-    outlives the fetch, and must be revoked before the state is loaded.
+    `expected` is this rank's own state, which the donor's must fit. `offer` makes the transport
+    serve the snapshot. It is called on a thread of the fetch, once the manifest has come. The
+    snapshot outlives the fetch, and must be revoked before the state is loaded.
     """
 
     def __init__(

@@ -1,6 +1,7 @@
 """Brings a script's loader to a given batch, without running the body of its loop.
 
-There are three ways. The first that is at hand is used:
+A replica group needs this when it rejoins or resumes in mid-epoch, or takes over a partly read
+shard. The first of these ways that the loader supports is used:
 
 1. Load a *bookmark*, which is a `state_dict()` that an earlier reader has taken.
 2. Have a DataLoader over a map-style dataset load only the remaining indices.
@@ -163,8 +164,9 @@ class Seeker:
     def load_if_elsewhere(self, bookmark: Bookmark) -> None:
         """Read forward, and load the bookmark if the loader's state then differs from it.
 
-        If batches cannot be compared, only that shows that the earlier pass had begun elsewhere in a
-        stream. The state of a loader with workers also has their seed, which differs in any case.
+        If batches cannot be compared, only the state can show that the earlier pass had begun
+        elsewhere in a stream. The state of a loader with workers also has their seed, which differs
+        in any case.
         """
         if self._reopen is None and not self._workers and self.position <= bookmark.position:
             self.skip_to(bookmark.position)
@@ -188,7 +190,7 @@ class Seeker:
         return self.is_random or self._workers > 0
 
     def has_complete_state(self) -> bool:
-        """Return whether a bookmark of this reader's own can be used. Call `begin` first."""
+        """Test whether loading a `state_dict()` restores the position. Call `begin` first."""
         self.skip_to(self._workers)
         before = self._state_checksum()
         self.read(takes_bookmark=True)
@@ -200,6 +202,8 @@ class Seeker:
         assert bookmark is not None
         if self._load(bookmark):
             return True
+        # Another batch came, so the state is incomplete or the batches are random. If a second load
+        # gives yet another batch, they are random.
         again = bookmark._replace(next_checksum=checksum_of(self.read()))
         self.skip_to(end)
         has_advanced_alike = self._state_checksum() == after != before

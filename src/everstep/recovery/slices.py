@@ -1,12 +1,14 @@
 """Lets the ranks of a joining group fetch one slice of the state each, and pass it to each other.
 
+If the ranks hold copies of the model, the donors then send it once instead of once for each rank.
 Each rank makes its own fetch, from the same rank of its donors. The chunks of large tensors are
 dealt out among the ranks, by a hash of their names. A rank fetches its own *slice* from the donors,
-and serves it to its *group peers*, the other ranks, from the memory in which it has landed.
+and serves it to its *group peers*, the other ranks, from its receive buffer, the `Arrival`.
 
 Nobody has to know which tensors are copies. A rank asks a group peer for a chunk only if both their
-manifests have it, with the same name and sample. And like a chunk from any donor but the primary,
-it then needs a check. What differs between the ranks therefore comes from the rank's own donor.
+donors list it in their manifests, with the same name and *sample* (the digest of its first bytes).
+The chunk is then *checked* against the full digest from the rank's own donor. What differs between
+the ranks therefore comes from the rank's own donor.
 
 So do the chunks of a group peer that fails, or makes no such fetch. A rank's own slice depends on
 no group peer, so the ranks cannot wait for each other in a circle.
@@ -68,6 +70,7 @@ class Slices:
         own_slice = set()
         group_peer_of = {}
         for (name, _), chunk in self._chunks.items():
+            # Chunks with the same `lot`, such as neighbors in a tensor, go to the same rank.
             lot = arrival.lot_of(chunk, name)
             if lot is None:
                 continue
@@ -101,7 +104,7 @@ class Slices:
 
 
 def _without_samples(manifest: Manifest, chunks: set[int]) -> Manifest:
-    """Return the manifest with zeros as the samples of these chunks, so that nobody asks for them."""
+    """Return the manifest with zeros as these chunks' samples, so that no rank requests them."""
     samples = b"".join(
         bytes(DIGEST_BYTES) if index in chunks else manifest.samples[at : at + DIGEST_BYTES]
         for index, at in enumerate(range(0, len(manifest.samples), DIGEST_BYTES))

@@ -1,4 +1,7 @@
-"""A state that is ready to be sent to a joiner.
+"""A donor's state, ready to be sent to a joiner in a live recovery.
+
+Its *manifest* describes the state without the tensors' bytes. Those are sent in chunks, which are
+cut from *regions*: the memory of one tensor, or of several that overlap.
 
 A snapshot copies nothing: it serves the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):

@@ -1,7 +1,8 @@
 """Moves the chunks of a state to and from the GPU, through a few buffers of pinned host memory.
 
-A network writes to host memory only, and a GPU reads ordinary host memory several times slower than
-pinned memory. So each chunk gets a pinned buffer, which is uploaded while the next ones arrive.
+A joining rank receives its state this way. A network writes to host memory only, and a GPU reads
+ordinary host memory several times slower than pinned memory. So each chunk gets a pinned buffer,
+which is uploaded while the next ones arrive.
 """
 
 import threading

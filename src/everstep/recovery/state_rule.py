@@ -1,4 +1,4 @@
-"""The rule for when a loader continues from its `state_dict()`, and when it is read again.
+"""Decides after a restart whether a loader continues from its `state_dict()`, or is read again.
 
 A state may be incomplete: a shuffled stream of the `datasets` library omits its buffer, and
 torchdata omits the workers' random number generators. So a state is stored with a checksum of
@@ -35,7 +35,7 @@ def try_state(
     `load` loads the state, and returns whether the next batch has the stored `checksum`.
     `repeats_pass` returns whether the loader can begin the pass with the same batch as before.
 
-    Opening a loader may advance its epoch, so a state is tried only if a match would prove it right.
+    Opening a loader may advance its epoch, so a state is tried only if a match would verify it.
     """
     # A worker's first batch is right whatever the other workers have lost. And before the first
     # read, many loaders still report the end of their previous pass.

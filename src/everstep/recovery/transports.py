@@ -1,10 +1,11 @@
 """Sends the training state to a joiner over a process group, and picks a Manager's transport.
 
-The donor reads the chunks from a `Snapshot` of its state, and the joiner writes them into an
-`Arrival`. A chunk that the joiner has already, such as one of frozen weights, is not sent.
+The donor reads the chunks from a `Snapshot` of its state, and the joiner writes them into its
+receive buffer, an `Arrival`. A chunk that the joiner has already, such as one of frozen weights, is
+not sent.
 
-In this file's transport, one donor and one joiner form a Gloo group of their own, and send these
-messages in order:
+With `recovery_transport="process_group"`, one donor and one joiner form a Gloo group of their own,
+and send these messages in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
@@ -184,8 +185,9 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     """Send the chunks that the joiner does not have already."""
     joiners_digests = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES)
     is_sent = bytearray(snapshot.chunk_count)
-    # A relay can compare only what has reached it. It must answer before the joiner's wait times
-    # out, so it sends the chunks that come later without comparing them.
+    # A donor that is itself still fetching (a relay) can compare only what has reached it. It must
+    # answer before the joiner's wait times out, so it sends the chunks that come later without
+    # comparing them.
     answer_at = time.monotonic() + pair.timeout_s / 2
     for index in range(snapshot.chunk_count):
         digest = joiners_digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
