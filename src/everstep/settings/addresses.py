@@ -107,7 +107,7 @@ def warn_of_missing_ports(text: str, default_port: int, where: str) -> None:
     """
     parsed = []
     for entry in unquoted(text).split(","):
-        # A URL is no HOST:PORT, and has its scheme's port.
+        # Skip URLs, which `address` rejects. Their scheme implies a port.
         with contextlib.suppress(ValueError):
             parsed.append(address(entry))
     without_port = [each.host for each in parsed if each.port is None]

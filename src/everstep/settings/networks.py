@@ -1,7 +1,8 @@
 """Chooses among a machine's networks by GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME.
 
-Each variable has the syntax that its library gives it. One that cannot be heeded is no error, since
-it may be meant for the script's own process groups only. The choice then carries a warning.
+Everstep's own transfers between nodes follow these variables too. Each has the syntax that its
+library gives it. A variable that names no usable interface is not an error, since it may be meant
+for the script's own process groups only. The default network is then returned with a warning.
 """
 
 import dataclasses

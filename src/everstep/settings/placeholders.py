@@ -1,4 +1,8 @@
-"""Finds and replaces variables in a value that no shell has read, such as one from a file."""
+"""Finds and replaces variables in a value that no shell has read, such as one from a file.
+
+A config file of `everstep run` may have `$SCRATCH/logs`, for example. If a placeholder remains in a
+setting, `first_in` finds it for the warning or error message.
+"""
 
 import re
 from collections.abc import Mapping

@@ -64,7 +64,8 @@ class RendezvousConf:
     topology_size: int = 0
     token_file: str = ""
     tls_ca: str = ""
-    # This is no key. The default `join_timeout` ends no node of a job that is known to live.
+    # This field is not a key. Unless the user has set `join_timeout`, a node may wait beyond it for
+    # a job that is known to be running.
     is_join_timeout_given: bool = False
 
     def spec(

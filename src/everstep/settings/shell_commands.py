@@ -50,7 +50,7 @@ def command(text: str) -> str:
 
 
 def lacks_program(text: str) -> bool:
-    """Return whether the command begins with a plain word that is no program on this machine."""
+    """Return whether the command begins with a plain word that is not an installed program."""
     words = shlex.shlex(text, posix=True)
     words.whitespace_split = True
     try:

@@ -6,7 +6,8 @@ from types import ModuleType
 
 from everstep.errors import ConfigError
 
-# docs/reference/compatibility.md says which tests have run on which release. pyproject.toml names the oldest, too.
+# docs/reference/compatibility.md says which tests have run on which release. pyproject.toml also
+# names the oldest.
 OLDEST = (2, 6)
 OLDEST_WITH_NCCL = (2, 14)
 NEWEST_TESTED = (2, 16)

@@ -174,7 +174,7 @@ def does_nccl_abort_on_error() -> bool:
 
 
 def rerun_word() -> str:
-    """Return the value of a `Rerun` (core/restarts/script_note.py)."""
+    """Return a `Rerun` value: "" unless this worker only repeats the code after the loop."""
     return os.environ.get(RERUN, "")
 
 
@@ -239,7 +239,7 @@ def master_address() -> str:
 
 def set_rank(rank: int, world_size: int) -> None:
     """Set RANK and WORLD_SIZE in this process, as a launcher would."""
-    # These ranks are within the group, and the agent cannot know them at a start.
+    # These ranks are within the group, and the agent cannot know them when it starts a worker.
     for name in (RANK_IN_GROUP, GROUP_SIZE, OFFERS_JOB_RANKS):
         os.environ.pop(name, None)
     os.environ["RANK"] = str(rank)
