@@ -1,7 +1,7 @@
 """Tells whether a worker that makes no steps is working, by CPU time and I/O.
 
 The agent uses this to tell a long evaluation or upload from a hang. The work may be done by any of
-its descendants, such as a DataLoader's worker or an upload tool.
+the worker's descendants, such as a DataLoader's worker or an upload tool.
 """
 
 import collections

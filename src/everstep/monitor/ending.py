@@ -1,4 +1,4 @@
-"""Kills a hung rank from its agent: dumps the stacks, finds the root cause, and sends signals.
+"""Lets the agent kill a hung rank: dumps the stacks, finds the root cause, and sends signals.
 
 A rank that runs an `es.restartable` function (inprocess/) is first asked to abort the current call
 of that function. The rank is killed only if it fails to do so in time.
