@@ -1,9 +1,9 @@
 """Remembers which tensors in host memory were on a GPU in the process that sent or saved them.
 
-A state is usually read into host memory, since the GPU may have no room for it. Its parts are loaded
-later, and may be merged with others or sent on before that. So the origin is kept for each tensor
-object, for as long as that exists. engine/state/placement.py uses it to move tensors back to the
-GPU.
+A state is usually read into host memory, since the GPU may have no room for it. Its parts are only
+loaded later, and may be merged with others or sent on before that. So the origin is kept for each
+tensor object, for as long as that exists. engine/state/placement.py uses it to move tensors back to
+the GPU.
 """
 
 import enum
