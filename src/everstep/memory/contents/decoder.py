@@ -88,7 +88,7 @@ class Decoder:
         return Tagged(tag, self.decode(content, current, path))
 
     def unavailable(self, path: str, name: str, _substitute: object, /) -> object:
-        """Handle a value that only the script can make. A subclass may use the substitute."""
+        """Handle a value that only the script can make. The substitute has its data."""
         raise StateMismatch(
             f"{path} is a {classes.short_name(name)} in the checkpoint, and the script has none "
             "there. Create it before the loop"

@@ -2,7 +2,8 @@
 
 A value that is not plain data is stored as a `Tagged`: one of these tags, and a *content*.
 
-Checkpoints on storage have them. Never rename a tag or a field, and give a new field a default.
+Checkpoints on storage have these tags. Never rename a tag or a field, and give a new field a
+default.
 """
 
 from typing import Any
