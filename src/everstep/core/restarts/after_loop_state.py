@@ -1,7 +1,9 @@
-"""What one node knows of the end of a group's script, and has been told about the job's end.
+"""Tracks, in the agent, whether a group's script has run the code after its training loop.
 
 The job is done only when the code after the training loop has run, which the
-lighthouse decides from the reports of all nodes (core/lighthouse/completion.py).
+lighthouse decides from the reports of all nodes (core/lighthouse/completion.py). If the main rank
+has not finished that code, the lighthouse may order a *rerun*: all workers start again, only to run
+it. A `note` is what a worker has told its agent about its script's progress.
 """
 
 import dataclasses
@@ -28,7 +30,7 @@ def is_after_training(exited: WorkerExited) -> bool:
 class AfterLoopState:
     """One group's part in the job's end. It outlasts the attempts of the group's workers."""
 
-    # The lighthouse answers reports. That of a job without replica groups is not asked.
+    # The lighthouse decides when this group is done. This is False without replica groups.
     lighthouse_decides: bool = False
     # This describes the latest attempt that had joined the job, or else the latest of all.
     report: EndReport = dataclasses.field(default_factory=EndReport)
@@ -41,6 +43,7 @@ class AfterLoopState:
     # The running workers have joined the job or take part in a rerun, and are not idle.
     are_workers_at_work: bool = False
     rerun: Rerun = Rerun.NO
+    # For a rerun: how many of the script's Managers have ended cleanly, and the last one's step.
     proven_end: tuple[int, int] = (0, 0)
     # The number of reruns so far.
     reruns: int = 0
@@ -83,7 +86,7 @@ class AfterLoopState:
             self._note_never_joined(workers, is_clean=is_clean)
             return
         if any(exited.steps for exited in workers):
-            # The job has trained, so what was kept is of an earlier end.
+            # The job has trained, so the earlier reruns were not at its real end.
             self.rerun = Rerun.NO
             self.proven_end = (0, 0)
             self.reruns = 0
@@ -114,7 +117,7 @@ class AfterLoopState:
         self._change(**_place_of(notes))
 
     def _note_never_joined(self, workers: Sequence[WorkerExited], *, is_clean: bool) -> None:
-        """Such an attempt says nothing against what an earlier one has found at the job's end."""
+        """Note an attempt that never joined the job, unless the training had already ended."""
         if self.report.is_after_training or self.is_training_over or not is_clean:
             return
         if any(exited.note.is_too_late for exited in workers):
@@ -124,7 +127,7 @@ class AfterLoopState:
 
     @property
     def awaits_decision(self) -> bool:
-        """Whether workers that have exited with 0 leave it open if the group's work is done."""
+        """Whether the group must wait for the lighthouse after its workers have exited with 0."""
         if not self.lighthouse_decides:
             return False
         has_ended_cleanly = self.report.ending not in (Ending.NONE, Ending.RAISED)
@@ -158,7 +161,7 @@ class AfterLoopState:
 
 
 def _place_of(notes: Sequence[ScriptNote]) -> dict[str, object]:
-    """Return where the scripts are, as fields of an EndReport. The main rank speaks for all."""
+    """Return where the scripts are, as fields of an EndReport. Prefer the main rank's note."""
     note = next((it for it in notes if it.is_main), notes[0])
     return {
         "is_main": note.is_main,

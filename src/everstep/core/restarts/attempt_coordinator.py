@@ -1,4 +1,4 @@
-"""Begins and ends the attempts of a restartable function on all ranks together.
+"""Begins and ends the attempts of an `es.restartable` function on all ranks together.
 
 After a failure the function is called again within the same processes.
 
@@ -123,8 +123,7 @@ class AttemptCoordinator:
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
             case Ready():
-                # A lost rank that rejoins ends the current attempt, so that the next one includes
-                # it.
+                # A lost rank that rejoins ends this attempt, so that the next one includes it.
                 was_lost = rank not in self._stages
                 sends = self._end_attempt(rank, "it is back", now) if was_lost else []
                 self._stages[rank] = _Stage.READY

@@ -1,4 +1,4 @@
-"""Delays the restarts of a node's groups, and keeps the limits that the user has given in numbers.
+"""Delays the restarts of a node's groups, and enforces the user's limits on their number.
 
 Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. Without them a node never stops
 restarting by itself: the lighthouse decides when the whole job ends
@@ -176,7 +176,7 @@ class RestartBudget:
         frontier = failures.frontier
         frontier.begin_pass()
         if attempt.steps is None:
-            # Nothing is known of this script's loop. A number of restarts means what torchrun's does.
+            # The script has no Manager. With `--max-restarts N`, only N limits it, as in torchrun.
             has_run_long = attempt.ran_s >= policy.progress_s
             is_progress = not policy.is_automatic or has_run_long or attempt.has_new_count
         else:

@@ -1,4 +1,8 @@
-"""Describes a failed attempt of a group, for the node's budget and for the no-progress check."""
+"""Describes a failed attempt of a group, for the node's budget and for the no-progress check.
+
+The agent calls this when a worker has failed. The budget limits and delays this node's restarts.
+The check runs in the lighthouse, and ends a job whose restarts do not advance the training.
+"""
 
 import msgspec
 
@@ -73,7 +77,7 @@ def _is_of_main(exited: WorkerExited) -> bool:
 def _without_manager(
     attempt: FailedAttempt, progress: AttemptProgress, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt:
-    """Add what holds for a script whose loop is unknown. Each of its ranks stops the whole job."""
+    """Complete the report for a script without a Manager, where any failed rank stops the job."""
     kind = exited.error.kind if exited.error is not None else None
     if kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY):
         # Such a script may have made steps that nobody has counted.

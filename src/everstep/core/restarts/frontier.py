@@ -1,4 +1,7 @@
-"""Tells whether training has got further than before, although it falls back after failures."""
+"""Tells whether training has got further than before, although it falls back after failures.
+
+The agent's restart budget and the lighthouse's no-progress check use this to stop a crash loop.
+"""
 
 # A place in the training, such as (loop, epoch, step). Places compare as tuples do.
 Position = tuple[int, ...]
@@ -6,11 +9,12 @@ NOWHERE: Position = ()
 
 
 class Frontier:
-    """The furthest places of a series of *passes*, each of which may resume from a checkpoint.
+    """The furthest places of a series of *passes*: runs that may each resume from a checkpoint.
 
     A pass makes progress if it gets further than all before it. It also does if it gets further
-    than all passes since that record, provided that there was one. A script may resume by itself
-    and count its steps from 0 again, and would otherwise never match its first, long pass.
+    than all passes since that record, provided that one of those reached a position. A script may
+    resume by itself and count its steps from 0 again, and would otherwise never match its first,
+    long pass.
     """
 
     def __init__(self) -> None:

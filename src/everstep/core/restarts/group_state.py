@@ -114,7 +114,7 @@ class GroupState(msgspec.Struct):
     # the last such failure.
     tolerated_failure: str = ""
     after_loop: AfterLoopState = msgspec.field(default_factory=AfterLoopState)
-    # What the lighthouse was last told of those.
+    # The result of `end_report` that was last sent to the lighthouse.
     reported: EndReport | None = None
 
     # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
@@ -210,7 +210,7 @@ class GroupState(msgspec.Struct):
             is_busy = self.stage not in (GroupStage.FINISHED, GroupStage.ENDED)
         is_at_work = after_loop.are_workers_at_work
         if self.stage is not GroupStage.RUNNING:
-            # A round may never come about. All other stages end by themselves.
+            # A rendezvous round may never complete. All other stages end by themselves.
             is_at_work = self.stage is not GroupStage.JOINING
         return msgspec.structs.replace(
             after_loop.report,

@@ -25,7 +25,7 @@ CODE_DO_NOT_RESTART = 93
 NO_RESTART_CODES = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)
 
 
-# ---- events: what the machine hears
+# ---- events: what the machine receives
 
 
 class Joined(msgspec.Struct, frozen=True):
@@ -240,12 +240,12 @@ class EndDecided(msgspec.Struct, frozen=True):
 
 
 class ScriptsRun(msgspec.Struct, frozen=True):
-    """What the group's running workers have noted has changed, or whether they are at work."""
+    """The notes of the group's running workers have changed, or `are_idle` has."""
 
     group: str
     attempt_number: int
     notes: tuple[ScriptNote, ...]
-    # They have used no CPU time or I/O of late. That is measured only after a loop, and in a
+    # The workers have used no CPU time or I/O lately. It is measured only after a loop or in a
     # rerun.
     are_idle: bool = False
 

@@ -25,9 +25,10 @@ Two kinds of failure are never followed by a restart:
 - A script without a Manager cannot start, as when a module is missing.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
-The lighthouse ends a job that gets nowhere (core/lighthouse/no_progress.py). And it says whether a
-group whose workers have exited with 0, or have failed after their loop, is done or starts again.
-Until then the group is WAITING (after_loop_state.py).
+The lighthouse ends a job that makes no progress (core/lighthouse/no_progress.py). And it says
+whether a group whose workers have exited with 0, or have failed after their loop, is done or starts
+again. Until then the group is WAITING (after_loop_state.py). A *rerun* starts the workers again
+only to run the code after the loop.
 
 A node that stops restarting a group closes the group's rendezvous with an exit code. The group's
 other nodes then end with the same code.
@@ -318,7 +319,7 @@ class RestartMachine:
         if group.failures or group.is_closed or group.is_job_stopped:
             return self._finish(group)
         if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.exits):
-            # Whoever wants a node to leave signals its agent, too.
+            # Only a worker got the signal. A drain of the node would have signalled the agent too.
             return self._restart_for_free(group, "a worker exited after a signal", now)
         if group.after_loop.rerun is not Rerun.NO and group.after_loop.has_never_joined:
             return self._on_never_joined(group, now)
@@ -486,7 +487,7 @@ class RestartMachine:
         return []
 
     def _on_complete(self, group: GroupState, now: float) -> list[RestartAction]:
-        """End the group with the code that its own scripts deserve."""
+        """End the group of a complete job. It fails if a worker failed or hangs after its loop."""
         after_loop = group.after_loop
         report = after_loop.report
         after_loop.is_job_complete = True

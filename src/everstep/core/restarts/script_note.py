@@ -1,4 +1,9 @@
-"""What a worker and its agent tell each other about the end of the script's training."""
+"""What a worker and its agent tell each other about the end of the script's training.
+
+The worker writes its ScriptNote to a file (monitor/steps_file.py). From it, the agent learns
+whether an exit came before, in or after the training loop, which decides the kind of restart.
+EndReport and FailedAttempt are what the agent then sends to the lighthouse.
+"""
 
 import enum
 
@@ -23,9 +28,9 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     """Where a worker's script is. The worker rewrites it at rare events, and not in each step."""
 
     has_joined: bool = False
-    # This is as in FailedAttempt.
+    # A converted script has raised ConfigError at the job's start, before any step committed.
     is_refused_at_start: bool = False
-    # The number of the script's range loop, and the epoch within that.
+    # Which of the script's loops it is in, counted from 1, and the epoch of `manager.epochs()`.
     place: tuple[int, int] = (0, 0)
     # A loop or the Manager has ended at this step. That no longer holds once a later step has
     # committed.
@@ -51,5 +56,5 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     was_within_step: bool = False
     # The group could not enter in mid-epoch, and its next process waits for the next epoch.
     waits_for_epoch: bool = False
-    # This is as in FailedAttempt.
+    # The group's second try to enter in mid-epoch has failed too, with a permanent error.
     cannot_rejoin: bool = False
