@@ -202,7 +202,8 @@ class Attempts:
 def _costs(attempts: Sequence[_Attempt], until: float) -> list[Cost]:
     """Return the cost of the restart that has led to each attempt. The first has none."""
     costs = [Cost()]
-    # These attempts have made the steps that the job still has, each this many.
+    # The earlier attempts, each with the number of its steps that no restart has lost. A resume
+    # repeats the newest steps, which may be from several attempts.
     kept: list[tuple[_Attempt, int]] = []
     ends = [*(attempt.launched_at for attempt in attempts[2:]), until]
     for (before, attempt), end in zip(pairwise(attempts), ends, strict=False):

@@ -1,4 +1,4 @@
-"""Tells a job's events as sentences, for `everstep events`.
+"""Formats a job's events as sentences, for `everstep events`.
 
 A sentence names groups, nodes and steps. The ids of quorums, rounds and incarnations are only in
 the event's fields.
@@ -48,7 +48,7 @@ _SENTENCES = {
     EventKind.GROUP_HELD: "{who} is held back{why}",
     EventKind.GROUP_LEFT_OUT: "{who} is excluded{why}",
 }
-# The evidence for these causes is in the protocol's own terms.
+# For these causes, an event's `evidence` uses protocol terms, so these texts replace it.
 PLAIN_CAUSES = {
     Cause.LINK_CLOSED: "its connection has closed",
     Cause.SUPERSEDED: "it was restarted",
@@ -78,7 +78,7 @@ _WARNING_KINDS = frozenset(
 
 
 def is_warning(event: JobEvent) -> bool:
-    """Return whether the event tells of something that nobody has wanted."""
+    """Return whether the event reports a failure or another unplanned problem."""
     if event.exit_code:
         return True
     return event.kind in _WARNING_KINDS and event.cause not in (Cause.LEFT, Cause.WARMING_UP)

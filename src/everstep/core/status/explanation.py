@@ -55,7 +55,7 @@ def _failed_save(summary: Summary) -> str:
 
 
 def _progress(summary: Summary) -> list[str]:
-    """Return the parts of the first line: the state, groups, epoch, step, speed, time and spares left."""
+    """Return the parts of the first line: state, groups, epoch, step, speed, time and spares."""
     words = [summary.get("headline") or summary["state"].upper()]
     # If groups are missing, `summary["headline"]` already says how many train, as in
     # "DEGRADED: 3 of 4 groups".
@@ -187,7 +187,7 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
 
 
 def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
-    """Return the last words on a job in which all groups train."""
+    """Return the closing advice for a job in which all groups train."""
     if not summary["slow"]:
         return _why_health_is_unknown(summary) or "The job is healthy. No action is needed."
     name = summary["slow"][0]["group"]

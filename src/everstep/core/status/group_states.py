@@ -38,7 +38,8 @@ def known_states(
         if record.is_left_behind and record.state is GroupState.WAITING and name not in present:
             states[name] = GroupState.FAILED
     for name in missed:
-        # A missed group is SILENT, unless the events show it as dead, which tells people more.
+        # The job waits for a missed group, which may hold its state. It is SILENT, unless the
+        # events show it as dead, which tells people more.
         is_dead = name in tracker.groups and tracker.groups[name].state in DEAD_STATES
         if not is_dead:
             states[name] = GroupState.SILENT
@@ -63,8 +64,8 @@ def known_states(
 def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
     """Return the record to show. A group that loses all its nodes while it starts has failed.
 
-    Such a group is no member, so no event reports a failure. The tracker's own record stays as it
-    is, because a node that has only lost its link continues to start the group.
+    Such a group is not a member, so no event reports a failure. The tracker's own record stays as
+    it is, because a node that has only lost its link continues to start the group.
     """
     is_starting = record.state in (GroupState.STARTING, GroupState.RESTARTING)
     rendezvous = job["rendezvous"].get(record.name)

@@ -263,7 +263,7 @@ class GroupTracker:
                 incident.about_others = how_others_continued(incident.pause_s)
 
     def note_restart(self, name: str, at: float) -> None:
-        """Note an operator's `everstep restart`. It is no failure, so no event tells of it."""
+        """Note an operator's `everstep restart`. It is not a failure, so no event reports it."""
         self.incidents.append(Incident(at, name, cause="", is_ordered=True))
 
     def reconcile(self, states: dict[str, GroupState], at: float) -> None:
@@ -278,7 +278,8 @@ class GroupTracker:
     def forget_replaced(self, announced: int, needed: Collection[str]) -> None:
         """Forget one group that is gone for each new group that has begun to train after it.
 
-        Up to the `announced` number of groups, a new one fills a place of its own. The groups in
+        A replacement may have a new name, and the status must not list the old group as missing
+        forever. Up to the `announced` number of groups, a new group replaces none. The groups in
         `needed` are not known to be gone. Incidents are not forgotten.
         """
         groups = [record for record in self.groups.values() if record.name]
@@ -295,7 +296,7 @@ class GroupTracker:
             down = [record for record in earlier if record.name not in needed]
             if any(r.state is GroupState.FAILED and r.name in needed for r in earlier):
                 down = [record for record in down if record.state is not GroupState.LEFT]
-            # Those that have never trained were earlier tries to fill the same place.
+            # Groups that have never trained were earlier tries to fill the same place.
             tries = [record for record in down if record.is_newcomer]
             holder = [record for record in down if not record.is_newcomer][:1]
             for record in (*holder, *tries)[:surplus]:
@@ -463,7 +464,7 @@ class GroupTracker:
             self._note_rejoin(event.group, event.at)
 
     def _on_rendezvous_closed(self, event: JobEvent) -> None:
-        """Note the end of a group that is no member. For members, the quorum's events tell it."""
+        """Note the end of a group that is not a member. The quorum's events cover members."""
         record = self.groups.get(event.group)
         ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_closing:

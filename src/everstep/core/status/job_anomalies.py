@@ -1,4 +1,8 @@
-"""Works out from the members' heartbeats what the job has aborted or skipped, and if it diverged."""
+"""Works out from the members' heartbeats what the job has aborted or skipped, and if it diverged.
+
+The lighthouse keeps this for the job's status. *Diverged* means that the weights are not finite.
+`Troubles` is one member's report of its aborted steps, skipped batches and divergence.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -28,7 +32,7 @@ class JobAnomalies:
         if anomalies.skips >= self._latest.skips:
             self._latest = anomalies
         step = anomalies.diverged_at
-        # A group that joins a diverged job takes its own first step for the one, and is ignored.
+        # A group that joins a diverged job reports its own first step, so the earliest step wins.
         if step and (not self._witnesses or step < self._diverged_at):
             self._diverged_at = step
             self._witnesses = {}
@@ -53,7 +57,7 @@ class JobAnomalies:
 
 
 def about_steps(summary: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each of those entries that has something to say."""
+    """Return a sentence for each entry of `JobAnomalies.status` that is not empty."""
     lines = []
     if diverged := summary.get("diverged"):
         groups = diverged["groups"]

@@ -13,7 +13,7 @@ TEXT_CHARS_MAX = 1000
 
 
 class MemoryStatus:
-    """All nodes report the same, at slightly different times. Times are on the monotonic clock."""
+    """Merges the nodes' reports, which differ only in timing. Times are on the monotonic clock."""
 
     def __init__(self) -> None:
         self._latest: MemoryNews | None = None
@@ -74,7 +74,7 @@ class MemoryStatus:
 
 
 def about_memory(memory: Mapping[str, Any] | None, *, has_ended: bool) -> list[str]:
-    """Return the lines that the status shows for that entry."""
+    """Return the lines that the status shows for the summary's entry "memory"."""
     if memory is None:
         return []
     lines = []

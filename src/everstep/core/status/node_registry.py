@@ -293,7 +293,7 @@ class NodeRegistry:
         """Return the recent reports of a group's nodes, by link.
 
         Once a node is through its startup, the nodes without a step are excluded. Their ranks may
-        be such as never step.
+        never step an optimizer.
         """
         nodes = {link: self._nodes[link] for link in links}
         fresh = {
@@ -381,10 +381,10 @@ def _most_to_blame(group: _Group, stalls: dict[int, Stall], now: float) -> int:
     The flight recorder decides if it shows a culprit. Otherwise the stacks do, as follows.
 
     A node that knows no limit for its ranks comes last, and before it a node whose ranks only wait
-    for others. Among the rest, a busy node (see
-    `Stall.is_busy`) is the most likely. After that, the line of code with the fewest ranks decides:
-    if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one. Last, a
-    rank that lacks a step which the others have made is the likelier.
+    for others. Among the rest, a busy node (see `Stall.is_busy`) is the most likely. After that,
+    the line of code with the fewest ranks decides: if 15 ranks are at one line and 1 is at another,
+    the 15 probably wait for that one. Last, a rank that lacks a step which the others have made is
+    the likelier.
     """
     culprit = group.inquiry.link_of_culprit(now)
     if culprit is not None and culprit in stalls:

@@ -25,7 +25,7 @@ class _Failure(NamedTuple):
 
 
 class _Missing(NamedTuple):
-    """The job should have a checkpoint of `expected_at` or later, and has lacked it `since` then."""
+    """The job lacks a checkpoint of `expected_at` or later. That was first noticed at `since`."""
 
     expected_at: float
     since: float
@@ -51,7 +51,7 @@ class Saves:
         if self._first_heartbeat_at is None:
             self._first_heartbeat_at = now
         self.folder = beat.saves_to or self.folder
-        # A group that waits to join knows nothing of that.
+        # A group that waits to join does not know whether the job saves.
         if beat.steps:
             self._why_nobody_saves = beat.why_nobody_saves
         # An age of 0 means that the member knows of none.

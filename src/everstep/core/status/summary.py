@@ -148,7 +148,7 @@ def summary(
 def _mode_of(job: Job, tracker: GroupTracker) -> JobMode:
     names = {*tracker.groups, *job["rendezvous"]}
     attempts = restarts.attempts_of(job)
-    # `--rdzv-conf group=NAME` gives a name to workers that are no replica group.
+    # `--rdzv-conf group=NAME` gives a name to workers that are not a replica group.
     if job["members"] or (names != {WORLD} and attempts is None):
         return JobMode.REPLICA_GROUPS
     has_checkpointer = attempts is not None and attempts["has_checkpointer"]
@@ -168,7 +168,7 @@ def _spares(job: Job) -> dict[str, object]:
 
 
 def _has_stepped(job: Job, training: int) -> bool:
-    """Return whether the workers that run now are known to have come to their steps."""
+    """Return whether the workers that run now are known to have made a step."""
     if training:
         return bool(job["pace"]["step"] > 0)
     return any(report["step"] for report in job.get("agents", {}).get("groups", {}).values())

@@ -102,7 +102,7 @@ class TrainingStats:
         self._first_step = self._step
 
     def record_leaver_heartbeat(self, beat: Heartbeat, now: float) -> None:
-        """Note the heartbeat of a group that has left the quorum. It may have made the last step."""
+        """Note the heartbeat of a group that left the quorum. It may have made the last step."""
         self._note_step(beat, now)
         self.saves.record_heartbeat(beat, now)
         if beat.loss is not None:
