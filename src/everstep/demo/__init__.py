@@ -38,7 +38,7 @@ TEXT_BYTES = 2 << 20
 KILLED_GROUP = "2"
 # This group prints the loss and the result.
 REPORTING_GROUP = "0"
-# The agent keeps a spare interpreter for a fast restart. The kill comes this late so that the spare
+# The agent keeps a standby process for a fast restart. The kill comes this late so that the standby
 # has had time to import torch.
 STEPS_BEFORE_KILL = 120
 # The number of steps that the demo runs after the killed group is back.
