@@ -1,4 +1,7 @@
-"""Says what it costs that ranks of a converted script are down."""
+"""Warns, after a committed step, of what a converted script loses while some ranks are down.
+
+Their share of the data is skipped. Without rank 0, the script's logging and saving stop too.
+"""
 
 import time
 from collections.abc import Set
@@ -20,7 +23,7 @@ _UNSAVED = (
 
 
 class Absence:
-    """Follows which groups are there. Every rank has one, and the main rank logs."""
+    """Follows which groups are in the quorum. Every rank has one, and the main rank logs."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -25,7 +25,7 @@ class SkipReason(str, enum.Enum):
 
 
 class Voice(enum.Enum):
-    """Which ranks give a warning that all of them come to."""
+    """Which ranks log a warning whose cause all ranks detect."""
 
     MAIN_RANK = enum.auto()
     # Unlike the main rank, this follows a failure at once.
@@ -88,7 +88,7 @@ class Advice:
         self._participant.session.runtime.log.warning(text, *values)
 
     def warn_once(self, text: str, *values: object, by: Voice = Voice.MAIN_RANK) -> None:
-        """Log a format with its values, unless this process has come here with it before."""
+        """Log `text % values`, unless this process has called this with `text` before."""
         if text in self._given:
             return
         self._given.add(text)
@@ -170,7 +170,7 @@ class Advice:
             self.warn_once(_SUMS_OVER_COPIES, ranks)
 
     def same_batches(self, alike: Sequence[str] = (), groups: int = 0) -> None:
-        """Warn that those of the job's `groups` train on the same batches. By default, all do."""
+        """Warn that the groups `alike` (default: all `groups`) train on the same batches."""
         who = f"the replica groups {', '.join(alike[:_GROUPS_NAMED_MAX])}"
         if len(alike) > _GROUPS_NAMED_MAX:
             who += f" and {len(alike) - _GROUPS_NAMED_MAX} more"

@@ -1,10 +1,9 @@
 """Tells the agent where the script's training ends, and lets the code after the loop run again.
 
 A script continues after its loop: it tests the model, and exports it. If the main rank does not
-finish that code, all groups start again (core/lighthouse/completion.py), and must then
-find the training done. So one group copies its state when the training ends
-(final_state.py). That is not the main group, unless it is alone: the main group's node is the one
-whose loss would matter.
+finish that code, all groups start again (core/lighthouse/completion.py), and must find the training
+done in that *rerun*. So one group copies its state when the training ends (final_state.py). That is
+not the main group, unless it is alone: the main group's node is the one whose loss would matter.
 
 The copy is made where the script's first loop ends, before the code after it can change the
 weights. A script with further loops is copied when its Manager ends, if the weights are still the
@@ -88,7 +87,7 @@ class AfterLoop(Listener):
         self._replaces_rank_zero = False
         # This outlasts the session, as the code after the loop does.
         self._steps_file = StepsFile("")
-        # It has ended its setup together with the other ranks, and has not come to a running job.
+        # This process starts the job together with other groups, and does not join a running job.
         self.begins_job = False
         # A trainer resumes by itself, and its Manager ends when its loop does.
         self.is_of_trainer = False
@@ -101,16 +100,18 @@ class AfterLoop(Listener):
         self._loop: LoopKind | None = None
         self._has_iterated = False
         self._loops_ended = 0
-        # The names of the loops that the script has left early, and those of the run before this.
+        # The names of the loops that the script has left early, as by `break`. `_left_earlier` has
+        # those of the run before a rerun, which the rerun must skip.
         self._left: list[str] = []
         self._left_earlier: list[str] = []
-        # The place at which that run has left a range loop.
+        # The place at which that run has left `manager.epochs()` or a converted script's `steps()`.
         self._left_at: dict[str, Any] | None = None
         # A loop has ended, and no step has committed since.
         self.has_loop_ended = False
-        # These two are from where the script was last seen to leave a loop, even by an exception.
+        # The weights and the position when the script last left a loop, even by an exception.
         self._weights_after_loop: Fingerprint | None = None
         self._place_in_loop: Position | None = None
+        # This is KEPT once the agent has a copy of the state that is fit for a rerun.
         self._source = StateSource.NONE
 
     # ---- the start
@@ -325,7 +326,7 @@ class AfterLoop(Listener):
         return not may_have_signal and not self._participant.session.runtime.view().is_departing
 
     def _would_lose_weights(self) -> bool:
-        """Return whether the job fails, and this group would write its last checkpoint if it could."""
+        """Return whether the job fails without a Checkpointer, and this group would have saved."""
         if self._live_state.has_checkpointer or not agent_notes.does_job_fail():
             return False
         view = self._participant.session.runtime.view()

@@ -80,7 +80,7 @@ class Counts(NamedTuple):
 class Iteration(NamedTuple):
     """Where the script is within its iteration."""
 
-    # These steps of the iteration are decided.
+    # The number of steps in this iteration that have committed or aborted.
     steps: int
     has_forward: bool
     # A module was trained, or something was reduced, since the last vote.
@@ -93,12 +93,12 @@ class Iteration(NamedTuple):
     has_left_course: bool
     # The script has yet to reach a position in the epochs of the sampler of this name, or "".
     sampler_ahead: str
-    # No other group hears of this step.
+    # This group neither reduces nor votes with the others, as before it joins or once evicted.
     is_apart: bool
 
 
 class PassWatch(Protocol):
-    """Is shown a module's passes, to find groups that train on the same batches."""
+    """Observes a module's passes, to find groups that train on the same batches."""
 
     def note_inputs(self, arguments: object) -> None: ...
 
@@ -134,7 +134,7 @@ class EngineApi:
         # This is set while a wrapped optimizer updates the weights.
         self.is_updating = False
 
-        # These were made to be handed out.
+        # Callers may use these objects directly.
         self.registry = engine.registry
         self.modules = engine.modules
         self.positions = engine.live_state.positions
@@ -309,7 +309,7 @@ class EngineApi:
 
     @property
     def makes_optional(self) -> bool:
-        """Whether the groups still make optional reductions."""
+        """Whether the groups still make reductions that a step can omit, as to share buffers."""
         return self._participant.makes_optional
 
     @property
@@ -374,11 +374,11 @@ class EngineApi:
         return self._live_state.keep_late_entries(name, module)
 
     def load_late(self) -> None:
-        """Give the job's state to the parts that the script has made or changed since it arrived."""
+        """Give the job's state to the parts that the script has made or changed since the load."""
         self._live_state.load_late()
 
     def load_again(self, name: str) -> None:
-        """Have this part loaded once more before the vote, since the script has changed its shape."""
+        """Load this part again before the vote, since the script has changed its shape."""
         self._live_state.load_again(name)
 
     @property
@@ -473,7 +473,7 @@ class EngineApi:
         self._engine.diagnosis.add_source(name, tracker)
 
     def track_stream(self, name: str, tracker: StreamTracker) -> Callable[[], None]:
-        """Do the same for a stream. The result has the members compare notes in the next attempt."""
+        """Do the same for a stream. Call the result to run that search in the next attempt."""
         self._engine.diagnosis.add_stream(name, tracker)
         return self._engine.diagnosis.call
 

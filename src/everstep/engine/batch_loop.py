@@ -1,12 +1,17 @@
-"""Runs `manager.enumerate()`, which reports each batch as the start of an iteration.
+"""Implements `manager.enumerate(loader)`, which lets a worker rejoin or resume in mid-epoch.
 
-It reports a batch only after fetching it. So a script that enters there makes at least one
-iteration, and its lines after the loop find the variables that they expect.
+Each batch is reported to the ScriptLoop as the start of an iteration, where groups may join. That
+happens only after the batch is fetched. So a script that enters there makes at least one iteration,
+and its lines after the loop find the variables that they expect.
 
 A group that rejoins must bring its loader to the job's batch. Where that is quick, it joins first,
 and the others wait. Otherwise it prepares before it joins: it tries the loader's state, or reads
 forward while the others train. The loop's body never runs for a batch that the job has passed. A
 group that does not reach the job's batch restarts, and waits for the next epoch (mid_epoch.py).
+
+An epoch may call `manager.enumerate()` several times, and `call` numbers those calls from 1.
+`machine.position` is the epoch (`number`), call and batch that the job's state belongs to.
+`is_before_position` means that this script has loaded that state, but is not at that batch yet.
 """
 
 import contextlib
@@ -31,7 +36,7 @@ from everstep.errors import ConfigError, GroupFailed
 from everstep.monitor.script_line import script_line
 
 # Once a loader has been read for this long, a joiner prepares before it joins. The epoch may end
-# meanwhile, so the others rather wait where the reading is short.
+# meanwhile, so for a shorter read it is safer to join first and let the others wait.
 SLOW_AFTER_S = 5.0
 # A loader's state is shared after this many batches. A resume reads about as many again.
 STATE_EVERY_BATCHES = 50
@@ -74,7 +79,7 @@ class Reader(Protocol):
 
     # The number of batches, or 0 if it is not known.
     length: int
-    # It reaches any batch without reading a sample.
+    # The batches' indices are known, so `seek` reaches any batch without reading a sample.
     has_indices: bool
     is_stateful: bool
 
@@ -86,7 +91,7 @@ class Reader(Protocol):
         """Drop a position that the script has loaded from its own checkpoint."""
 
     def jumps(self) -> bool:
-        """Try whether `seek` can do without the earlier batches. Raises if the loader is lost."""
+        """Test if `seek` can skip batches unread. Raises if the loader cannot be rewound then."""
 
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
         """Make this batch the next. `state` is from before it. Return False if that has failed."""
@@ -107,7 +112,7 @@ class BatchLoop:
         participant: Participant,
         gather: Callable[[bytes], dict[MemberId, bytes]],
     ) -> None:
-        """`gather` is `Engine.gather_bytes`."""
+        """`ranges` runs the enclosing `manager.epochs()`. `gather` is `Engine.gather_bytes`."""
         self._gather = gather
         self._ranges = ranges
         self._loop = loop
@@ -124,6 +129,7 @@ class BatchLoop:
         if ranges.unit is Unit.EPOCH:
             yield from self._in_epoch(reader)
         elif not ranges.has_begun and not has_other_loop:
+            # This is the script's only loop, so treat it as a single epoch.
             for _ in ranges.iterate(range(1), Unit.EPOCH):
                 yield from self._in_epoch(reader)
         else:
@@ -134,9 +140,12 @@ class BatchLoop:
         ranges = self._ranges
         call = ranges.call_begins()
         if ranges.has_overruled_script:
+            # The job's state has replaced whatever the script loaded from its own checkpoint.
             reader.forget_scripts_state()
         has_prepared = machine.phase is Phase.PREPARING
         if has_prepared:
+            # This group has not joined yet, since the others are far into the loader of call number
+            # `slow_call`. They have finished the earlier calls, so those yield nothing here.
             if call < ranges.slow_call:
                 return
             self._prepare(reader, call)
@@ -167,6 +176,7 @@ class BatchLoop:
                 return
             start = Start(RANGE_BATCHES, self._ranges.number, call, index, is_first=index == first)
             if not reader.has_indices:
+                # Publish whether a group that rejoins now should prepare before it joins.
                 is_long = reader.is_stateful and index >= STATE_EVERY_BATCHES
                 if is_long or time.monotonic() > began_at + SLOW_AFTER_S:
                     progress.note_slow_call(call)
@@ -178,7 +188,7 @@ class BatchLoop:
             yield index, batch[0]
 
     def _share_state(self, reader: Reader, call: int, batch: int) -> None:
-        """Now and then give the other groups this rank's state, so that it outlives its node."""
+        """Periodically send the loader's state to the other groups, so it outlives this node."""
         position = self._machine.position
         is_recent = batch // STATE_EVERY_BATCHES == position.batch // STATE_EVERY_BATCHES
         if position.call == call and is_recent:
@@ -192,6 +202,7 @@ class BatchLoop:
     def _end(self, index: int) -> None:
         position = self._machine.position
         if self._machine.phase is Phase.SEEKING_ALONE:
+            # The loader ran out before the batch at which the other groups wait for this one.
             raise ConfigError(_TOO_SHORT.format(batch=position.batch, epoch=position.number))
         self._ranges.progress.note_length(index)
         self._loop.batches_end()
@@ -224,7 +235,7 @@ class BatchLoop:
             self._warn(_NOT_FOUND)
 
     def _read_jobs_batch(self, reader: Reader) -> list[Any]:
-        """Read the first batch after the seek. Only now does a generator finish the skipped one."""
+        """Read the batch after a seek. A generator first runs the rest of the skipped iteration."""
         if reader.has_indices:
             return reader.read()
         with self._skipping():
@@ -233,7 +244,7 @@ class BatchLoop:
     # ---- a group that has yet to join
 
     def _prepare(self, reader: Reader, call: int) -> None:
-        """Return once the loader can follow the others'. Raises CannotEnter if it never will."""
+        """Read up to the job's batch, unless `seek` can jump there. May raise CannotEnter."""
         with self._skipping():
             if reader.jumps():
                 return

@@ -83,7 +83,7 @@ class DefaultGroupWatch:
             frame = frame.f_back
         package, _, _ = _module_of(frame).partition(".")
         is_exempt = package in _EXEMPT_PACKAGES or package in self._exempt
-        # Functions such as `destroy_process_group` use the default group, but are no collectives.
+        # Functions such as `destroy_process_group` use the default group, but are not collectives.
         if is_exempt or call.endswith("process_group") or not self._has_other_groups():
             return
         self.stop()

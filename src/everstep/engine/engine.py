@@ -128,7 +128,7 @@ class Engine:
             Part("everstep", self._state_dict, self._load_state_dict), may_replace=False
         )
 
-        # These make the steps.
+        # These objects run the steps.
         self.listeners = Listeners()
         copies = ObjectCopies(live_state, self.modules)
         self.loop = ScriptLoop(participant, live_state, copies, self.listeners, self.decide)
@@ -436,9 +436,8 @@ class Engine:
         """Exchange a value with the same rank of the other groups, as a part of the current step.
 
         Every rank of every member must call this at the same place. It returns the values of the
-        members that have delivered one, in the order of their ranks. An empty value is none, and
-        neither is that of a group that is catching up. If the step commits, all got the same
-        result.
+        members that have delivered one, in the order of their ranks. Empty values are omitted, as
+        are those of groups that are catching up. If the step commits, all got the same result.
         """
         self.loop.before_reduction()
         if not self._machine.takes_part:

@@ -1,7 +1,8 @@
 """Copies this rank's state into its agent's memory, where it outlives the process.
 
-If the job's work is not done in the end, the agent has the copy written as a checkpoint. It imports
-no torch, so it runs `python -m everstep.engine.final_state FOLDER FILE...` for that.
+The copy is made when the training ends, so that new workers can rerun the code after the loop if it
+fails. If the job's work is not done in the end, the agent has the copy written as a checkpoint. The
+agent imports no torch, so it runs `python -m everstep.engine.final_state FOLDER FILE...` for that.
 
 One group keeps the job's state. In a converted script, the ranks of the other groups keep the parts
 that are their own, such as rank 0's best weights (state/rank_values.py).
@@ -47,7 +48,7 @@ log = logging.getLogger("everstep")
 
 
 class FinalState:
-    """Lives as long as the Engine. Only the training thread calls it."""
+    """Writes and reads the copy, for the Engine's lifetime. Only the training thread calls it."""
 
     def __init__(
         self, participant: Participant, live_state: LiveState, rank_layout: RankLayout
@@ -131,7 +132,7 @@ class FinalState:
         return registry.own_parts.get(name) or registry.parts[name]
 
     def preserve(self) -> None:
-        """See to it that the state outlives a job that ends before the script has saved it."""
+        """Ensure that the state outlives a job that ends before the script has saved it."""
         self.keep({})
         if self._is_kept or self._participant.group_place()[0] > 0:
             return

@@ -31,7 +31,7 @@ class _Exchange(NamedTuple):
 
 
 class GatherWarning(Listener):
-    """Only rank 0 looks, and it warns once."""
+    """Watches a converted script's gathers and scatters on rank 0, and warns once."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

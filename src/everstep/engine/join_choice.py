@@ -1,4 +1,8 @@
-"""Chooses whether groups catch up while the others train, or the others wait for each joiner."""
+"""Chooses whether groups catch up while the others train, or the others wait for each joiner.
+
+The Manager's `join` argument decides. Without it, groups catch up if the script's loop or trainer
+is known to allow that. Some loops always wait. A *learner* is a group that is catching up.
+"""
 
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.loop.listeners import Listener

@@ -1,4 +1,4 @@
-"""The fallback for a group that cannot enter in mid-epoch: it restarts, and waits for the next epoch.
+"""Handles a group that cannot rejoin in mid-epoch: it restarts, and waits for the next epoch.
 
 That happens if its loader cannot reach the job's batch, or if its script raises a programming error
 in the epoch in which it has entered, as for a variable that only batch 0 sets. The process tells the
@@ -57,9 +57,9 @@ class MidEpochEntry(Listener):
             if reason:
                 agent_notes.note_error_of_whole_epoch(_digest_of(error))
             return
-        # An error that also comes without such an entry is a bug of the script's, and counts as one.
+        # If the same error was raised in an epoch that ran from its start, it is the script's bug.
         is_known_bug = agent_notes.is_error_of_whole_epoch(_digest_of(error))
-        # An outage of the storage proves nothing about the next try, so it keeps no group out for good.
+        # A storage outage may be over by the next try, so it must not keep a group out for good.
         is_transient = any(isinstance(cause, OSError) for cause in chain_of(error))
         if is_known_bug or (is_transient and not self.has_next_epoch):
             return
@@ -84,7 +84,7 @@ class MidEpochEntry(Listener):
 
 
 def _reason_to_wait(error: BaseException) -> str:
-    """Return why the next process should wait for an epoch, or "" if the error has another cause."""
+    """Return why the next process should wait for an epoch, or "" for an unrelated error."""
     if isinstance(error, CannotEnter):
         return str(error)
     if isinstance(error, EverstepError) or is_from_data_loader(error):

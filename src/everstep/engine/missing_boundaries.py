@@ -1,8 +1,9 @@
-"""Keeps groups from waiting in silence for a boundary that never comes.
+"""Detects a training loop that never lets a restarted group rejoin.
 
-Two habits take the boundaries from a loop of ours: a script draws its batches ahead, or it leaves
-gradients over for the next iteration. Earlier releases let groups in by guessing, so the guesser
-takes such a loop over. A converted script has never had one, and gets a warning.
+Groups join at a *boundary*: the start of an iteration that follows a step, with no gradients
+accumulated. A loop has none if the script prefetches its batches, or leaves gradients over for the
+next iteration. The worker then guesses the boundaries from the script's calls, as earlier releases
+did (compat/guesses.py). A converted script's loop (`is_range`) only gets a warning.
 """
 
 from everstep.core.loop.machine import LoopMachine

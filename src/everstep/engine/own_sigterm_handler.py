@@ -1,9 +1,9 @@
 """Follows a script that handles SIGTERM itself, and so keeps its group from being drained.
 
 Such a handler usually sets a flag, which the script all-reduces. All ranks then save and leave
-their loop, so the notice of one node ends the whole job. The other groups must not take that for
-the end of the training. So the group that has the notice tells all members, through the lighthouse,
-before its script can tell them.
+their loop, so one node's SIGTERM, its preemption *notice*, ends the whole job. The other groups
+must not take that for the end of the training. So the group that has the notice tells all members,
+through the lighthouse, before its script can tell them.
 """
 
 from everstep.core.member.replica_events import AskToLeave
@@ -30,7 +30,7 @@ _ENDS_EARLY = (
 
 
 class OwnSigtermHandler(Listener):
-    """Belongs to the training thread of one engine."""
+    """Warns of the handler, and passes a notice on. Only the training thread calls it."""
 
     order = Order.REPORTS
 

@@ -30,7 +30,7 @@ _HAS_ENDED = "the Manager has been shut down: move this into its `with` block, o
 
 @functools.lru_cache(maxsize=1)
 def _names_of(members: tuple[MemberId, ...]) -> tuple[str, ...]:
-    """Each batch asks for these, and a job may have a thousand members."""
+    """Cached, since each batch needs the names, and a job may have a thousand members."""
     return tuple(map(str, members))
 
 
@@ -81,7 +81,7 @@ class Participant:
         self._last_step = step
 
     def script_has_loaded(self, step: int) -> None:
-        """Note that the script has loaded the state of this step itself. Call this before joining."""
+        """Note that the script itself has loaded this step's state. Call this before joining."""
         held = self.session.recovery.held
         if step > held.scripts_step:
             held.script_has_loaded(step)
@@ -268,7 +268,7 @@ class Participant:
         return "" if lineage is None else lineage.history
 
     def has_member_got_notice(self, view: MemberView) -> bool:
-        """Return whether a group with a notice is still there, or has made the latest step."""
+        """Return whether a preempted group is still in the quorum, or has made the latest step."""
         members = view.quorum.member_ids if view.quorum is not None else ()
         return view.preempted in (*members, *self.main_rank.last_members)
 

@@ -1,4 +1,7 @@
-"""Looks at the steps of torch's own optimizers, which no vote precedes."""
+"""Checks the `step()` calls of optimizers that the script has not wrapped in es.Optimizer.
+
+Such a step holds no vote, so it could change the weights in a step that the groups then abort.
+"""
 
 from collections.abc import Callable
 
@@ -67,7 +70,7 @@ class PlainSteps:
         if self._registry.wrapped_optimizers or self._rank_layout.has_wrapped_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
-        # optimizer's state. That is no training, so such parameter groups are ignored.
+        # optimizer's state. That is not training, so such parameter groups are ignored.
         groups = [group for group in optimizer.param_groups if not has_zero_rate(group)]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
         modules = self._registry.modules.values()

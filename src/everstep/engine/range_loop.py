@@ -1,8 +1,11 @@
 """Runs a range loop: `manager.epochs()`, or `manager.steps()` after `es.init_process_group()`.
 
-The script keeps its own sampler, whose position nobody else knows. So the boundaries are those of
-this loop, and those of `manager.enumerate()` within it (batch_loop.py). The loop counts as `range`
-does, and its count is a part of the job's state.
+The script keeps its own sampler, whose position nobody else knows. So groups can join, and a job
+can resume, only at a *boundary*: the start of an iteration of this loop, or of
+`manager.enumerate()` within it (batch_loop.py). The loop counts as `range` does, and its count is a
+part of the job's state. `machine.position` says where the job is: the loops that it has begun
+(`ranges`), the epoch or step (`number`), and the batch. A restarted script skips the loops and
+iterations before that position.
 """
 
 import enum
@@ -148,7 +151,8 @@ class RangeLoop(Listener):
         # How often the script has called `manager.enumerate()` in this epoch, and if it ever has.
         self._calls = 0
         self._enumerates = False
-        # The call in which the others were when this group began to prepare (batch_loop.py).
+        # If this group reads its loader forward before it joins: the number of the call of
+        # `manager.enumerate()` that the others are in (batch_loop.py).
         self.slow_call = 0
         # The latest loop has ended in its last iteration or after it, and so in all groups.
         self.has_run_out = False
@@ -227,6 +231,8 @@ class RangeLoop(Listener):
             self._find_loop()
             self.number = self._machine.position.number
         else:
+            # The loader needs long to reach the job's batch. Enter the job's epoch without joining,
+            # so that the others train on. `manager.enumerate()` then calls `join_late`.
             self._machine.prepares()
             self.has_overruled_script = True
             self.number = job.epoch
@@ -380,7 +386,7 @@ class RangeLoop(Listener):
         if has_lost_state or self._live_state.loads != self._loads_at_entry:
             raise GroupFailed(_HAS_LOST_PLACE)
 
-    # ---- what it hears as a listener
+    # ---- the Listener's events
 
     def at_boundary(self) -> None:
         self._show_progress()

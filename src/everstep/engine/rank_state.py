@@ -1,7 +1,9 @@
-"""Tells the state of a converted script's single ranks from that of the job.
+"""Separates the state that only some ranks of a converted script have from the job's state.
 
 An object that only some ranks register, such as rank 0's average of the weights, stays with them.
-The ranks find those when their setup ends. state/rank_values.py follows the entries of the others.
+The ranks find such objects by comparing the registered names just before the training loop.
+state/rank_values.py follows the entries of the objects that all ranks register. A *rerun*, which
+restarts the workers only for the code after the loop, is refused if rank 0's own state is lost.
 """
 
 from typing import Any
@@ -41,7 +43,10 @@ class RankState(Listener):
         self._has_rank_zero_own_parts = False
 
     def registered_names(self) -> torch.Tensor:
-        """Return two rows, whose minimum says for each slot: do all ranks mark it, and which first?"""
+        """Return this rank's Bloom filter as two rows, for an all-reduce with MIN.
+
+        The result says for each slot whether all ranks mark it, and the lowest rank that does.
+        """
         is_marked = torch.zeros(SLOTS, dtype=torch.int32, device="cpu")
         for name in self._names():
             is_marked[_slots_of(name)] = 1
@@ -49,7 +54,7 @@ class RankState(Listener):
         return torch.stack([is_marked, ranks.to(torch.int32)])
 
     def setup_ends(self, names: torch.Tensor, *, is_rerun: bool) -> None:
-        """`names` is that minimum. A group that rejoins gets the one of the job's start."""
+        """`names` is the reduced filter. A group that rejoins gets that of the job's start."""
         participant = self._engine.participant
         for name in self._names():
             is_marked, ranks = names[:, _slots_of(name)]
@@ -88,6 +93,7 @@ class RankState(Listener):
             raise ConfigError(_OWN_STATE_IS_LOST)
 
     def _names(self) -> list[str]:
+        """Return the names of the objects that the script has registered, as opposed to wrapped."""
         return [name for name, part in self._engine.registry.parts.items() if part.is_scripts]
 
     def before_vote(self, _step_kind: str) -> None:

@@ -2,7 +2,8 @@
 
 That is known once Everstep or a trainer saves a checkpoint, or the process has run a whole epoch,
 including the code at the epoch's end. An error that it raises later does not keep the job from
-saving (core/lighthouse/no_progress.py).
+saving, which matters when the lighthouse decides whether more restarts are useful
+(core/lighthouse/no_progress.py).
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Has the script's checkpoints written: when one is due, in an emergency, and at the end."""
+"""Triggers the saves of an es.Checkpointer: when one is due, in an emergency, and at the end."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,7 +34,7 @@ class Saves(Listener):
         # The steps that have committed in this session. All ranks of a group count alike.
         self._commits = 0
         self._is_state_checked = False
-        # These two are those of the session's EmergencySaveListener, if it has one.
+        # These two are methods of the session's EmergencySaveListener, if it has one.
         self._committed_state: Callable[[], Save | None] = lambda: None
         self._end_emergency_saves: Callable[[], None] = lambda: None
 

@@ -34,7 +34,7 @@ def was_asked_to_end(engine: Engine) -> bool:
 
 
 def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
-    # A forked child inherits the exit handlers, but is no member.
+    # A forked child inherits the exit handlers, but is not a member.
     if os.getpid() != pid or not engine.participant.is_running:
         return
     error = SCRIPT_END.error

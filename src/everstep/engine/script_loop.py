@@ -1,10 +1,13 @@
-"""Tells the loop's machine what the script does, and performs what follows from that.
+"""Begins a worker's steps as its script runs, and keeps the LoopMachine informed of the script.
 
-The iterators report each start of an iteration. At a boundary, a checkpoint that is due is written
-and waiting groups are let in. Then the step begins, which transfers the state. A further step of
-the same iteration, as PPO has them, begins at its forward pass or its first reduction.
+Iterators such as `manager.enumerate()` report each start of an iteration. A start that follows a
+step, with no gradients accumulated, is a *boundary*. There, a checkpoint that is due is written,
+and waiting groups are let in by an *entry vote*, which updates no weights. Then the step begins,
+which transfers the state. A further step of the same iteration, as PPO has them, begins at its
+forward pass or its first reduction.
 
-A script without one of our loops reports no starts. Its calls go to a guesser instead.
+A script without one of our loops reports no starts. Its boundaries are guessed from its other calls
+(compat/guesses.py). A *range loop* is `manager.epochs()`, or `steps()` in a converted script.
 """
 
 import contextlib
@@ -167,8 +170,8 @@ class ScriptLoop:
         """Hold the entry vote before an epoch. Return whether it has let joiners in.
 
         Some groups can enter nowhere else, so members that are too few to train must wait here. But
-        after a reduction of the script's they cast their vote at once, and may notice only then that
-        a group has died since. A second vote begins by counting the members.
+        after a reduction of the script's they cast their vote at once, and may only then notice
+        that a group has died since. A second vote begins by counting the members.
         """
         may_miss_death = self.machine.is_entry_vote_due and self._participant.has_open_step
         has_let_in = self.hold_entry_vote_if_due()
@@ -229,7 +232,7 @@ class ScriptLoop:
         self._participant.session.runtime.parking.stop_if_held()
 
     def get_ready(self, *, is_for_reduction: bool) -> None:
-        """Begin a step, and compare notes with the other members if a failure has made that due.
+        """Begin a step, and search for a failure's cause with the other members if that is due.
 
         All members come here together, unlike to a forward pass, which one may make alone.
         """
@@ -242,7 +245,7 @@ class ScriptLoop:
             self._guess(Call.CURRENT_STEP, None)
 
     def zero_grad(self, line: Line) -> None:
-        """Gradients that are dropped before `step()` belong to a step that the script has skipped."""
+        """Gradients that are dropped before `step()` mean that the script skips that step."""
         if self.machine.since_vote.has_gradients:
             self.end_open_step()
         if self.machine.kind is NO_LOOP:
@@ -307,7 +310,7 @@ class ScriptLoop:
             machine.step_begins(is_within_backward=backward_pass_id() >= 0)
             self.perform()
         # A reduction may be one for the log, with more of the iteration's lines to follow. Then the
-        # checkpoint rather waits for the next boundary, if the loop has any.
+        # checkpoint waits for the next boundary, if the loop has any.
         waits_for_boundary = is_for_reduction and machine.kind is not NO_LOOP
         if machine.takes_part and not waits_for_boundary and not machine.is_between_epochs:
             self._tell(Listener.may_save)

@@ -22,7 +22,7 @@ _POSITION_UNKNOWN = (
 
 
 class StepWarnings(Listener):
-    """Lives as long as the Engine."""
+    """Looks for common mistakes at each vote, such as unregistered state or repeated batches."""
 
     order = Order.REPORTS
 
@@ -34,7 +34,7 @@ class StepWarnings(Listener):
         self.same_batches = SameBatches(self._warn_of_same_batches)
         self._unregistered = UnregisteredState(live_state, participant)
         live_state.on_checked = self._unregistered.search
-        # The script's loader has a position that a restarted process lacks, and nobody has said so.
+        # This is cleared at the first step, or once the loader is known to keep its position.
         self._may_warn_of_position = True
 
     def loader_follows_job(self) -> None:

@@ -1,9 +1,9 @@
-"""Names the modules, optimizers and scalers that change during training and are not registered.
+"""Warns of modules, optimizers and scalers that change during training and are not registered.
 
 Such an object starts over in a group that restarts, and nothing else may ever show that. Early in
 the training the state is saved once (`LiveState.check`). Rank 0 of each group then searches the
-script's variables for objects that the saved state lacks. It compares a sample of their values at
-steps that double, since an average may begin to move only after a warm-up.
+script's variables for objects that the saved state lacks (`search`). It compares a sample of their
+values at intervals that double (`look`), since an average may begin to move only after a warm-up.
 
 This only warns. It holds no object alive, makes no collective, and never raises.
 """
@@ -58,7 +58,7 @@ class UnregisteredState:
 
     @untraced
     def look(self) -> None:
-        """Name the watched objects that have changed since the last look."""
+        """Warn of the watched objects that have changed since the previous comparison."""
         later_parts = [it for name, it in self._parts.items() if name not in self._parts_at_search]
         # A function that the script has registered since the search may save any of the objects.
         if all(isinstance(part.owner, STATEFUL) for part in later_parts):
@@ -85,7 +85,7 @@ class UnregisteredState:
         self.due_at = due_at if self._unsaved.is_watching else math.inf
 
     def _registered(self) -> list[object]:
-        """Return the objects that are registered as such."""
+        """Return the objects that the script has registered or wrapped."""
         wrapped = self._live_state.registry.wrapped_optimizers.values()
         parts = self._parts | self._live_state.registry.own_parts
         return [*(part.owner for part in parts.values()), *(it.inner for it in wrapped)]

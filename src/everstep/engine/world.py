@@ -1,7 +1,8 @@
 """Follows a script that has called `es.init_process_group()`, and reduces over all its ranks.
 
-Before the script's loop, a reduction goes through the setup's host (setup/). From then on it is a
-part of the current step. train/world/ builds torch's default group on that.
+In the *setup*, the script's code before its loop, a reduction goes through the setup's host
+(setup/). From then on it is a part of the current step. train/world/ builds torch's default group
+on that.
 """
 
 import contextlib
@@ -56,7 +57,7 @@ class _SharedGenerators(Listener):
 
 
 class World:
-    """The world of one running engine."""
+    """This worker's side of the collectives that span all ranks of the job."""
 
     def __init__(self, engine: Engine, timeout_s: float) -> None:
         """`timeout_s` is how long this group may keep the others waiting."""
@@ -145,7 +146,7 @@ class World:
         return reduction.contributors
 
     def _bound_step(self, reduced_bytes: int) -> None:
-        """Deal with a step that no `optimizer.step()` may end, as in a validation."""
+        """Limit the results that pile up while no `optimizer.step()` comes, as in a validation."""
         engine = self._engine
         done = engine.loop.machine.since_vote
         if done is not self._counted_in:
@@ -161,8 +162,9 @@ class World:
         if is_large and not done.has_gradients and not engine.modules.are_used:
             engine.loop.end_open_step()
         elif engine.ranges.unit is None:
-            # No group may exit before all have the result, which one more reduction proves. A vote
-            # would also compare the weights, and rank 0 may have loaded its best ones by now.
+            # The script is outside its loop. No group may exit before all have the result, which
+            # one more reduction proves. A vote would also compare the weights, and rank 0 may have
+            # loaded its best ones by now.
             self._reduce_in_step(torch.zeros(1, device="cpu"), ReduceOp.SUM)
 
     @property
