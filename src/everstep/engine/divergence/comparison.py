@@ -5,11 +5,11 @@ are by default up to 100 (weight_parts.py). Each member sends a digest of the st
 vote.
 
 If the digests differ, an investigation follows (findings.py). A harmless difference, such as one by
-rounding, is levelled.
+rounding, is *levelled*: all members copy the weights of one.
 
-A checkpoint or a joiner cannot wait for 100 steps, so they ask for a full comparison. The member
-sends a random number in place of its digest. That needs no agreement beforehand, and members of
-every release react to it.
+A checkpoint or a joiner cannot wait for 100 steps, so they ask for a comparison of all weights,
+until which the checkpoint is *unproven*. The member sends a random number in place of its digest.
+That needs no agreement beforehand, and members of every release react to it.
 
 copies.py uses the same class to compare the ranks of one replica group.
 """
@@ -343,7 +343,7 @@ class Comparison:
             self._first_step = step
 
     def _last_compared_step(self, step: int) -> int:
-        """Return the latest step since which each weight was found equal, before the vote of `step`.
+        """Return the latest step since which each weight was found equal, before `step`'s vote.
 
         Return _NO_STEP if some of this member's weights have never been compared.
         """

@@ -1,7 +1,8 @@
 """Says what a difference between the members' weights means, and what the user is told of it.
 
 An investigation (`Comparison.investigate` in comparison.py) ends in a `Finding`. The functions here
-only compute from what the members have exchanged, so every member arrives at the same conclusion.
+only compute from what the members have exchanged, so every member arrives at the same conclusion. A
+*newcomer* is a member that has recently copied its state from the others, the *veterans*.
 """
 
 import dataclasses
@@ -75,7 +76,7 @@ class Finding:
 
 
 class Standing(NamedTuple):
-    """What a member tells the others of its past, so that all can weigh its word."""
+    """What a member tells the others of its past, to decide whose weights to trust."""
 
     # The step at which it got the job's state.
     joined_at: int
@@ -105,8 +106,9 @@ def real_difference(
         text = _NO_MAJORITY.format(_join_names(names), what)
         return Finding(Conclusion.NO_MAJORITY, text=text, what=what, source=longest_here(standings))
     newcomers = tuple(rank for rank in differing if rank not in veterans)
-    # A newcomer may have had a flipped bit like any member, so it copies the state once more. But if
-    # nobody confirms the veteran's weights, that would hide a difference which may be the veteran's.
+    # A newcomer may have had a flipped bit, like any member, so it copies the state once more. But
+    # if nobody confirms the veteran's weights, that would hide a difference which may be the
+    # veteran's.
     is_confirmed = len(rows) - len(differing) > 1
     incurable = tuple(it for it in newcomers if standings[it].has_differed or not is_confirmed)
     message = _NEWCOMERS_DIFFER if newcomers == differing else _SOME_DIFFER

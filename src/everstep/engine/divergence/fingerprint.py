@@ -1,7 +1,9 @@
 """Shows whether the script has changed its weights, without reading all of them.
 
 A *fingerprint* has torch's count of the writes to each parameter, and a sample of its values. The
-sample reveals writes by way of `.data`, which torch does not count.
+sample reveals writes by way of `.data`, which torch does not count. Emergency saves and the copy of
+the final state use it to detect weights that the script has modified since the last step or the end
+of its loop.
 """
 
 from collections.abc import Sequence

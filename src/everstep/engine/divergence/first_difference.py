@@ -16,7 +16,7 @@ TEXT_BYTES = 400
 
 
 def text_digest(text: str) -> int:
-    """Return the digest that stands for this text in a row. It fits into a signed 64-bit integer."""
+    """Return the digest that stands for this text in a row. It fits into an int64."""
     return xxhash.xxh3_64_intdigest(text.encode()) >> 1
 
 

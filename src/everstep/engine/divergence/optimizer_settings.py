@@ -79,7 +79,7 @@ def _with_numbers(setting: Any, numbers: Iterator[float]) -> Any:
 
 
 def _as_number(setting: Any) -> float | None:
-    """Return the setting as a float, or None if it is no single number, such as None or "auto"."""
+    """Return the setting as a float, or None if it is not one number, such as None or "auto"."""
     try:
         return float(setting)
     except (TypeError, ValueError, RuntimeError):

@@ -1,6 +1,7 @@
 """Divides the bytes of a list of parameters into parts of equal size.
 
-A `Layout` says which bytes belong to which part. A part consists of `Piece`s, each a byte range of
+To detect replicas that drift apart, the groups compare a checksum of one part in each step. A
+`Layout` says which bytes belong to which part. A part consists of `Piece`s, each a byte range of
 one parameter. watched.py makes the layout, and weight_digest.py hashes the pieces.
 """
 
