@@ -9,9 +9,10 @@ A group that holds the newest state saves it in three cases (emergency_save_need
 
 The training thread may be anywhere by then, so a thread of its own does the work, in these steps:
 
-1. The ranks of the group agree to begin. Any of them may propose that, and the leader decides.
-2. Each rank holds its training thread (parking.py), and checks that it has the state of the last
-   committed step (committed_state.py).
+1. The ranks of the group agree to begin. Any of them may propose that, and rank 0 (the leader)
+   decides.
+2. Each rank pauses (*holds*) its training thread (parking.py), and checks that it has the state of
+   the last committed step (committed_state.py).
 3. The leader makes sure that no other group saves that step. A thousand may stall together.
 4. Each rank copies its state, lets the training thread continue, and writes the copy.
 """
@@ -216,7 +217,7 @@ class EmergencySaver:
         return _Cause.NONE
 
     def _save_in_emergency(self, cause: _Cause) -> None:
-        """Save the last committed step, together with the group's other ranks, if that can be."""
+        """Save the last committed step, together with the group's other ranks, if possible."""
         with self._runtime.parking.holding():
             step = self._agree_on_step(cause)
             if step is None:

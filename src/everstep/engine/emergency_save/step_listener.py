@@ -54,7 +54,7 @@ class EmergencySaveListener(Listener):
         self._saver.start()
 
     def committed_state(self) -> Save | None:
-        """Return what reads the last committed step, if the script has moved on from there."""
+        """Return a function that reads the last committed step's state, if that was noted."""
         return None if self._state.step is None else self._state.read
 
     def between_steps(self) -> None:
