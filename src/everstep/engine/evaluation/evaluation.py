@@ -3,15 +3,15 @@
 An evaluation begins no training step. The groups that made the latest step have equal weights, and
 are at the same place of the script. Each gets a share of the batches. There are three stages:
 
-1. The source sends its modules' buffers to the others (evaluation_handover.py).
+1. One group, the *source*, sends its modules' buffers to the others (evaluation_handover.py).
 2. Each group sums the script's function `measure` over its share, and exchanges sums with each of
    the others.
 3. If a group has died or times out, each of the others evaluates the missing share itself. So they
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
-A learner receives the sums of the others, so that its script acts on the same result as theirs.
-evaluation_peers.py makes the exchanges.
+A *learner*, a group that is still catching up, receives the sums of the others, so that its script
+acts on the same result as theirs. evaluation_peers.py makes the exchanges.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their

@@ -1,8 +1,9 @@
 """Sends one group's module buffers to the other groups of an evaluation, before they evaluate.
 
-The source exchanges digests of its buffers with each other member that has a share, and then sends
-that member only the buffers that differ. evaluation.py calls this, and evaluation_buffers.py reads
-and writes the buffers.
+In `manager.evaluate()`, a batch's result must not depend on which group's BatchNorm statistics it
+meets. So one group, the *source*, exchanges digests of its buffers with each other member that has
+a share of the batches, and then sends that member only the buffers that differ. evaluation.py calls
+this, and evaluation_buffers.py reads and writes the buffers.
 """
 
 from collections.abc import Iterable

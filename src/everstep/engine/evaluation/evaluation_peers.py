@@ -1,8 +1,9 @@
-"""Exchanges bytes between the groups that take part in one evaluation (evaluation.py).
+"""Exchanges bytes between the groups that take part in one call of `manager.evaluate()`.
 
 The exchanges use no process group, which any member's death would break. They go through the
 members' stores, which can all-gather bytes (collectives/store.py). If a member is gone or late, its
-value is simply missing from the result.
+value is simply missing from the result. Each member has a *share* of the batches, except for the
+*learners*, which are still catching up and only receive the sums.
 """
 
 import contextlib

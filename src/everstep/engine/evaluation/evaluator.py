@@ -36,8 +36,9 @@ class Evaluator:
         self._calls_since_step = 0
         # The last committed step that this group took part in.
         self._last_commit: StepResult | None = None
-        # A learner drops out if the other groups do not begin the evaluation in time. This
-        # counts how often this group has done so. Its timeout doubles each time, up to a limit.
+        # A learner (a group that is catching up) drops out if the other groups do not begin the
+        # evaluation in time. This counts how often this group has done so. Its timeout doubles each
+        # time, up to a limit.
         self._times_dropped_out = 0
 
     def next_name(self, last_commit: StepResult | None, step: int) -> str:
@@ -66,7 +67,7 @@ class Evaluator:
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
         the job's last committed step, as far as this group knows. `runs_modules` says that
-        `evaluate` runs the script's modules. All groups then evaluate with the module buffers of the
+        `evaluate` runs the script's modules. All groups then use the module buffers of the
         lowest-ranked group.
         """
         group_peers = None if copies is None else copies.group_peers
