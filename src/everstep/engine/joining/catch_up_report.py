@@ -17,7 +17,7 @@ class CatchUpReport:
     """The report of one catch-up. Each method publishes the new figures."""
 
     def __init__(self, runtime: MemberRuntime, first: RecoveryReport, began_at: float) -> None:
-        """`began_at` is the `time.monotonic()` at which the entry began."""
+        """`began_at` is the `time.monotonic()` at which the first fetch, the *entry*, began."""
         self._runtime = runtime
         self._began_at = began_at
         self.latest = first

@@ -314,8 +314,8 @@ class CatchUp:
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
         elif check.are_weights_guessed and progress.entry_took_all:
-            # The entry has copied every tensor. A tensor that differs now is therefore probably no
-            # weight, but something that each group keeps for itself. So report no repairs.
+            # The entry has copied every tensor. A tensor that differs now is therefore probably not
+            # a weight, but something that each group keeps for itself. So report no repairs.
             self._update_stage(progress, begun.quorum_id, repairs=())
         else:
             self._update_stage(progress, begun.quorum_id, pieces.replaced_weights)

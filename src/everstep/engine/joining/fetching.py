@@ -2,7 +2,8 @@
 
 The donors wait in a barrier during the fetch (recovering.py). The joiner either fetches the whole
 state, or only enough to enter as a learner, which copies the rest while the others train
-(catching_up.py). A relay serves what it has fetched until the barrier ends (recovery/relay.py).
+(catching_up.py). A *relay* is a joiner that serves what it has fetched to other joiners, until the
+barrier ends (recovery/relay.py).
 
 The Stepper calls `fetch` and `apply` on the training thread, when the member's state machine asks
 for them. The bytes travel on the transport's own threads (recovery/transport.py).
@@ -30,7 +31,7 @@ from everstep.recovery.relay import RelayedArrival
 # The pause after a failed fetch doubles with each failure, between these bounds.
 RETRY_PAUSE_MIN_S = 0.05
 RETRY_PAUSE_MAX_S = 2.0
-# A rank keeps its own state during a fetch up to this size. A node needs that for each of its ranks.
+# A state up to this size may be fetched into a second copy. A node needs that memory for each rank.
 SPARE_BYTES_MAX = 1 << 30
 
 
@@ -138,6 +139,7 @@ class Fetcher:
         runtime.log.info("copying the state of step %d", step)
         runtime.log.debug("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move, own_state)
+        # An Arrival is the buffer into which the transport writes the donors' state.
         arrival = (
             RelayedArrival(
                 own_state,
@@ -178,8 +180,8 @@ class Fetcher:
         - The group was evicted, and its state was the job's once.
         - The history has just begun. If the donor dies, this group may have to begin it.
 
-        A large state is overwritten even so, unless it is the only spare one. At worst its group
-        is then restarted.
+        A large state is overwritten even so, unless the group was evicted and has only one donor.
+        At worst its group is then restarted.
         """
         view = self._runtime.view()
         was_evicted = view.evictions > 0
@@ -200,7 +202,7 @@ class Fetcher:
         self._load_fetched()
 
     def _stop_serving(self) -> None:
-        """Serve what was fetched no longer, neither to group peers nor to other joiners."""
+        """Stop serving what was fetched, both to this group's ranks and to other joiners."""
         self._fetches.withdraw()
         self._transfers.withdraw()
 

@@ -1,7 +1,7 @@
 """Keeps track of whether this rank's tensors really hold the job's training state.
 
-The member's machine (core/member/replica.py) makes this group's claim. The machine sees no tensors,
-so HeldState checks the claim.
+The member's machine (core/member/replica.py) makes this group's *claim*, which tells a new quorum
+what state the group has. The machine sees no tensors, so HeldState checks the claim.
 
 A rank gets the job's state in one of two ways. It fetches the state from another group
 (fetching.py), or it begins a history. If that begins from a checkpoint, the checkpoint is read

@@ -1,7 +1,8 @@
 """The message that the members exchange in the first operation of a new quorum.
 
-Each rank sends its member's claim (core/recovery.py), together with the facts about its own setup
-that the others need. `Recovery.settle` makes the exchange (recovering.py).
+Each rank sends its member's *claim*, which says what state the group has, so that all can tell the
+donors from the joiners (core/recovery.py). It goes together with the facts about its own setup that
+the others need. `Recovery.settle` makes the exchange (recovering.py).
 """
 
 from collections.abc import Sequence
@@ -28,9 +29,10 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     # Whether this rank can call `warm_up`, which opens NCCL's connections in advance. All members
     # must call that or none, and a member of release 0.2 never does.
     warms_up: bool = False
-    # The same for `confirm_results`, which release 0.3 lacks.
+    # The same goes for `confirm_results`, which release 0.3 lacks.
     confirms_results: bool = False
-    # The same for `Comparison.compare_all`, and for a majority of witnesses (core/witnesses.py).
+    # The same goes for `Comparison.compare_all`, and for a majority of witnesses
+    # (core/witnesses.py).
     compares_fully: bool = False
     # The group's number in the job, if its script has called `es.init_process_group()`.
     group_number: int | None = None

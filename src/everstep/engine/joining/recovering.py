@@ -1,7 +1,9 @@
 """Brings a rank into a new quorum, and serves the training state to that quorum's joiners.
 
-The members first settle (rank_claim.py), and then the donors serve their state. The joiners' side
-is in fetching.py. If nobody has the state, it may come from a checkpoint (held_state.py).
+After a failure or a join, the members first *settle*: they build a process group, and exchange
+*claims*, which say what state each has (rank_claim.py). Then the donors serve their state. The
+joiners' side is in fetching.py. If nobody has the state, it may come from a checkpoint
+(held_state.py).
 
 The member's state machine decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.

@@ -1,5 +1,6 @@
 """Lets joiners read this member's live state while this member keeps training.
 
+An *offer* makes the state readable under a key, and a *learner* is a member that is catching up.
 There are three kinds of offer. To open one, the donor neither copies its state nor waits for the
 reader.
 
@@ -41,7 +42,6 @@ def offer_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
 
 def pre_join_key(runtime: MemberRuntime) -> str:
     # Donors and readers of all releases must spell this key alike.
-    # CatchUpStage.
     return f"{runtime.job_id}/standing"
 
 

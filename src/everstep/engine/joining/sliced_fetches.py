@@ -1,4 +1,7 @@
-"""Makes a rank's fetches, in slices if the ranks of its group hold copies (recovery/slices.py).
+"""Creates the fetches with which one rank of a joining group copies the job's state.
+
+If each rank holds the whole model, each fetches only a *slice* from the donors, and gets the rest
+from the group's other ranks (recovery/slices.py). An `Arrival` is the buffer that a fetch fills.
 
 The ranks tell each other their addresses when the Manager starts. No fetch needs a collective of
 the group, so a rank may begin one alone, and abort it at any time.
@@ -25,7 +28,7 @@ ADDRESSES_TIMEOUT_S = 10.0
 
 
 class SlicedFetches:
-    """Only the training thread calls it."""
+    """Creates one rank's fetches, and serves its slice. Only the training thread calls it."""
 
     def __init__(self, runtime: MemberRuntime, may_hold_copies: Callable[[], bool]) -> None:
         self._runtime = runtime

@@ -1,6 +1,7 @@
 """Chooses what a joiner's check compares, and finds what it must load afterwards.
 
-A check compares the state with the donor's chunk by chunk (catching_up.py). `Pieces` receives the
+A group that catches up contributes only once its state equals its donor's. A *check*, at a step's
+vote, compares the state with the donor's chunk by chunk (catching_up.py). `Pieces` receives the
 chunks that differ, and records them.
 
 Besides tensors, a part of the state may have *plain values*, such as a counter.

@@ -1,7 +1,8 @@
 """Keeps the progress of a sweep, and decides whether another one follows.
 
-A sweep may take several steps, with one fetch in each (catching_up.py). A fetch records in its
-`Pieces` which chunks were equal, and which were fetched.
+In a *sweep*, a group that is catching up goes through its large tensors once, and replaces the
+chunks that differ from its donor's. That may take several steps, with one fetch in each
+(catching_up.py). A fetch records in its `Pieces` which chunks were equal, and which were fetched.
 """
 
 import dataclasses
