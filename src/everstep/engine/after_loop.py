@@ -335,7 +335,7 @@ class AfterLoop(Listener):
         return is_first and has_trained and not view.others_stay
 
     def _copy_final_state_if_needed(self, *, has_all_loops: bool) -> None:
-        """`has_all_loops` says that a rerun cannot take another loop for one that was left early."""
+        """`has_all_loops` says that a rerun cannot mistake another loop for one left early."""
         if self._source is StateSource.KEPT or not self._should_hold_final_state():
             return
         edits: dict[str, object] = {}

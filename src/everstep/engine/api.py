@@ -363,7 +363,7 @@ class EngineApi:
     def add_module(
         self, name: str, module: torch.nn.Module, ranks: str | None, *, shares_buffers: bool = True
     ) -> None:
-        """Note a module that is being wrapped. `ranks` says what the ranks of a group hold of it."""
+        """Note a module that is being wrapped. `ranks` says what a group's ranks hold of it."""
         self._engine.rank_layout.add(name, module, ranks, shares_buffers=shares_buffers)
 
     def add_rollback(self, name: str, rollback: Rollback) -> None:
@@ -387,7 +387,7 @@ class EngineApi:
         return self._live_state.is_from_checkpoint
 
     def copies_of(self, name: str | None = None) -> Copies | None:
-        """Return the collectives among this group's ranks, if all hold this module, or every one."""
+        """Return this group's collectives, if each rank has a copy of this (or every) module."""
         layout = self._engine.rank_layout
         return layout.copies_of_all() if name is None else layout.copies_of(name)
 
@@ -421,7 +421,7 @@ class EngineApi:
             checkpoints.saved_at = began_at
 
     def trainer_has_loaded(self, step: int) -> None:
-        """Note the step of a checkpoint that a trainer has read after the start, before the join."""
+        """Note the step of a checkpoint that a trainer has read between start and join."""
         self._participant.script_has_loaded(step)
         # `batches_committed` counts one batch for each group in each step. A trainer's checkpoint
         # lacks that number, so count as if a single group had made all the steps.

@@ -580,7 +580,7 @@ class Engine:
         )
 
     def _end_step(self, step: DecidedStep) -> None:
-        """Tell the listeners, and then let the step's parts keep or take back what they have done."""
+        """Tell the listeners, and then let modules and samplers keep or undo the step."""
         result = step.result
         session = self.participant.session
         self.participant.step_decided(result)

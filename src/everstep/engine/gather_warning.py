@@ -71,7 +71,7 @@ class GatherWarning(Listener):
         return exchange if exchange.offset == self._offset() else None
 
     def _is_of_batch_norm(self, tensor: torch.Tensor) -> bool:
-        """SyncBatchNorm gathers a mean, a deviation and a count, which any rank can stand in for."""
+        """SyncBatchNorm gathers a mean, a deviation and a count, for which any rank's will do."""
         return tensor.dim() == 1 and len(tensor) in self._batch_norm_sizes
 
     @functools.cached_property

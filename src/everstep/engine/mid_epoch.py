@@ -1,9 +1,9 @@
 """Handles a group that cannot rejoin in mid-epoch: it restarts, and waits for the next epoch.
 
 That happens if its loader cannot reach the job's batch, or if its script raises a programming error
-in the epoch in which it has entered, as for a variable that only batch 0 sets. The process tells the
-lighthouse why before it exits. The lighthouse then has the group's next process admitted only at the
-start of an epoch (rule T4f of docs/internals/protocol.md).
+in the epoch in which it has rejoined, as for a variable that only batch 0 sets. The process tells
+the lighthouse why before it exits. The lighthouse then has the group's next process admitted only
+at the start of an epoch (rule T4f of docs/internals/protocol.md).
 
 If the other groups are too few to train, that process is admitted at once and tries again. If it
 fails too, the job cannot continue (core/lighthouse/no_progress.py).

@@ -231,7 +231,7 @@ class RangeLoop(Listener):
             self._find_loop()
             self.number = self._machine.position.number
         else:
-            # The loader needs long to reach the job's batch. Enter the job's epoch without joining,
+            # The loader is slow to reach the job's batch. Enter the job's epoch without joining,
             # so that the others train on. `manager.enumerate()` then calls `join_late`.
             self._machine.prepares()
             self.has_overruled_script = True

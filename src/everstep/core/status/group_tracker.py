@@ -256,7 +256,7 @@ class GroupTracker:
                 self._record_of(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
 
     def note_pauses(self, pauses: Mapping[str, float]) -> None:
-        """Add the survivors' pauses, by failure round. They are measured after the round's event."""
+        """Add the survivors' pauses, by failure round. Each is known only after its event."""
         for incident in self.incidents:
             if incident.round in pauses:
                 incident.pause_s = pauses[incident.round]

@@ -7,9 +7,9 @@ vote.
 If the digests differ, an investigation follows (findings.py). A harmless difference, such as one by
 rounding, is *levelled*: all members copy the weights of one.
 
-A checkpoint or a joiner cannot wait for 100 steps, so they ask for a comparison of all weights,
-until which the checkpoint is *unproven*. The member sends a random number in place of its digest.
-That needs no agreement beforehand, and members of every release react to it.
+A checkpoint or a joiner cannot wait for 100 steps, so they ask for a *full comparison* of all
+weights. Until then the checkpoint is *unproven*. To ask, the member sends a random number in place
+of its digest. That needs no agreement beforehand, and members of every release react to it.
 
 copies.py uses the same class to compare the ranks of one replica group.
 """

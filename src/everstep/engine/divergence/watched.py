@@ -50,7 +50,7 @@ class WatchedParameters:
         return self.look_again()
 
     def watched(self) -> tuple[Watched, ...]:
-        """Return the current parameters, wherever their values are. This is as cheap as `layout`."""
+        """Return the current parameters, wherever their values are. It is as cheap as `layout`."""
         if self._layout is not None and self._is_unchanged():
             return self._layout.watched
         return self.look_again().watched

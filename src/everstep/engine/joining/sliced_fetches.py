@@ -100,7 +100,7 @@ class SlicedFetches:
         return self._http.read(address, key, arrival, slices)
 
     def withdraw(self) -> None:
-        """Stop serving the latest fetch's slice. Group peers that still lack it ask their donors."""
+        """Stop serving the latest fetch's slice. Ranks that still lack it ask their donors."""
         if self._latest is not None:
             self._latest.withdraw()
 
