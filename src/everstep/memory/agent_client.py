@@ -1,4 +1,8 @@
-"""A worker's side of the connection to its agent (launcher/workers/memory_server.py)."""
+"""A worker's side of the connection to its agent (launcher/workers/memory_server.py).
+
+The agent holds the files (parts) of in-memory checkpoints open, so that they outlive the worker.
+Their descriptors are passed over a Unix socket. `name` is the MemoryCheckpointer's name.
+"""
 
 import socket
 from typing import Any, TypeVar

@@ -1,8 +1,8 @@
-"""Takes turns with the buffers of a rank's checkpoints.
+"""Double-buffers a rank's in-memory checkpoints, so that a save never overwrites the latest one.
 
 Usually there are two sets: that of the committed checkpoint, and that of the next. But the agent may
-still be writing the older one to the directory when its turn comes. Then a third set takes its place
-until that write ends, if the node has the memory. Otherwise the next save waits.
+still be writing the older one to the directory when a save needs its buffers. Then a third set
+takes its place until that write ends, if the node has the memory. Otherwise the next save waits.
 """
 
 import collections
@@ -15,7 +15,8 @@ from everstep.memory.agent_client import AgentClient
 from everstep.memory.buffers import Buffer
 from everstep.net.memory_file import free_memory_bytes
 
-# These are the keys of a rank's two buffers. A replica's buffer has its rank as the key.
+# The keys of the buffers for a rank's own state, and for its slice of the state that is equal on
+# all ranks. The buffer for another rank's replica has that rank as its key.
 OWN = -1
 SLICE = -2
 # The third sets of a node's ranks may take this share of its free memory.

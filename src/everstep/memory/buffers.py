@@ -1,4 +1,8 @@
-"""The files in memory that hold the parts of a checkpoint."""
+"""The files in memory that hold the parts of a checkpoint.
+
+A worker writes a Buffer, and passes its descriptor to the agent, which keeps the file alive across
+restarts. A worker that needs the file later gets it back as a HeldFile.
+"""
 
 import ctypes
 import mmap

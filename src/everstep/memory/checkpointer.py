@@ -92,7 +92,7 @@ class MemoryCheckpointer:
         self._has_begun = False
         self._is_over = False
         self._has_dropped = False
-        # These stay None if the loops only count.
+        # Both stay None if nothing can be saved. The loops then act like plain Python loops.
         self._session: MemorySession | None = None
         self._training: OutermostLoop | None = None
         agent = AgentClient(memory_server_address(), self._options.name)
@@ -260,6 +260,8 @@ class MemoryCheckpointer:
                 self._is_over |= self._training is training
                 training.finish(has_run_out=has_run_out)
         elif self._is_over:
+            # A second loop follows the training loop. That is harmless for an evaluation, but an
+            # optimizer step in it makes the checkpoint outdated.
             with _after_optimizer_steps(self._drop_outdated_checkpoint):
                 yield from plain()
         else:

@@ -63,7 +63,7 @@ class CopyReport(msgspec.Struct, frozen=True, kw_only=True):
     # The step, the number of steps in this epoch, and the kind. It is None if the ranks differ.
     place: tuple[int, int, CheckpointKind] | None = None
     is_copied: bool = False
-    # The checksums of the regions that are equal on these ranks, by key.
+    # The checksums of the regions (tensors' bytes) that are equal on these ranks, by key.
     checksums: dict[int, int] = {}
     # The copy is valid only if these regions are equal on all ranks.
     assumed_shared: set[int] = set()
@@ -123,7 +123,7 @@ class Committer:
         """Copy the state, or only measure it if the nodes may have no room."""
         peers = self._peers
         live = StateView(request.state, request.position, self._shared)
-        # Waiting for the script's own kernels is no cost of the save.
+        # Waiting for the script's own kernels is not a cost of the save.
         waiting_since = time.monotonic()
         for device in live.gpus:
             torch.cuda.synchronize(device)
@@ -230,7 +230,8 @@ class Committer:
         problem = ""
         try:
             for rank in peers.partner_ranks[peers.local_rank :: peers.local_size]:
-                # A file that this node holds may be damaged, so a retry does without them.
+                # Chunks that equal those of a local file are not sent again. After a failed save,
+                # everything is sent, since the local file may be damaged.
                 similar = [PartId(self.committed, rank), PartId(checkpoint, peers.rank)]
                 buffer = self.buffers.next.by_key[rank]
                 peers.fetch(
@@ -241,7 +242,7 @@ class Committer:
         return peers.all_reduce(problem, max)
 
     def _abort(self, checkpoint: CheckpointId, problem: str) -> None:
-        """Afterwards the agent holds none of the next buffers."""
+        """Have the agent drop the files of a failed save, so that they can be overwritten."""
         self._agent.tell(AbortCheckpoint(checkpoint))
         self._failures += 1
         if self._failures == FAILURES_MAX:

@@ -1,4 +1,7 @@
-"""Finds this rank's agent and the other ranks, or says why there can be no in-memory checkpoints."""
+"""Finds this rank's agent and the other ranks, or says why there can be no in-memory checkpoints.
+
+Each worker does this when its MemoryCheckpointer starts, at `restore()` or at the loop.
+"""
 
 import logging
 import threading
@@ -84,6 +87,7 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
         peers.close()
         if options.directory:
             raise PeerLost(f"nothing could be written to {options.directory}: {error}") from None
+        # Drop all earlier checkpoints, or a later restart would resume from an outdated one.
         generation = agent.ask(GetHoldings(), Holdings).attempt.generation
         agent.tell(Drop(CheckpointId(generation + 1)))
         agent.warn(f"training continues without in-memory checkpoints: {error}")

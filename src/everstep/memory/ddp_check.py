@@ -1,4 +1,8 @@
-"""Notices that DDP's ranks train different models. A checkpoint would preserve that in silence."""
+"""Warns during in-memory checkpoints if DDP's ranks train different models.
+
+Each save compares checksums of the parameters. The ranks differ if, for example, the script calls
+the inner module instead of the DDP wrapper. A checkpoint would silently preserve that.
+"""
 
 import functools
 from collections.abc import Iterator

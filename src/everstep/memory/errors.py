@@ -1,4 +1,4 @@
-"""The errors that a session raises, and what it tells its agent about them."""
+"""The errors that a MemoryCheckpointer raises in a worker, and their reports to the agent."""
 
 import contextlib
 import traceback
@@ -27,7 +27,7 @@ def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigErr
 
 def _kind_of(error: BaseException) -> FailureKind:
     if not isinstance(error, Exception):
-        # The function was interrupted, because it hung or another rank failed.
+        # An `es.restartable` function was interrupted, because it hung or another rank failed.
         return FailureKind.COMMUNICATION
     return kind_of_exception("".join(traceback.format_exception(error)))
 

@@ -1,4 +1,8 @@
-"""Warns, before anything fails, about state that a resume from memory would not restore."""
+"""Warns, before anything fails, about state that a resume from memory would not restore.
+
+A script may forget to pass an object, such as a scheduler or an EMA, to es.MemoryCheckpointer. Rank
+0 looks for such objects after its saves. The *given* objects are those that were passed.
+"""
 
 import contextlib
 from collections.abc import Collection, Iterable
@@ -44,6 +48,7 @@ class ForgottenState:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self._given = list(objects.by_name.values())
+        # `_unsaved` watches torch's own kinds of objects, and `_others` those of other classes.
         self._unsaved = UnsavedObjects()
         self._others = StatefulObjects()
         self._has_searched = False
@@ -104,7 +109,7 @@ class ForgottenState:
         return warnings
 
     def _watch_others(self, saved: SavedValues, restored: Collection[object]) -> None:
-        """Watch the objects with `state_dict()` that are none of torch's, such as an EMA."""
+        """Watch the objects with `state_dict()` that are not torch's own, such as an EMA."""
         engines = filter(deepspeed.is_engine, self._given)
         covered = {*map(id, self._given), *_ids_within([*restored, *engines])}
         held = _ids_within(it for it in self._given if not isinstance(it, Module))

@@ -24,7 +24,7 @@ class HealthCheck:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self.ddp = DdpCheck(objects)
-        # Some parameters are never finite, such as a bias that masks with -inf.
+        # This many parameters were not finite from the start, such as a bias that masks with -inf.
         self._allowed = 0
 
     def note_start(self) -> str:
@@ -45,7 +45,7 @@ class HealthCheck:
 
 @torch.no_grad()
 def _count_not_finite(tensors: Iterable[torch.Tensor]) -> int:
-    """Count those with a value that is not finite. This allocates no tensor of their size."""
+    """Count the tensors that contain NaN or infinity, without allocating any of their size."""
     extremes: dict[object, list[torch.Tensor]] = collections.defaultdict(list)
     for tensor in tensors:
         values = torch.view_as_real(tensor) if tensor.is_complex() else tensor

@@ -1,4 +1,8 @@
-"""Checks that every node has enough host memory for in-memory checkpoints."""
+"""Checks that every node has enough host memory for in-memory checkpoints.
+
+The workers check at their first save, and again when the state has grown. A node holds the state
+that is equal on all ranks once, the rest of its ranks' state, and a replica of another node's.
+"""
 
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings

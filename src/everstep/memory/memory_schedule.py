@@ -1,4 +1,4 @@
-"""Decides after which step the ranks save next, or stop.
+"""Decides after which step the ranks save their next in-memory checkpoint, or stop.
 
 They must all save after the same step, without asking each other at each step. So when a save is
 wanted, their background threads pick a step that no rank has passed yet.
@@ -26,8 +26,8 @@ class MemorySchedule:
 
     def __init__(self, every_steps: int | None, *, resumed_at: int = 0, reached: int = 0) -> None:
         self._every_steps = every_steps
-        # The steps that a restart repeats are not saved again. So a script that fails at the same
-        # step again does so before a newer checkpoint exists.
+        # The steps that a restart repeats, up to `reached`, are not saved again. So a script that
+        # fails at the same step again does so before a newer checkpoint exists.
         self._earliest_step = self._step_after(max(resumed_at, reached))
         self._earliest_time = 0.0
         self._agreed = 0
@@ -40,6 +40,7 @@ class MemorySchedule:
         self._due: float = resumed_at or 1
         # After this step all ranks save and exit.
         self.stop_step: float = math.inf
+        # The latest step that this rank's training thread has completed.
         self._passed = resumed_at
         self._passed_at = time.monotonic()
         self.step_s = 0.0

@@ -129,10 +129,11 @@ class MemorySession:
         self.agent = agent
         self.rank = peers.rank
         self._peers = peers
+        # The ranks' common decision whether to resume, and from which checkpoint.
         self._choice = choice
         # The parts to resume from, if any: the rank's own, and then the slices.
         self._parts = parts
-        # This is the checkpoint's, until the training has resumed there.
+        # The checkpoint's position and random state. This is None once the training has resumed.
         self._saved: _Saved | None = None
         # The number of optimizer steps, including those before the checkpoint.
         self.step = 0
@@ -208,7 +209,7 @@ class MemorySession:
 
     @property
     def position(self) -> bytes | None:
-        """The position at which the training is to resume, or None if it has or need not."""
+        """The position at which the training is to resume, or None if no resume is pending."""
         return None if self._saved is None else self._saved.position
 
     @property
@@ -248,11 +249,14 @@ class MemorySession:
             self._changes = None
             self.step = 0
         elif self._choice.needs_own_resume:
+            # The job keeps failing at one place, so the checkpoint may be the cause. Discard it
+            # only if the loop's start shows that the script has loaded a checkpoint of its own.
             if not self.any_rank(bounds.start > self._choice.history.first_start):
                 raise RecoveryFailed(_NO_OWN_RESUME.format(self.options.directory))
             self.discard()
         if why := why_finished(self._choice, bounds):
             raise directory_error(self.agent, self.options, why)
+        # Another stage's checkpointer may have loaded or trained the objects since `restore()`.
         are_objects_restored = MemorySession._latest is not None and MemorySession._latest() is self
         if bounds.is_empty and self._choice.is_stage_complete and not are_objects_restored:
             self.agent.tell(messages.LogOnce(f"nothing is restored, since {STAGE_IS_COMPLETE}"))
@@ -310,7 +314,7 @@ class MemorySession:
     # ---- resuming
 
     def load(self, without: Collection[object] = (), *, is_final: bool = False) -> None:
-        """Load the objects, except for these, which the caller restores itself."""
+        """Load the objects, except for those in `without`, which the caller restores itself."""
         MemorySession._latest = weakref.ref(self)
         # The files are mapped only briefly, or a loader's workers would keep them alive.
         files = []
@@ -445,7 +449,8 @@ class MemorySession:
                 return
             checkpoint = self.saver.save(request)
         except (ConfigError, OSError) as error:
-            # At the first step nothing is lost yet. Later, the training is worth more.
+            # If the first save fails, raising loses no work. After a later failure, the training
+            # continues without in-memory checkpoints.
             if not self._has_saved and isinstance(error, ConfigError):
                 self.agent.tell(messages.ConfigErrorRaised())
                 raise ConfigError(f"es.MemoryCheckpointer cannot save: {error}") from None

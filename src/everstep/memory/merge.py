@@ -1,5 +1,8 @@
 """Reads the objects of all ranks in one process, with sharded tensors put together.
 
+This serves `es.MemoryCheckpointer.read()`. A `Tagged` value is saved content with a tag that says
+what it was, such as a module, an optimizer or a tensor's shard.
+
 The ranks are read one after another, so this needs memory for the result and for one rank.
 """
 
@@ -104,6 +107,7 @@ def _merge_dict(merged: Any, new: Any, path: str, rule_of: Callable[[Any], _Rule
 def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule) -> Any:
     tag = new.tag
     if isinstance(tag, tags.EngineTag):
+        # Of a DeepSpeed engine, only the module's state is exported.
         module = new.content["module"]
         weights = {f"module.{key}": it for key, it in module.content.items()}
         tag = tags.ModuleTag(tuple(f"module.{key}" for key in module.tag.parameters))

@@ -1,4 +1,8 @@
-"""Sums up the result of a step as the norms of its gradients and weights (step_check.py)."""
+"""Summarizes the result of a step as the norms of its gradients and weights.
+
+After a resume from memory, step_check.py compares the norms of the first repeated steps with those
+from before the failure. A difference suggests that some state was not restored.
+"""
 
 import collections
 import math

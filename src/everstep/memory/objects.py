@@ -39,7 +39,7 @@ class Objects:
         return global_generators() | given
 
     def state(self, without: Collection[object]) -> dict[str, object]:
-        """Return the state of all other objects, except for the generators, for state_files.py."""
+        """Return the objects' states. Generators and the objects in `without` get a placeholder."""
         state: dict[str, object] = dict.fromkeys(self.by_name, Tagged(tags.ElsewhereTag(), None))
         # The modules come first. After an evaluation, FSDP has other parameters than the optimizer
         # until it is asked for its state.

@@ -1,8 +1,8 @@
 """Notices the script's optimizer steps, and the gradients that no step has used yet.
 
-Usually no such gradients exist after a step. But a second optimizer may step less often than the
-first, and a GAN's generator leaves gradients in the discriminator. Only the script knows whether it
-will use or discard them, so they are saved.
+An in-memory checkpoint is saved after a step, when usually no such gradients exist. But a second
+optimizer may step less often than the first, and a GAN's generator leaves gradients in the
+discriminator. Only the script knows whether it will use or discard them, so they are saved.
 """
 
 import weakref
@@ -45,7 +45,7 @@ class OptimizerSteps:
         self._used: weakref.WeakKeyDictionary[Optimizer, _UsedGradient] = (
             weakref.WeakKeyDictionary()
         )
-        # These have stepped in the current iteration, in this order.
+        # The optimizers that have stepped in the current iteration, in this order.
         self.stepped: dict[Optimizer, None] = {}
 
     def followed(self, optimizer: Optimizer) -> Optimizer | None:
@@ -71,7 +71,7 @@ class OptimizerSteps:
         return not any(map(self._has_new_gradients, others))
 
     def learning_rates(self) -> dict[str, list[float]]:
-        """Return those of the optimizers that have stepped. This may wait for a GPU."""
+        """Return the rates of the optimizers that have stepped. This may wait for a GPU."""
         names = {optimizer: name for name, optimizer in self._given.items()}
         return {
             names.get(optimizer, f"optimizer {number}"): [

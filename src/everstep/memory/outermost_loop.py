@@ -1,5 +1,8 @@
 """Follows the script's loops, and saves or restores the state between two iterations.
 
+This implements `epochs()`, `steps()` and `enumerate()` of es.MemoryCheckpointer. A *reader* yields
+the items of a range or a loader, and its *bookmark* is the position at which it can resume.
+
 A *step* is an iteration in which an optimizer steps. A save comes at the start of the iteration
 that follows a step, after its batch was read. So a resumed loop runs at least once.
 
@@ -71,7 +74,7 @@ class _Position(msgspec.Struct, frozen=True, kw_only=True):
     # This is None at the start of an epoch.
     bookmark: ReaderBookmark | None
     iterators: list[IteratorPosition] = []
-    # This is set only after the last epoch.
+    # Set only after the last epoch: the loader's state, for a job that extends the training.
     next_pass: NextPass | None = None
     # This describes the script's state when the training first began.
     start_checksum: int = UNKNOWN
@@ -95,7 +98,7 @@ class OutermostLoop:
         self._epoch: _Epoch | None = None
         # The number of the inner loop that has made the first step of the latest epoch, or None.
         self._training_loop: int | None = None
-        # An inner loop is running, so loops within it only count.
+        # An inner loop is running, so loops within it neither save nor resume.
         self.is_in_iteration = False
         # This is the checkpoint's position, until the script has reached it.
         self._target: _Position | None = None

@@ -1,4 +1,4 @@
-"""Connects the ranks, for small reductions and for the transfer of parts.
+"""Connects the ranks for in-memory checkpoints: for small reductions, and to copy files (parts).
 
 The script's process group is not used, since a background thread would disturb the order of its
 collectives. A second Gloo group would connect every pair of ranks, and authenticates nobody. So the
@@ -69,6 +69,7 @@ class Peers:
         self._peers: list[_Peer] = []
         self._parent: socket.socket | None = None
         self._children: list[socket.socket] = []
+        # The connections of this rank's children in the tree, from the listener's thread.
         self._arrivals: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
         self._is_closed = False
 
@@ -113,7 +114,8 @@ class Peers:
             store.set("nonce", self.nonce)
         self.nonce = store.get("nonce").decode()
         if store.check(["problem"]):
-            # A rank's death looks the same, but then this wait does not end.
+            # A connection also fails if its peer has died, which must not turn the checkpoints off.
+            # So raise Unreachable only once all ranks have shown that they are alive.
             if store.add("alive", 1) == self.world_size:
                 store.set("all alive", "")
             store.get("all alive")

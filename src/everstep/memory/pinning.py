@@ -13,7 +13,8 @@ import torch
 _PORTABLE = 1
 
 log = logging.getLogger("everstep")
-# This keeps each pinned mapping alive. CUDA would take another one at its address for the same.
+# This keeps each pinned mapping alive. Otherwise a new mapping could get its address, and CUDA
+# would treat that as pinned.
 _pinned: dict[int, tuple[memoryview, torch.device]] = {}
 
 
@@ -37,7 +38,8 @@ def pin(memory: memoryview, gpu: torch.device) -> None:
 def unpin(memory: memoryview) -> None:
     if memory and (address := _address_of(memory)) in _pinned:
         _, gpu = _pinned.pop(address)
-        # The GPU may have failed. On any other, this thread would create a CUDA context.
+        # Select the GPU that pinned the memory, or this thread would create a CUDA context on
+        # another. That raises RuntimeError if the GPU has failed.
         with contextlib.suppress(RuntimeError), torch.cuda.device(gpu):
             _runtime().cudaHostUnregister(address)
 

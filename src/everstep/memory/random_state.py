@@ -1,6 +1,7 @@
 """Finds the random number generators in a script's objects, and encodes their states.
 
-A state is plain bytes, so that a DataLoader's worker can send it cheaply with each batch.
+In-memory checkpoints save them, so that a resumed run draws the same numbers. A state is plain
+bytes, so that a DataLoader's worker can send it cheaply with each batch.
 """
 
 import collections

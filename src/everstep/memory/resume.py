@@ -1,4 +1,9 @@
-"""Agrees on the checkpoint to resume from, and brings its parts to the nodes that need them."""
+"""Agrees on the checkpoint to resume from, and brings its parts to the nodes that need them.
+
+Every worker calls `begin` when its MemoryCheckpointer starts. A *part* is one file of a checkpoint:
+a rank's own state, or a slice of the state that is equal on all ranks. A node's `Holdings` list the
+parts that its agent has in memory. A new spare has none, and fetches its parts from other nodes.
+"""
 
 import contextlib
 import threading
@@ -28,6 +33,7 @@ def begin(
     All ranks call this. If a rank dies or a connection fails, it raises OSError and nothing is lost.
     """
     is_first = peers.local_rank == 0
+    # Memory is tried first, so `choose` gets an empty `Stored`, the directory's listing.
     own = {peers.node: agent.ask(GetHoldings(), Holdings)} if is_first else {}
     by_node = peers.all_reduce(own, lambda one, other: one | other, dict[int, Holdings])
     holdings = [by_node[node] for node in range(len(by_node))]

@@ -194,7 +194,7 @@ class Saver:
             self._thread.join()
 
     def drop(self, reason: str) -> None:
-        """Drop this node's checkpoints, so that a restart does not go back ever further."""
+        """Drop this node's checkpoints, so that no restart resumes from an outdated one."""
         self._agent.tell(Drop(CheckpointId(self._generation + 1)))
         also = f", and nothing more is written to {self._directory}" if self._directory else ""
         self._agent.warn(f"training continues without in-memory checkpoints{also}: {reason}")

@@ -1,5 +1,7 @@
 """Keeps what the script changes between `restore()` and its loop, or says that it cannot.
 
+For example, a script may lower the learning rate after `MemoryCheckpointer.restore()`.
+
 The loop loads the checkpoint again, to undo the code at the start of an epoch. *Settings* are put
 back after each such load: the numbers and strings, and short lists of them, in the objects'
 attributes, in dicts and in parameter groups. Any other change is undone, with a warning.

@@ -1,8 +1,11 @@
 """Waits for the checkpoints that the script is writing in the background, as with `dcp.async_save`.
 
-torch keeps no list of them, and has no hook. But for each, a thread of this process stays within
-torch's checkpoint code until the files are complete, even if another process writes them. So this
-file looks at the threads' stacks.
+An in-memory checkpoint is committed only after those saves. A resume from it would not repeat the
+step that began them, so a failure would leave their files incomplete.
+
+torch keeps no list of pending saves, and has no hook. But for each, a thread of this process stays
+within torch's checkpoint code until the files are complete, even if another process writes them. So
+this file looks at the threads' stacks.
 """
 
 import sys

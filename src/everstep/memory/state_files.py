@@ -2,7 +2,8 @@
 
 The state is laid out in *regions*, each the bytes of one tensor or of several that share memory
 (recovery/layout.py). A rank's own file has its own regions, a _Description, and that description's
-length. The file of a slice has only regions. docs/internals/memory-format.md has the details.
+length. The *shared* regions, which are equal on all ranks, are divided into one *slice* for each
+rank of a node. A slice's file has only regions. docs/internals/memory-format.md has the details.
 """
 
 import collections

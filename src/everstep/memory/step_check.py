@@ -1,7 +1,8 @@
-"""Compares the first steps after a resume with their first execution, to reveal forgotten state.
+"""Compares the first steps after a resume from memory with their first execution.
 
-The checkpoint has what is known when the first step begins. The rest is recorded during the steps,
-and only the rank's own agent keeps it. So it is missing if the node was lost, or a step failed.
+A difference reveals state that the script has not passed to es.MemoryCheckpointer. The checkpoint
+has what is known when the first step begins. The rest is recorded during the steps, and only the
+rank's own agent keeps it. So it is missing if the node was lost, or a step failed.
 """
 
 import itertools

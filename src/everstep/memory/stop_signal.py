@@ -1,6 +1,7 @@
 """Turns a SIGTERM to a worker into a request to save and stop.
 
-The agent needs no signal for that. But a scheduler or a shutdown may signal every process.
+This applies to an es.MemoryCheckpointer with a directory. The agent requests a stop without a
+signal. But a scheduler or a shutdown may signal every process.
 """
 
 import functools

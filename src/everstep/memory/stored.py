@@ -1,5 +1,8 @@
 """Checks and claims the directory when a training begins, and loads a checkpoint from it.
 
+This is the `directory` of es.MemoryCheckpointer. It is read if the agents' memory (`holdings`) has
+no usable checkpoint, as in a new job. The *claim* shows other jobs that the directory is in use.
+
 Rank 0 lists the directory, and each rank reads its own files into memory. The agents do all later
 writing (storage/).
 """
@@ -169,6 +172,7 @@ class DirectoryStart:
         folder = self._directory.folder(checkpoint)
         read = functools.partial(read_record, folder / names.RECORD, CheckpointRecord)
         record = self._on_rank_0(read, CheckpointRecord)
+        # `choose` has left this generation unused, to name the checkpoint's copy in memory.
         copy = replace(checkpoint, generation=choice.generation - 1, kind=CheckpointKind.LOADED)
         parts = [PartId(copy, rank) for rank in peers.local_ranks]
         parts += [PartId(copy, index, record.slices) for index in range(record.slices)]
@@ -234,7 +238,7 @@ class DirectoryStart:
 
     def _on_all_ranks(self, function: Callable[[], T]) -> T | None:
         """Return the result, unless the function raises on any rank. Then raise on all."""
-        # Of several problems, that of the latest class is raised.
+        # Of several problems, the one whose class comes last here is raised.
         classes = (DamagedFile, RecoveryFailed, ConfigError)
         result = None
         problem = (-1, "")

@@ -1,5 +1,8 @@
 """Copies a part from one node to another, without sending what the receiver holds already.
 
+A part is one file of an in-memory checkpoint. Workers copy parts to replicate each save, and to
+supply a node that lacks them at a resume.
+
 A file is compared in *chunks*. Frozen weights equal those in the previous replica, and under HSDP a
 partner's shards may equal the receiver's own.
 """
@@ -59,7 +62,7 @@ def receive_part(
     similar: Iterable[PartId],
     local_size: int,
 ) -> None:
-    """Fetch and verify a part, and give it to the agent. That may hold the `similar` ones."""
+    """Fetch and verify a part, and give it to the agent. Reuse chunks of `similar` parts."""
     _limit_waits(sock)
     sock.sendall(frame(part))
     contents = _read(sock, Contents)
