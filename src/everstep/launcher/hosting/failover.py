@@ -136,7 +136,7 @@ class Access:
             self.hosted.resign()
 
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
-        """Do as `FailoverNode.watch_for_yield` does. Without failover, no job yields."""
+        """Under failover, call `on_yield` if this job drops its state to join a duplicate job."""
         if isinstance(self.hosted, FailoverNode):
             self.hosted.watch_for_yield(on_yield)
 

@@ -1,8 +1,9 @@
-"""Answers the job's calls while this agent knows no route to any other node.
+"""Under failover, accepts connections while a starting agent knows no route to any other node.
 
 An agent needs such a route to learn its own address (failover_port.py), and that address to join
-the Raft cluster. A machine with an empty disk has no route if the endpoint's name is gone. But the
-job keeps calling where it has lost a node, and each caller says where it listens.
+the Raft cluster. A replacement machine has no saved addresses, so it has no route if the name in
+`--rdzv-endpoint` no longer resolves. But the job's leader keeps connecting to the addresses of lost
+nodes, and each caller says where it listens.
 """
 
 import asyncio

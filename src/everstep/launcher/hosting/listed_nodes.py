@@ -1,7 +1,8 @@
 """Keeps the file in `--discovery-dir` up to date, and tells this agent's Raft cluster what it lists.
 
-The agent that leads writes the file. An agent reads it while it knows no leader. All others leave
-the storage alone, so its load does not grow with the job.
+The file lets a new machine find a job whose original nodes are gone. The agent that leads writes
+the file. An agent reads it while it knows no leader. All others leave the storage alone, so its
+load does not grow with the job.
 
 The storage may fail or hang, and the job must not. So only one thread touches it, and nobody waits
 for that thread beyond the first read.
@@ -87,7 +88,7 @@ class ListedNodes:
             elif view is None or view.leader is None:
                 self._read_if_due()
             else:
-                # An election is over before this time, and so makes nobody read.
+                # Keep postponing the read, so that a short election does not make all agents read.
                 self._due_at = time.monotonic() + RETRY_S
                 self._own_nodes = ()
         except NodesFileFailed as error:

@@ -47,7 +47,7 @@ class FinalReport:
         # Those of the previous attempt, and the incident with which the lighthouse has ended the
         # job.
         self._earlier_failures: dict[str, list[Failure]] = {}
-        # For each group, those that have led to the first rerun of the code after the loop.
+        # For each group, the failures that have led to the first rerun of the code after the loop.
         self._before_rerun: dict[str, list[Failure]] = {}
         self._why_job_ends = ""
         # The groups that have ended for another reason than success.
@@ -140,7 +140,7 @@ class FinalReport:
         # counts as a success, since a user who allows restarts expects failures.
         if self.is_job_complete and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
-        # A job whose last checkpoint is missing is no success.
+        # A job whose last checkpoint is missing is not a success.
         if why_checkpoint_is_missing and code == CODE_OK:
             return ExitCode.USER_CODE
         return code

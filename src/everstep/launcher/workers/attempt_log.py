@@ -1,5 +1,8 @@
 """Times each attempt of the workers of a job without replica groups (core/status/attempts.py).
 
+The agent sends these times to the lighthouse, which computes the job's goodput from them. A *stage*
+is the training of one es.MemoryCheckpointer name.
+
 The steps come from one source at a time. A checkpointer knows the script's own step, so its count
 is used from the moment that it exists. Otherwise the optimizer's hook counts from the launch.
 """
@@ -118,7 +121,7 @@ class AttemptLog:
         return tuple(timer.report for timer in timers)
 
     def take_idle_report(self) -> NodeNews | None:
-        """Return a report if one is due while the node has no workers, whose watch would send it."""
+        """Return a report if one is due while the node has no workers, and so no StepWatch."""
         if not self._timers or time.monotonic() < self._repeat_at:
             return None
         latest = self._timers[-1].report

@@ -1,8 +1,9 @@
 """Watches the collectives of a script without an es.Manager, to name the rank behind a timeout.
 
-While the workers make no step, the watch asks them whether a collective is pending. If one stays
-so, the lighthouse compares the ranks of all nodes (core/hangs/inquiry.py). The watch logs the
-result, and keeps it for the failure that follows when the collective times out. It kills nothing.
+This runs in the agent. While the workers make no step, the watch asks them whether a collective is
+pending. If one stays so, the lighthouse compares the ranks of all nodes (core/hangs/inquiry.py).
+The watch logs the result, and keeps it for the failure that follows when the collective times out.
+It kills nothing.
 """
 
 import logging
@@ -131,6 +132,7 @@ class CollectiveWatch:
         steps = [probe.steps for probe in self._probes.values()]
         have_all_stepped = all(map(int.__ne__, steps, self._steps))
         self._steps = steps
+        # A recent HangNotice means that the lighthouse wants the states of this node's ranks.
         is_asked = now < self._received.at + VALID_S
         if have_all_stepped and not is_asked:
             # The diagnosis must outlast the steps of a rank that NCCL's abort has released.

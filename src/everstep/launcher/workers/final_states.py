@@ -1,8 +1,8 @@
 """Keeps a group's final state in the agent's memory, where it outlives the group's workers.
 
 When the training ends, one group of the job writes its state into these files
-(engine/final_state.py). If the main rank then does not finish, the agent has it written to the
-disk, and that group's next workers begin with it.
+(engine/final_state.py). If the main rank then fails in the code after the loop, the agent has the
+state written to disk. That group's next workers load it to run that code again, which is a *rerun*.
 """
 
 import logging

@@ -1,4 +1,8 @@
-"""Classifies a worker's failure for the rules of in-memory checkpoints (core/memory/)."""
+"""Classifies a worker's failure for the rules of in-memory checkpoints (core/memory/).
+
+The agent records how each attempt has failed. The next attempt uses that to decide whether the
+checkpoint itself may be the cause, and whether to resume from it.
+"""
 
 import signal
 

@@ -1,4 +1,8 @@
-"""Logs what happens to a node's in-memory checkpoints, and reports it to the lighthouse."""
+"""Logs what happens to a node's in-memory checkpoints, and reports it to the lighthouse.
+
+This runs in the agent, and sees each `Update` that a worker sends to the MemoryServer. `name` is
+always the name of an es.MemoryCheckpointer, whose training is a *stage*.
+"""
 
 import logging
 import threading

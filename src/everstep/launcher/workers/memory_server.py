@@ -1,5 +1,8 @@
 """Holds the files of in-memory checkpoints open, so that they outlive the workers.
 
+This runs in the agent. A *stage* is the training of one es.MemoryCheckpointer `name`, and a *part*
+is one file of a checkpoint. The `Inventory` decides which parts to keep.
+
 The workers write, replicate and read the files (everstep/memory/). Neither the files nor the socket
 have a name in a file system, so the kernel frees them when the job ends, however it ends.
 """
@@ -57,7 +60,8 @@ class MemoryServer:
         self._writes = MemoryWrites(self._id, self._inventory, self._files, self.log)
         self._find_host: Callable[[], str] = socket.getfqdn
         self._has_job_finished = False
-        # These describe the latest workers.
+        # These fields describe the latest workers. They have *stopped* if they exit at a step
+        # boundary on request, and *refused* if they raise a ConfigError.
         self._is_restart = False
         self._oom_kills_before = 0
         self._wants_stop = False
@@ -86,7 +90,7 @@ class MemoryServer:
         return bool(self._writes.writers)
 
     def progress(self) -> list[RankProgress]:
-        """Return that of each of the latest workers, if they have begun a training."""
+        """Return the progress of the latest workers, if they have begun a training."""
         with self._lock:
             has_begun = self._inventory.has_begun
             return list(self._progress(self._inventory.current).values()) if has_begun else []
@@ -98,6 +102,7 @@ class MemoryServer:
             if self.has_stopped or self.has_refused:
                 return False
             if self._files and may_lack_host_memory(failure):
+                # The checkpoints may have used up the host memory. If so, train without them.
                 is_confirmed = oom_kills() > self._oom_kills_before
                 if self._inventory.note_kill(free_memory_bytes(), is_confirmed=is_confirmed):
                     self._writes.write_held()

@@ -43,7 +43,7 @@ class MemoryStop:
         return self._pending is not None
 
     def signal_now(self) -> None:
-        """Stop waiting for a step boundary, if the agent does."""
+        """Send the pending signal, if there is one, without waiting for a step boundary."""
         pending, self._pending = self._pending, None
         if pending is None or self._memory.has_stopped:
             return

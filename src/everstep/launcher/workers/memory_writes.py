@@ -1,4 +1,9 @@
-"""Decides when an agent writes the checkpoints that it holds to their directories (storage/)."""
+"""Decides when an agent writes the checkpoints that it holds to their directories (storage/).
+
+A script asks for this with `es.MemoryCheckpointer(directory=...)`, so that the next job can resume.
+A *stage* is the training of one checkpointer `name`. Its FINAL checkpoint is the one from the end
+of its loop, and its `bounds` are None until that loop begins.
+"""
 
 import functools
 import os
@@ -60,7 +65,7 @@ class MemoryWrites:
             case UseDirectory(holds_claim=True):
                 self.writers[name].hold_claim()
             case Stopped():
-                # The grace time is for the fresh checkpoint.
+                # The node may be killed soon, so cancel older writes in favor of the newest.
                 self.writers[name].cancel(lambda it: it < self._stages[name].oldest_valid)
             case CommitCheckpoint(checkpoint, is_written=True):
                 self._write(name, checkpoint)
@@ -99,7 +104,7 @@ class MemoryWrites:
             self.writers[name].add(completion)
 
     def report_result(self, name: str, *, has_job_finished: bool) -> bool:
-        """Say what has become of the stage's checkpoint. Return False if it should be stored."""
+        """Log whether the stage's checkpoint is stored. Return False if the outcome is an error."""
         stage = self._stages[name]
         has_used_finished = stage.begin.choice.finished is not None and stage.bounds is None
         if has_job_finished and stage.is_in_use and has_used_finished:

@@ -1,11 +1,11 @@
 """Copies a worker's stdout or stderr to its log file and to the console, on a thread of the agent.
 
 worker_logs.py decides where each stream goes, and makes an OutputStream for each one that passes
-through the agent. An OutputStream also keeps the worker's last words.
+through the agent. An OutputStream also keeps the end of the output, for failure reports.
 
 A stream with a log file comes through a pipe. A stream for the console alone comes through a
-pseudo-terminal, and its LogFile is /dev/null. If the console is no terminal, such a stream does not
-pass through the agent.
+pseudo-terminal, and its LogFile is /dev/null. If the console is not a terminal, such a stream does
+not pass through the agent.
 """
 
 import contextlib
@@ -139,7 +139,7 @@ class OutputStream(threading.Thread):
             return b""
 
     def _pass_lines(self, chunk: bytes) -> None:
-        """Pass whole lines, with the prefix, to the filter and to a console that is no terminal."""
+        """Pass whole lines, with the prefix, to the filter and to a non-terminal console."""
         console = self._console if self._terminal is None else None
         if console is None and self._filter is None:
             return

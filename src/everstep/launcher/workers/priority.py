@@ -1,4 +1,4 @@
-"""Lets a standby import torch without taking the processor from the workers that train."""
+"""Lets a standby import torch without taking CPU time from the workers that train."""
 
 import concurrent.futures
 import contextlib
@@ -41,7 +41,7 @@ def low_priority(pid: int) -> Iterator[None]:
 
 
 def _set_session_niceness(pid: int, niceness: int) -> None:
-    """With autogroups the kernel shares the cores among sessions first, and each child has its own."""
+    """With autogroups the kernel divides CPU time among sessions, and each child has its own."""
     for _ in range(_SESSION_TRIES):
         try:
             Path(f"/proc/{pid}/autogroup").write_text(str(niceness), encoding="ascii")

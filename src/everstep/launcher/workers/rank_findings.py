@@ -51,6 +51,7 @@ def pass_on_finding(
             )
             client.report(hung)
         case NoteLeft():
+            # The worker has left a note for the agent, and waits for it to be read.
             on_request(WorkloadAction.Continue, "")
         case ControlRequested(action=action):
             log.warning("%s asks for %s: %s", name, action.name, event.detail)

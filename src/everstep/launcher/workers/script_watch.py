@@ -1,5 +1,8 @@
 """Tracks one group's running scripts, so that the lighthouse can decide when the job has ended.
 
+The agent polls each worker's *note*, a record in a file that says whether its loop has ended. In a
+*rerun*, the workers were started only to repeat the code after the loop.
+
 After the loop no step shows that a script is alive, and a test of the model or an upload may take
 hours. So there a script counts as *idle* only if it uses neither CPU time nor I/O.
 """

@@ -1,7 +1,8 @@
 """Keeps a standby ready for each worker of this node, so that a restart need not import anything.
 
-The workers report what a standby may import (core/import_plan.py). Once they have stopped
-importing, a thread loads the standbys one by one. It replaces a standby whose plan is outdated.
+Each worker reports a *plan* to its agent: what a standby may import (core/import_plan.py). Once
+they have stopped importing, a thread loads the standbys one by one. It replaces a standby whose
+plan is outdated.
 """
 
 import dataclasses

@@ -213,7 +213,7 @@ class StepWatch:
     def _learn_from_end(self, name: str, last: LastStep) -> None:
         with self._detector_lock:
             if last.steps > self._detector.steps and not self._is_stopping:
-                # A script that exits takes back the time of its last step, which was just now.
+                # An exiting script resets the time of its last step to 0, so use the present time.
                 self._detector.learn(name, LastStep(last.steps, last.at or time.monotonic()))
 
     @property
@@ -285,7 +285,8 @@ class StepWatch:
             if self._is_in_debugger or rereading:
                 self._detector.excuse()
             needs_samples = self._detector.note(stepped, time.monotonic())
-        # Without a limit the ranks are looked at only now and then, and the last look stands.
+        # Before the first step there may be no time limit. The stacks are then sampled only
+        # occasionally, and the previous result stays valid in between.
         stall = None if self._detector.has_limit else self._stall
         if needs_samples:
             # This fetches the ranks' stacks, which may take a second.

@@ -118,9 +118,9 @@ class _Output(NamedTuple):
 class WorkerLogs:
     """The output of one attempt of a group's workers.
 
-    Call `files` for each worker, `started` once they all run, and `finish` when they are gone.
-    `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
-    `group` is the replica group's name, or "" in a job without replica groups.
+    Call `files` for each worker, `close_passed_descriptors` once they all run, and `finish` when
+    they are gone. `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the
+    first worker. `group` is the replica group's name, or "" in a job without replica groups.
 
     The options, folders and line prefixes name a worker by its *local rank*. That is its
     LOCAL_RANK, unless `--virtual-local-rank` sets that variable to 0.
@@ -139,7 +139,7 @@ class WorkerLogs:
         # the worker of the node's third group, for example, has local rank 2.
         self._first_local_rank = local_rank_on_node(settings, group, 0)
         # The descriptors that the workers will write to. Each worker gets duplicates as it starts,
-        # and then `started` closes these.
+        # and then `close_passed_descriptors` closes these.
         self._write_ends: list[int] = []
         self._streams: list[OutputStream] = []
         # The filters of --duplicate-stdout-filters and --duplicate-stderr-filters, under the keys

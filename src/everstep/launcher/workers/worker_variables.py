@@ -1,4 +1,7 @@
-"""The environment variables that the agent gives its workers: torchrun's, and Everstep's own."""
+"""The environment variables that the agent gives its workers: torchrun's, and Everstep's own.
+
+With *job ranks* (`--job-ranks`), RANK and WORLD_SIZE cover all replica groups instead of one.
+"""
 
 import os
 import signal

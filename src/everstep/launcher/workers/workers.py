@@ -192,7 +192,7 @@ class GroupWorkers:
         return waiting == self._node.settings.node.local_world_size
 
     def replaced(self) -> "GroupWorkers":
-        """Kill the workers as no failure. Return new ones for the same round, not yet started."""
+        """Kill the workers without counting a failure. Return unstarted ones for the same round."""
         self._is_replaced = True
         self.kill_and_wait(self._node.settings.shutdown_timeout_s)
         self.logs.finish()
@@ -254,6 +254,7 @@ class GroupWorkers:
         return any(reader.offers_to_save for reader in self._page_readers())
 
     def _page_readers(self) -> list[PageReader]:
+        # A page is the memory that a worker shares with the rank monitor.
         readers = (self._node.monitor.reader_of(worker.monitor_id) for worker in self._running())
         return [reader for reader in readers if reader is not None]
 
