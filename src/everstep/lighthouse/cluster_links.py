@@ -2,10 +2,10 @@
 
 Their messages are in core/failover/messages.py.
 
-The *caller* opens a connection, and the *listener* accepts it. The listener may turn out to be no
-agent, but a lighthouse that has no failover. So the caller begins with an HTTP request, which such
-a lighthouse refuses at once. If the listener is an agent, both ends then prove that they know the
-job token and the job id, as in net/peer_auth.py:
+The *caller* opens a connection, and the *listener* accepts it. The listener may turn out not to be
+an agent, but a lighthouse that has no failover. So the caller begins with an HTTP request, which
+such a lighthouse refuses at once. If the listener is an agent, both ends then prove that they know
+the job token and the job id, as in net/peer_auth.py:
 
     caller     REQUEST
     listener   SWITCHING, its nonce

@@ -49,7 +49,7 @@ LEAVE_TIMEOUT_S = 3.0
 # Meanwhile it checks at this interval whether they still need it.
 POLL_INTERVAL_S = 0.01
 # At this interval a leader tells its lighthouse of a duplicate job, and its cluster of the job's
-# course.
+# `Course`: how far it has trained. Two duplicate jobs compare that to decide which continues.
 COURSE_INTERVAL_S = 0.5
 
 log = logging.getLogger("everstep.lighthouse")
@@ -149,7 +149,7 @@ class FailoverNode:
         self._loop.call_soon_threadsafe(self._receive, Resign())
 
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
-        """Have `on_yield` called if the job yields to a duplicate (duplicate_jobs.py).
+        """Have `on_yield` called if the job drops its state to join a duplicate job.
 
         The node's workers then hold a state that is discarded, under names that the duplicate uses
         too. So the proxy refuses their links until this is called again.

@@ -1,4 +1,8 @@
-"""Passes on to spares what the workers of a rendezvous import (core/import_plan.py)."""
+"""Passes on to spares what the workers of a rendezvous import (core/import_plan.py).
+
+A spare has no workers from which to learn what its standbys should import. So the other agents send
+their plans in heartbeats, and the lighthouse gives the spare what those have in common.
+"""
 
 from everstep.core.import_plan import ImportPlan, common_plan
 

@@ -47,7 +47,8 @@ DURABLE_TIMEOUT_S = 5.0
 JOURNAL_WRITERS = 4
 # Alarms are evaluated from a summary of at most this many groups, the unhealthy ones first.
 ALARM_ROWS_MAX = 20
-# Replaced groups are looked for this long after a join. One look costs as much as a status.
+# This long after a join, the lighthouse forgets the groups that new ones have replaced. Finding
+# them costs as much as a status request.
 TIDY_AFTER_S = 30.0
 
 # Makes a job's state machine from the job's id, the settings, its last record, and whether its
@@ -179,7 +180,7 @@ class Jobs:
         self._server.send(order, links)
 
     def exchange_courses(self, job_id: str, duplicate: DuplicateJob | None) -> Course | None:
-        """Tell the job whether it must halt for a duplicate, and return its own course."""
+        """Tell the job whether it must halt for a duplicate, and return how far it has trained."""
         job = self._jobs.get(job_id)
         if job is None:
             return None
@@ -241,7 +242,7 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # To drain a missed group is to declare it dead.
+            # The job waits for this absent group, so draining it declares it dead.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is removed: the job does not wait for it any more"

@@ -44,7 +44,7 @@ METRICS = {
     "failures_total": ("counter", "Group failures since this lighthouse began to serve the job."),
     "node_failures_total": ("counter", "Failures in which a node was lost."),
     "spares": ("gauge", "Spare nodes that are available."),
-    # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
+    # This falls when a job resumes from a checkpoint, so it is not a counter, despite its name.
     "seconds_total": ("gauge", "Seconds since the job's first step, by account."),
     "voter_leads": (
         "gauge",
@@ -100,7 +100,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
         yield "lost_seconds", job_labels | {"phase": phase}, value
 
     # The remaining metrics describe the current state. Jobs and groups that have ended get none.
-    # A row's state may be one that is no GroupState, such as "stalled".
+    # A row's state need not be a GroupState, such as "stalled".
     present = [group for group in summary["groups"] if group["state"] not in ENDED_STATES]
     have_all_ended = bool(summary["groups"]) and not present
     if job["ended"] or have_all_ended:

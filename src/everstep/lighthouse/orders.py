@@ -6,8 +6,9 @@ runs. torchrun and the agents of release 0.2.0 get no orders.
 
 A job without replica groups counts as one group, whose name is the empty string.
 
-An *outsider* is a group that is not in the quorum. The argument `grace_s` is always the job's
-`drain_grace_s`: the time that a group has for leaving, once it is asked to leave.
+An *outsider* is a group that is not in the quorum. It is a *stranger* if it has state that is not
+known to be outdated. The argument `grace_s` is always the job's `drain_grace_s`: the time that a
+group has for leaving, once it is asked to leave.
 """
 
 import asyncio
@@ -237,7 +238,7 @@ class Orders:
         Suppose a new group hangs in its first steps while the others leave and end the job. Its
         script never notices that the job is over, and its agent would wait for it forever.
 
-        The `spared` groups are left behind, perhaps in an upload, and get FINAL_GRACE_S.
+        The `spared` groups were evicted as stuck, perhaps in an upload, and get FINAL_GRACE_S.
         """
         self._cancel_timers()
         # After a request to stop or drain, all processes should be gone within `grace_s`. The
