@@ -1,4 +1,4 @@
-"""Asks the lighthouse for this node's group assignment.
+"""Asks the lighthouse which replica group this node runs. The protocol calls the answer a `Seat`.
 
 This serves `--replica-groups auto`, where each node is a group. A node keeps its assignment only
 while it is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's

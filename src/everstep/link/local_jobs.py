@@ -1,6 +1,7 @@
 """Collects the status summaries of this user's running and ended jobs on this machine.
 
-local_lighthouses.py has the addresses of running jobs, and the saved dashboards of ended jobs.
+Commands such as `everstep jobs` and `everstep why` show them. local_lighthouses.py has the
+addresses of running jobs, and the saved dashboards of ended jobs.
 """
 
 import contextlib
@@ -93,8 +94,8 @@ def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> 
     """Return the tokens that the job may have, the likeliest first."""
     tokens = []
     if lighthouse.token_file:
-        # The job's token file may be gone by now. That is no error, since `given_token` may be the
-        # same token, from a copy of the file.
+        # The job's token file may be gone by now. That is not an error, since `given_token` may be
+        # the same token, from a copy of the file.
         with contextlib.suppress(ConfigError):
             tokens.append(job_token(token_file=lighthouse.token_file))
     elif lighthouse.is_private:

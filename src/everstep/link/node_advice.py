@@ -1,4 +1,4 @@
-"""What a node says to people when it gets no place: why it waits, or why it is refused.
+"""An agent's messages when the rendezvous gives it no rank: why it waits, or why it is refused.
 
 The rendezvous clients of a node (node.py, group_assignment.py) use these texts.
 """

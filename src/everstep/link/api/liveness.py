@@ -1,8 +1,9 @@
 """Asks the lighthouse of another job whether that job still trains.
 
-The job may have ended long ago, and its addresses may belong to anybody by now. So the question
-carries no token. It names the job's history, which is random, and known only to those who can read
-the job's status or its checkpoints' folder.
+A starting worker asks this if that job has used the same checkpoint folder. The job may have ended
+long ago, and its addresses may belong to anybody by now. So the question carries no token. It names
+the id of the job's history, which is random, and known only to those who can read the job's status
+or its checkpoints' folder.
 """
 
 import contextlib

@@ -1,7 +1,8 @@
-"""Reads and writes the file in `--discovery-dir`, which lists some living nodes of a job with failover.
+"""Reads and writes the file in `--discovery-dir`, through which new machines find a running job.
 
-The file only says where to ask. Whoever answers there must still prove the job's token, id and
-endpoint. So the file holds no secret, and it does no harm when it is outdated.
+The file lists some live nodes of a job with failover, and only says where to ask. Whoever answers
+there must still prove the job's token, id and endpoint. So the file holds no secret, and it does no
+harm when it is outdated.
 """
 
 import hashlib

@@ -195,7 +195,7 @@ class LinkServer:
             self._write_or_cut(link, frame)
 
     def close_link(self, number: int, reason: str) -> None:
-        """Close a link after its queued frames. `listener.closed` is called after this returns."""
+        """Close a link after its queued frames. `on_closed` is called after this returns."""
         link = self._links.get(number)
         if link is not None:
             link.close(reason)
