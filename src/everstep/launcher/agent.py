@@ -816,7 +816,9 @@ class Agent:
         )
         # While the lighthouse times a slow worker itself, the agent's learned timeouts must wait.
         rendezvous.on_spare = lambda worker, seconds: (
-            self._workers[group].spare(worker, seconds) if group in self._workers else None
+            self._workers[group].suspend_learned_timeouts(worker, seconds)
+            if group in self._workers
+            else None
         )
         rendezvous.show_logs = lambda: (
             self._workers[group].output_tails() if group in self._workers else ""

@@ -296,8 +296,8 @@ class GroupWorkers:
             )
             worker.process.signal_group(signal.SIGKILL)
 
-    def spare(self, name: str, seconds: float) -> None:
-        """Keep learned limits from killing the named worker for now. Any thread may call this."""
+    def suspend_learned_timeouts(self, name: str, seconds: float) -> None:
+        """Keep learned timeouts from killing the named worker for now. Any thread may call this."""
         worker = self._workers.get(name)
         if worker is not None:
             self._node.monitor.spare(worker.monitor_id, seconds)
