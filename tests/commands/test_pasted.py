@@ -1,6 +1,5 @@
 """What people copy, from our log into a shell or from their browser into an option."""
 
-import os
 import re
 import subprocess
 import sys
@@ -30,7 +29,7 @@ def test_the_commands_in_the_agents_log_run_as_they_stand(spawn: Spawner, tmp_pa
     token = tmp_path / "Bob's token"
     token.touch(mode=0o600)
     token.write_text("a token of a job")
-    options = ["--rdzv-id", JOB, "--token-file", os.path.relpath(token), "--no-standby"]
+    options = ["--rdzv-id", JOB, "--token-file", f"../{token.name}", "--no-standby"]
     end = tmp_path / "end"
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, WAITS), str(end), as_typed=True)
     wait_until(lambda: "waits" in agent.stdout_path.read_text())

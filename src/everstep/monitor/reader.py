@@ -157,13 +157,13 @@ class Monitor:
             self._external_hangs.append(hung)
         self._wake()
 
-    def spare(self, rank: int, seconds: float) -> None:
+    def suspend_learned_timeouts(self, rank: int, seconds: float) -> None:
         """Suspend the learned timeouts of the rank's current activity for `seconds`.
 
         The lighthouse requests this while it applies its own timeout to a slow worker.
         """
         with self._lock:
-            self._detector.extend_learned_limits(rank, seconds, time.monotonic())
+            self._detector.suspend_learned_timeouts(rank, seconds, time.monotonic())
 
     def restarts_itself(self, rank: int) -> bool:
         """Return whether the rank runs an `es.restartable` function, and so restarts in-process."""

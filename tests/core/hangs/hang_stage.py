@@ -2,7 +2,7 @@
 
 > limits KEY=SECONDS|none …          given limits: initial heartbeat outside stopped kernel, and sections by name
 > learning [floor=S] [mixed=S]       limits are learned, too
-> spawn N … | gone N …               a new process of rank N; its end
+> spawn N … | exited N …             a new process of rank N; its end
 > beat N … | open N SECTION[/THREAD] … | close N SECTION[/THREAD] …
 > sections wait|mixed|cold|imposed NAME …     what they are
 > state N R|S|D|T | cpu N            as /proc says; it used CPU time
@@ -143,7 +143,7 @@ class HangStage:
 
     def _spare(self, seconds: str, *ranks: str) -> None:
         for rank in ranks:
-            self.detector.extend_learned_limits(int(rank), float(seconds), self.now)
+            self.detector.suspend_learned_timeouts(int(rank), float(seconds), self.now)
 
     def _asleep(self, seconds: str) -> None:
         self.detector.next_deadline()  # it has gone to sleep until then

@@ -80,7 +80,7 @@ def last_line(process: Spawned) -> str:
 def test_a_failure_is_told_as_what_the_script_raised_and_where(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    restarts, logs = str(len(CAUSES)), os.path.relpath(tmp_path / "logs")
+    restarts, logs = str(len(CAUSES)), "logs"
     options = *PLAIN, "--log-dir", logs, "--max-restarts", restarts
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, RAISES_IN_EVERY_WAY))
     agent.expect_line("done")

@@ -107,7 +107,7 @@ class HangDetector:
             if rank in self._ranks:
                 self._ranks[rank].timeouts_restarted_at = now
 
-    def extend_learned_limits(self, rank: int, seconds: float, now: float) -> None:
+    def suspend_learned_timeouts(self, rank: int, seconds: float, now: float) -> None:
         """Keep the rank's running clocks from expiring for `seconds`, if they are learned (R9)."""
         if rank in self._ranks:
             self._ranks[rank].extended_at = now

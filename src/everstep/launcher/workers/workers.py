@@ -300,7 +300,7 @@ class GroupWorkers:
         """Keep learned timeouts from killing the named worker for now. Any thread may call this."""
         worker = self._workers.get(name)
         if worker is not None:
-            self._node.monitor.spare(worker.monitor_id, seconds)
+            self._node.monitor.suspend_learned_timeouts(worker.monitor_id, seconds)
 
     def read_process_state(self, name: str) -> str:
         """Answer the lighthouse's question whether the named worker's process still lives.
