@@ -120,5 +120,5 @@ def test_causes_that_form_a_cycle_are_read_once():
 
 
 @pytest.mark.parametrize("text", ["", "no data", "\n\n  ^^^"])
-def test_text_that_is_no_traceback_may_pass(text):
+def test_text_that_is_no_traceback_is_transient(text):
     assert classify_error(text) is ErrorKind.MAY_PASS

@@ -305,7 +305,7 @@ class RangeLoop(Listener):
         may_be_edited = not position.is_live and self._after_loop.rerun is Rerun.NO
         index = index_among(own, position, self._index + 1, may_be_edited=may_be_edited)
         if isinstance(index, Refusal):
-            raise GroupFailed(index.why) if index.may_pass else ConfigError(index.why)
+            raise GroupFailed(index.why) if index.is_transient else ConfigError(index.why)
         self._index = index
         if index == len(position.ranges):
             self.progress = Progress()

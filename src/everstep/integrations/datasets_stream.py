@@ -20,7 +20,7 @@ import msgspec
 import torch
 from torch.utils.data import get_worker_info
 
-from everstep.train.data.read_errors import UnreadablePiece, may_pass, why_of
+from everstep.train.data.read_errors import UnreadablePiece, is_transient_error, why_of
 
 # A leaf has one of these functions. It is called for each file, and yields rows or tables.
 _ROWS = "generate_examples_fn"
@@ -67,19 +67,19 @@ class Guard:
         if piece in self._lost_pieces:
             return
         why = why_of(error)[:_TEXT_CHARS_MAX]
-        is_transient = may_pass(error, source)
+        is_transient = is_transient_error(error, source)
         worker = get_worker_info()
         if worker is not None:
             note = msgspec.json.encode([piece, why, is_transient]).ljust(_NOTE_BYTES)
             self._notes[worker.id] = torch.frombuffer(bytearray(note), dtype=torch.uint8)
-        raise UnreadablePiece(piece, why, may_pass=is_transient) from error
+        raise UnreadablePiece(piece, why, is_transient=is_transient) from error
 
     def failure_of_worker(self) -> UnreadablePiece | None:
         """Return the UnreadablePiece that one of the DataLoader's workers has raised, if any."""
         for note in self._notes:
             if note.all():
                 piece, why, is_passing = msgspec.json.decode(bytes(note.tolist()))
-                return UnreadablePiece(piece, why, may_pass=is_passing)
+                return UnreadablePiece(piece, why, is_transient=is_passing)
         return None
 
 

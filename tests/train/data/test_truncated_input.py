@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.train.data.read_errors import may_pass
+from everstep.train.data.read_errors import is_transient_error
 from tests.kit.exceptions import raised_by
 
 CONTENT = random.Random(0).randbytes(700)
@@ -100,19 +100,19 @@ def test_a_download_that_ends_anywhere_is_retried_like_an_outage(name):
         except Exception as error:  # noqa: PERF203
             errors[size] = error
     assert errors
-    assert not {repr(it): size for size, it in errors.items() if not may_pass(it, URL)}
+    assert not {repr(it): size for size, it in errors.items() if not is_transient_error(it, URL)}
 
 
 @pytest.mark.parametrize("line", ['{"a": \n', '{"a" 1}', '{"a": 1 "b": 2}', "nonsense"])
 def test_malformed_json_is_corrupt_data(line):
-    assert not may_pass(raised_by(lambda: json.loads(line)), URL)
+    assert not is_transient_error(raised_by(lambda: json.loads(line)), URL)
 
 
 def test_a_file_is_known_to_be_truncated_only_while_its_end_can_be_read(tmp_path):
     path = tmp_path / "0.gz"
     path.write_bytes(gzip.compress(CONTENT)[:100])
     error = raised_by(lambda: gzip.decompress(path.read_bytes()))
-    assert not may_pass(error, str(path))
-    assert not may_pass(error, f"gzip://0::{path}")
+    assert not is_transient_error(error, str(path))
+    assert not is_transient_error(error, f"gzip://0::{path}")
     path.unlink()
-    assert may_pass(error, str(path))
+    assert is_transient_error(error, str(path))

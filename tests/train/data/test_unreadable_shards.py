@@ -310,9 +310,9 @@ def test_a_read_that_fails_on_one_rank_of_a_group_ends_nobody(kind, is_broken, l
 def test_only_an_unbroken_run_of_failures_after_controls_proves_data_broken():
     trial = read_trial.ReadTrial(place=0, now=0.0)
     for now, has_control_passed in enumerate([True, True, False, True, True]):
-        trial.record_failed_retry(now, has_control_passed=has_control_passed, may_pass=False)
+        trial.record_failed_retry(now, has_control_passed=has_control_passed, is_transient=False)
         assert not trial.is_broken
-    trial.record_failed_retry(5.0, has_control_passed=True, may_pass=True)
+    trial.record_failed_retry(5.0, has_control_passed=True, is_transient=True)
     assert not trial.is_broken
-    trial.record_failed_retry(1803.0, has_control_passed=True, may_pass=False)
+    trial.record_failed_retry(1803.0, has_control_passed=True, is_transient=False)
     assert trial.is_broken

@@ -39,14 +39,16 @@ class ReadTrial:
         self._patience_s = PATIENCE_S
         self.is_broken = False
         # Whether the latest error may be transient.
-        self.may_pass = True
+        self.is_transient = True
 
     @property
     def is_suspect(self) -> bool:
         return self._proofs > 0
 
-    def record_failed_retry(self, now: float, *, has_control_passed: bool, may_pass: bool) -> None:
-        self.may_pass = may_pass
+    def record_failed_retry(
+        self, now: float, *, has_control_passed: bool, is_transient: bool
+    ) -> None:
+        self.is_transient = is_transient
         self.pause_s = min(PAUSE_MAX_S, max(FIRST_PAUSE_S, 2 * self.pause_s))
         if not has_control_passed:
             self._proofs = 0
@@ -57,7 +59,7 @@ class ReadTrial:
             self._patience_s = PATIENCE_S
         self._proofs += 1
         self._last_control_at = now
-        if may_pass:
+        if is_transient:
             self._patience_s = LONG_PATIENCE_S
         has_lasted = now - self._first_proof_at >= self._patience_s
         self.is_broken = has_lasted and self._proofs >= PROOFS_NEEDED

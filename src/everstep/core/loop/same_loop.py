@@ -32,7 +32,7 @@ class Refusal(NamedTuple):
 
     why: str
     # Another attempt can succeed, since the job may be just about to begin this loop.
-    may_pass: bool = False
+    is_transient: bool = False
 
 
 def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) -> int | Refusal:
@@ -61,7 +61,7 @@ def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) 
     is_within_both = own.start < expected.stop and job.number < min(own.stop, expected.stop)
     if len(ahead) == 1 and is_alike and is_within_both:
         return passed
-    return Refusal(_UNKNOWN.format(**words), may_pass=True)
+    return Refusal(_UNKNOWN.format(**words), is_transient=True)
 
 
 def _fits(own: Range, other: Range) -> bool:

@@ -1,6 +1,6 @@
 """Classifies and describes the exceptions from reading a shard of an `es.ShardedLoader`.
 
-The job retries a transient error (`may_pass`) for much longer before it skips the data.
+The job retries a transient error for much longer before it skips the data.
 """
 
 import traceback
@@ -15,20 +15,20 @@ class UnreadablePiece(Exception):
     Once the job has decided to drop the piece, the loader must skip it, and read on.
     """
 
-    def __init__(self, piece: str, why: str, *, may_pass: bool) -> None:
+    def __init__(self, piece: str, why: str, *, is_transient: bool) -> None:
         super().__init__(f"{piece}: {why}")
         self.piece = piece
         self.why = why
-        self.may_pass = may_pass
+        self.is_transient = is_transient
 
 
-def may_pass(error: BaseException, source: str) -> bool:
+def is_transient_error(error: BaseException, source: str) -> bool:
     """Return whether the read may work later, although other data can be read now.
 
     `source` is the path or URL that was read, or "" if unknown. This may access the storage.
     """
     if isinstance(error, UnreadablePiece):
-        return error.may_pass
+        return error.is_transient
     kind = classify_error(error)
     if kind is ErrorKind.TRUNCATED:
         # A file system knows where a file ends. Any other source may be a download that has failed.

@@ -18,7 +18,7 @@ import torch
 from everstep.core.batches.read_trial import FIRST_PAUSE_S, ReadTrial
 from everstep.errors import EverstepError
 from everstep.train.data.open_shard import Failure, OpenShard, Start
-from everstep.train.data.read_errors import free_frames, may_pass, why_of
+from everstep.train.data.read_errors import free_frames, is_transient_error, why_of
 
 # A seek that decodes in Python holds the interpreter's lock. The training thread has to get that
 # back after each of torch's operations, which takes 5 ms each time by default.
@@ -169,7 +169,7 @@ class ShardReader:
             trial.record_failed_retry(
                 now,
                 has_control_passed=has_control_passed,
-                may_pass=may_pass(failure.error, self._source),
+                is_transient=is_transient_error(failure.error, self._source),
             )
         else:
             trial = ReadTrial(place, now)

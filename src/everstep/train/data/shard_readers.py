@@ -189,7 +189,7 @@ class ShardReaders:
                 continue
             # While other shards are left, a shard is postponed rather than skipped: once for a
             # permanent error, and every time for a transient one.
-            deserves_time = trial.may_pass or shard not in self._queue.postponed
+            deserves_time = trial.is_transient or shard not in self._queue.postponed
             if trial.is_suspect and deserves_time and self._queue.can_postpone:
                 found.append((shard, failure, Remedy.POSTPONE))
             elif trial.is_broken and (remedy := self._loss_of(failure)):

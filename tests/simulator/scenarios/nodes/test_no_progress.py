@@ -135,7 +135,7 @@ def test_all_nodes_end_with_the_code_that_the_failure_deserves(name, seeds):
             assert lasted_s < 2 * TIMEOUT_S, seed
 
 
-def test_a_main_rank_whose_error_may_pass_ends_no_job():
+def test_a_main_rank_whose_error_is_transient_ends_no_job():
     story = dataclasses.replace(ENDS["the main rank has a typo"][0], raises=always(OUTAGE))
     assert FailingJob(0, story).play() == {0}
 
