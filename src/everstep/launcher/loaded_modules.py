@@ -45,6 +45,11 @@ def modified_at(path: str) -> int | None:
         return None
 
 
+def installed_at() -> dict[str, int | None]:
+    """Return when each folder of packages was last modified, as by `pip install`."""
+    return {folder: modified_at(folder) for folder in PACKAGE_FOLDERS}
+
+
 def checksum_of(path: str) -> int:
     """Return the CRC-32 of a regular file, or -1 if it cannot be read."""
     if not os.path.isfile(path):

@@ -35,6 +35,7 @@ from everstep.launcher.hosting.embedded import (
     with_token,
 )
 from everstep.launcher.hosting.failover import Access, access_to_lighthouse
+from everstep.launcher.loaded_modules import installed_at
 from everstep.launcher.reports.network_log import log_network
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.standby_pool import Standbys
@@ -259,5 +260,6 @@ def _make_starter(settings: JobSettings) -> Starter:
         # name.
         learns_libraries=not settings.replica_groups,
         search_path=search_path,
+        installed_at=installed_at,
     )
     return Starter(settings.python, standbys)

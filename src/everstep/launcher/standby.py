@@ -49,8 +49,7 @@ class Standby:
 
     def load(self, preload: Sequence[str]) -> None:
         """Import `preload`, and then the plan's modules. Raises ImportError for the former."""
-        folders = loaded_modules.PACKAGE_FOLDERS
-        self._modified_at = {folder: loaded_modules.modified_at(folder) for folder in folders}
+        self._modified_at = loaded_modules.installed_at()
         self._environ.update(self._plan.allocator)
         before = dict(self._environ)
         for module in preload:

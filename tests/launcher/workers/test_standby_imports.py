@@ -195,7 +195,9 @@ def test_standbys_take_only_their_share_of_the_memory(share, count):
 
 
 def test_a_spare_renews_a_standby_that_has_died_or_predates_an_installation(tmp_path):
-    settings = Standbys(count=1, preload=(), renew_every_s=0, package_folders=(str(tmp_path),))
+    settings = Standbys(
+        count=1, preload=(), renew_every_s=0, installed_at=lambda: os.listdir(tmp_path)
+    )
     with contextlib.closing(Starter(standbys=settings)) as starter:
         pool = starter.standbys
 

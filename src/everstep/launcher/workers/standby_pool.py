@@ -23,7 +23,6 @@ from everstep.core.import_plan import (
     common_plan,
     differing_variables,
 )
-from everstep.launcher.loaded_modules import PACKAGE_FOLDERS, modified_at
 from everstep.launcher.workers.interpreter import (
     ImportRefused,
     Interpreter,
@@ -64,7 +63,8 @@ class Standbys:
     after_s: float = 5.0
     memory_share_max: float = MEMORY_SHARE_MAX
     renew_every_s: float = RENEW_EVERY_S
-    package_folders: tuple[str, ...] = PACKAGE_FOLDERS
+    # This returns a value that changes with each `pip install`.
+    installed_at: Callable[[], object] = tuple
 
 
 class StandbyPool:
@@ -88,7 +88,7 @@ class StandbyPool:
         self._renewed_at = time.monotonic()
         self._has_reported_memory = False
         # When the folders of packages were last modified. Only the loading thread uses this.
-        self._installed_at: list[int | None] | None = None
+        self._installed_at: object = None
         # What the workers had in common when they last stopped importing.
         self.settled_plan: ImportPlan | None = None
 
@@ -192,7 +192,7 @@ class StandbyPool:
     # ---- the loading thread
 
     def _discard_unusable(self) -> None:
-        installed_at = list(map(modified_at, self._settings.package_folders))
+        installed_at = self._settings.installed_at()
         are_outdated = self._installed_at not in (None, installed_at)
         self._installed_at = installed_at
         self._discard(lambda standby: are_outdated or standby.has_exited())
