@@ -71,6 +71,21 @@ def test_a_different_learning_rate_is_named_and_the_script_resumes_by_itself(spa
     assert steps_run(agent) == spans((1, 11), (10, 10), (9, STEPS))
 
 
+@SOAK
+def test_a_lighthouse_with_notify_reports_forgotten_state(spawn, tmp_path):
+    alerts = tmp_path / "alerts"
+    alerts.touch()
+    command = ["-m", "everstep.cli", "lighthouse", "--port", "0", "--notify", f"cat >> {alerts}"]
+    url = spawn(command, until_teardown=True).expect_line("listening").split()[-1]
+    options = ("--lighthouse", url, "--rdzv-id", "default")
+    agent = jobs.start(spawn, tmp_path, "0:20:halt", "--forget=scheduler", ranks=1, options=options)
+    halted_worker(agent, tmp_path, 0)
+
+    wait_until(lambda: "scheduler (LambdaLR) changes" in alerts.read_text(), 40)
+    agent.kill(signal.SIGTERM)
+    agent.wait(DEADLINE_S)
+
+
 def test_status_metrics_and_notifications_show_the_checkpoint_and_forgotten_state(spawn, tmp_path):
     alerts = tmp_path / "alerts"
     alerts.touch()

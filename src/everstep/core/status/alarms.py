@@ -10,6 +10,7 @@ All alarms are derived from the job's summary (summary.py).
 
 import collections
 import enum
+import functools
 import statistics
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -100,6 +101,12 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     knows_failing_groups: bool = False
     # An agent before release 0.7.0 cannot read the cause MEMORY_CHECKPOINTS.
     knows_memory_checkpoints: bool = False
+
+
+# Every sender of this release asks with this, so that none misses a new cause.
+ask_for_all_causes = functools.partial(
+    Ask, knows_checkpoints=True, knows_failing_groups=True, knows_memory_checkpoints=True
+)
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):

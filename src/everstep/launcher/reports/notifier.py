@@ -20,7 +20,14 @@ from typing import Any
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status import explanation
-from everstep.core.status.alarms import ASK_S, HOUR_S, Alarm, AlarmCause, Answer, Ask
+from everstep.core.status.alarms import (
+    ASK_S,
+    HOUR_S,
+    Alarm,
+    AlarmCause,
+    Answer,
+    ask_for_all_causes,
+)
 from everstep.core.status.overall_state import OverallState
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.launcher.config.launched import script_line
@@ -116,10 +123,7 @@ class Notifier:
         `is_last` tells the lighthouse that this agent is exiting, and will not poll again.
         """
         assert self._settings.notify is not None
-        ask = Ask(
-            knows_checkpoints=True,
-            knows_failing_groups=True,
-            knows_memory_checkpoints=True,
+        ask = ask_for_all_causes(
             receiver=self._settings.notify.digest,
             asker=self._agent_id,
             goodput_min=self._settings.options.notify_goodput,
