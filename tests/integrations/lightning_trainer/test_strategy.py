@@ -179,6 +179,10 @@ def test_alone_it_trains_as_the_trainer_does(tmp_path: Path, settings: dict[str,
     assert digest_of(ours.lightning_module) == digest_of(plain.lightning_module)
 
 
+def test_it_trains_with_logging_turned_off(tmp_path):
+    assert train(tmp_path, EverstepStrategy(), max_steps=2, log_every_n_steps=0).global_step == 2
+
+
 class Gan(Net):
     """Two optimizers, which take turns."""
 

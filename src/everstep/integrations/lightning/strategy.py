@@ -435,7 +435,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         engine_of(self._manager).status.note_final_step(max(0, self._trainer.max_steps))
         output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
-        if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:
+        interval = self._trainer.log_every_n_steps
+        if loss is not None and interval and self._manager.current_step() % interval == 0:
             job_metrics = self._manager.metrics(loss=loss)
             # The loggers get the job's other metrics. The script logs the loss, if it wants to.
             del job_metrics["loss"]
