@@ -78,8 +78,8 @@ class Guard:
         """Return the UnreadablePiece that one of the DataLoader's workers has raised, if any."""
         for note in self._notes:
             if note.all():
-                piece, why, is_passing = msgspec.json.decode(bytes(note.tolist()))
-                return UnreadablePiece(piece, why, is_transient=is_passing)
+                piece, why, is_transient = msgspec.json.decode(bytes(note.tolist()))
+                return UnreadablePiece(piece, why, is_transient=is_transient)
         return None
 
 

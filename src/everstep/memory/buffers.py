@@ -20,6 +20,7 @@ from everstep.net.memory_file import memory_file
 # A file is this much longer than its contents, whose size varies a little from save to save. Pages
 # that were never written take no memory.
 SLACK_BYTES = 4 << 20
+_MADV_POPULATE_WRITE = 23
 
 
 def checksum(data: memoryview) -> int:
@@ -27,6 +28,14 @@ def checksum(data: memoryview) -> int:
     digest = xxhash.xxh3_64()
     digest.update(data)
     return digest.intdigest()
+
+
+def _allocate_pages(mapping: memoryview, size: int) -> None:
+    """Allocate the first `size` bytes of a new file, without holding the GIL."""
+    start = ctypes.byref(ctypes.c_char.from_buffer(mapping))
+    # This is faster than a page fault for each page, but needs Linux 5.14.
+    if ctypes.CDLL(None).madvise(start, ctypes.c_size_t(size), _MADV_POPULATE_WRITE) != 0:
+        ctypes.memset(start, 0, size)
 
 
 class Buffer:
@@ -46,8 +55,7 @@ class Buffer:
             self.descriptor = memory_file("everstep-checkpoint")
             os.ftruncate(self.descriptor, size + SLACK_BYTES)
             self._mapping = memoryview(mmap.mmap(self.descriptor, 0))
-            # This allocates the pages without holding the GIL.
-            ctypes.memset(ctypes.byref(ctypes.c_char.from_buffer(self._mapping)), 0, size)
+            _allocate_pages(self._mapping, size)
         self.data = self._mapping[:size]
 
     def pin(self, gpu: torch.device) -> float:
