@@ -1,6 +1,7 @@
 """A converted script under the README's commands, beside the plain script under torchrun.
 
-    python bench/converted.py [--size 27] [--ranks 1 2] [--views on off] [--blocks 20] [--kills 10] [--json]
+    python bench/converted.py [--size 27] [--ranks 1 2] [--views on off] [--blocks 40] [--kills 10]
+    [--json]
 
 Both jobs are alive at once, and take turns in short blocks of steps, as in steady_state.py. With
 one rank in each of the two groups, this is the README's command for one node. With more it is the
@@ -43,7 +44,9 @@ EVERSTEP = ("everstep", "run", "--job-ranks")
 TORCHRUN = ("torch.distributed.run", "--standalone")
 VIEWS = ("on", "off")
 PATIENCE_S = 300.0
-BLOCKS_PER_START = 4
+BLOCKS_PER_START = 10
+# A converted script's heap grows during its first steps, so those have more page faults.
+UNTIMED_STEPS = 16
 GROUPS_WITH_KILLS = 3
 STEPS_AROUND_A_KILL = 60
 
@@ -155,6 +158,8 @@ def both_jobs(size: str, ranks: int, views: str, *options: str) -> Iterator[dict
 def time_one_start(size: str, ranks: int, views: str, count: int) -> dict[str, list[Block]]:
     blocks: dict[str, list[Block]] = {"plain": [], "converted": []}
     with both_jobs(size, ranks, views) as jobs:
+        for job in jobs.values():
+            job.train(UNTIMED_STEPS)
         steps = max(2, round(BLOCK_S / jobs["plain"].train(1)["seconds"]))
         for number in range(count):
             for form in sorted(jobs, reverse=number % 2 == 1):
@@ -244,7 +249,7 @@ def main() -> None:
     parser.add_argument("--size", choices=SIZES, default="27", help="millions of parameters")
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2], help="of each group")
     parser.add_argument("--views", choices=VIEWS, nargs="+", default=VIEWS)
-    parser.add_argument("--blocks", type=int, default=20)
+    parser.add_argument("--blocks", type=int, default=40)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
