@@ -2,9 +2,12 @@
 
 NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end them. That call may
 take some hundreds of milliseconds, so a helper thread makes it. The aborted kernels leave garbage
-in their output, and in that of other members. confirmation.py decides which results count.
+in their output, and in that of other members. So a result counts only once all members have
+*confirmed* it (confirmation.py), over plain TCP connections called the *wires*.
 
-quorum_group.py describes the stages in which a group ends: condemn, cut, drain and take down.
+A group ends in four stages (quorum_group.py): `condemn` lets no more operations start, `cut` makes
+the running ones fail, `drain` waits until they no longer touch their tensors, and `take_down` frees
+the threads and sockets.
 
 The survivors of a failure build a whole new communicator. torch's two ways to keep the old one do
 not serve (torch 2.14 and 2.16):

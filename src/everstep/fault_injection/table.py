@@ -1,7 +1,9 @@
 """Turns the results of a campaign into Markdown tables.
 
-A campaign puts a job through failures. There is a RunResult for each contender, with one
-Cost for each failure.
+A campaign puts a job through failures. There is a RunResult for each *contender*, a system under
+test such as Everstep or torchrun. It has a Cost for each failure: the steps and the time lost in
+that failure's *window*, which lasts until the next one's. Steps are *lost* if they are repeated
+from a checkpoint, and *aborted* if they are computed but not committed.
 """
 
 import statistics

@@ -38,6 +38,8 @@ class Steps:
             yield from self._engine.follow_loop(STEPS, f"steps({self._count})", self._steps())
 
     def _steps(self) -> Generator[int, None, None]:
+        # `begin_work` begins a step. If necessary, it first joins the job and gets its state,
+        # including the step count.
         if not self._engine.has_joined:
             self._engine.begin_work()
         step = self._start_iteration()
@@ -70,6 +72,7 @@ class Steps:
         if counts.step < self._count:
             engine.iteration_starts(Start(STEPS, counts.step))
         else:
+            # A reduction after the last step, as for a log, may have opened another step.
             engine.end_reductions()
             # Only a commit proves that the count is up to date. After one, the other groups are
             # not asked, since they may have left.
@@ -108,6 +111,7 @@ class Batches(Generic[T]):
 
     def __iter__(self) -> Iterator[tuple[int, T]]:
         reader = OwnLoader(self._loader)
+        # `shown` advances the script's progress bar, if the loader is wrapped in one.
         for index, batch in reader.shown(self._engine.iterate_batches(reader, self._thread)):
             yield self._start + index, batch
 

@@ -1,14 +1,17 @@
 """The phases of a script's loop, and the one table of their transitions.
 
 An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each step. A *boundary* is
-the start of an iteration that follows a step, with no gradients accumulated. The other phases are
-for a script that is not where the job is:
+the start of an iteration that follows a step, with no gradients accumulated. The job's state
+includes its *position*: a boundary, such as batch 40 of epoch 3, and the progress since then.
+
+The other phases are for a script that is not at that position:
 
 - A group that is evicted from the quorum must get the job's state again, and may do so only at a
   boundary. Until then it is EVICTED: its script continues, but nothing is reduced or voted on.
 - A group that has just got a state is LOADED. When its loop reports where the script is, the
   state's position may be further on: at a batch within this epoch, in a later epoch, or in a later
-  loop. The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.
+  loop. The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE:
+  they are past the collectives on its way, so it reduces nothing with them.
 - A checkpoint may be from within an iteration. From the boundary on, the script is then REPLAYING.
 
 No step commits while a script seeks or replays. But its own lines cannot be held back: they update
@@ -21,7 +24,7 @@ from typing import NamedTuple
 
 
 class Phase(enum.Enum):
-    """How the script's place in its loop relates to the job's."""
+    """Where the script is in its loop, relative to the position of the job's state."""
 
     # A converted script has yet to reach its first loop.
     SETUP = enum.auto()
@@ -30,7 +33,9 @@ class Phase(enum.Enum):
     RUNNING = enum.auto()
     # The script is within the call that reports a boundary. Groups may enter now.
     AT_BOUNDARY = enum.auto()
-    # The state is due to be sent or fetched, and a guessed boundary is just ahead.
+    # The script uses none of Everstep's loops, so compat/guessed_loop/ guesses its boundaries, and
+    # expects one soon. A transfer of the state is due, but waits for that boundary, since the model
+    # may hold temporary weights until then.
     DEFERRING = enum.auto()
     EVICTED = enum.auto()
     LOADED = enum.auto()
@@ -40,19 +45,29 @@ class Phase(enum.Enum):
 
 
 class Event(enum.Enum):
+    """What the LoopMachine (machine.py) concludes from the script's calls."""
+
     SETUP_BEGINS = enum.auto()
+    # The script enters its loop without joining, since its loader is slow to reach the job's batch.
     PREPARES = enum.auto()
+    # The group is about to join the job.
     JOINS = enum.auto()
+    # The call that reports a boundary begins, and ends.
     BOUNDARY = enum.auto()
     BOUNDARY_PASSED = enum.auto()
     DEFERS = enum.auto()
     STEP_BEGINS = enum.auto()
     EVICTED = enum.auto()
+    # An evicted group stops waiting for its loop to report a boundary: one was guessed, or none has
+    # come for hundreds of steps. RUNNING lets it begin a step, which rejoins and gets the state.
     MAY_REJOIN = enum.auto()
     STATE_LOADED = enum.auto()
-    # These five compare the script's place with the position of the state that it has loaded.
+    # The remaining events compare the script's progress with the position that it has loaded. In
+    # the first two it is before the position's boundary, which is a checkpoint's or that of running
+    # groups.
     BEHIND_CHECKPOINT = enum.auto()
     BEHIND_OTHERS = enum.auto()
+    # The script is at that boundary, and the position is further on in the iteration.
     AT_START_OF_REPLAY = enum.auto()
     ARRIVED = enum.auto()
     # The script has taken another course than the one that led to that position.
@@ -69,7 +84,7 @@ class Action(enum.Enum):
     # Give the counters their values at the boundary, so that the script takes the same course.
     REWIND = enum.auto()
     DROP_COPY = enum.auto()
-    # Say that the lines between the script's place and the position are skipped.
+    # Say that the script's remaining lines before the position are skipped.
     WARN = enum.auto()
 
 
@@ -128,6 +143,7 @@ TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
         Event.OFF_COURSE: _ABANDONS_POSITION,
         Event.EVICTED: _LOSES_STATE,
     },
+    # An eviction is noticed only when a step begins or is voted on, and so not in this phase.
     Phase.SEEKING_ALONE: {
         Event.BEHIND_CHECKPOINT: Transition(Phase.SEEKING),
         Event.AT_START_OF_REPLAY: _REPLAYS,

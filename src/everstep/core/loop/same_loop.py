@@ -36,12 +36,16 @@ class Refusal(NamedTuple):
 
 
 def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) -> int | Refusal:
-    """Return the index of the script's loop in `job.ranges`, of which it has `passed` some.
+    """Return the index of the script's loop in `job.ranges`, the loops that the job has begun.
 
-    The result is `len(job.ranges)` for a loop that the job has yet to begin. `may_be_edited` says
-    that `job` is from a checkpoint, which another version of the script may have written.
+    The script is past the first `passed` of them. The job is in the last, at the epoch or step
+    `job.number`. The result is `len(job.ranges)` for a loop that the job has yet to begin.
+    `may_be_edited` says that `job` is from a checkpoint, which another version of the script may
+    have written.
     """
     ahead = range(passed, len(job.ranges))
+    # Either the job has begun no further loop, or the state is from release 0.4, which stored no
+    # arguments to compare. Otherwise `unit` is "epoch" or "step".
     if not ahead or not job.ranges[passed].unit:
         return passed
     expected = job.ranges[passed]
@@ -49,6 +53,7 @@ def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) 
     fitting = [index for index in ahead if _fits(own, job.ranges[index])]
     if len(fitting) > 1 and own.start != job.ranges[fitting[0]].start:
         return Refusal(_SEVERAL.format(**words))
+    # `is_live` is True if running groups are at this position, and False for a checkpoint's.
     if not job.is_live:
         if may_be_edited and fitting and fitting[0] != passed and not own.name:
             return Refusal(_LOOP_SKIPPED.format(own=_describe(own), job=_describe(expected)))

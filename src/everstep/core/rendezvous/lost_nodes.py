@@ -8,7 +8,9 @@ so the rendezvous does. The report waits for proof:
     is dead or excluded, in a replica group            when its round cannot be restored any more
     has left a job without groups, as when preempted   when the next round is formed without it
 
-A node that is back in its round is not reported, and neither is a node of a job that ends.
+A replica group's workers may train on while their node is cut off from the lighthouse. If the node
+reconnects in time, its round is *restored*: it continues without a restart (restoration.py). A node
+that is back in its round is not reported, and neither is a node of a job that ends.
 """
 
 from typing import NamedTuple
@@ -52,6 +54,7 @@ class LostNodes:
 
     def note(self, spec: NodeSpec, what: str, *, has_left: bool = False) -> None:
         """Note a node that is about to be removed, unless it is a spare."""
+        # A round is COMPLETE while its workers run.
         is_complete = self._round.stage is Stage.COMPLETE
         # The workers of the other nodes may have failed first, and so have ended the round already.
         ranks = self._round.ranks if is_complete else self._rounds.barrier.previous_ranks
@@ -73,7 +76,9 @@ class LostNodes:
         """Return an event for each loss that has become certain."""
         if self._rounds.is_closed:
             self.forget()
+        # In the stage HOSTING, the nodes of the next round have just been chosen.
         is_replaced = self._round.stage is Stage.HOSTING
+        # `deserted` is a round that has lost all its nodes, whose workers may still be running.
         is_restorable = awaits_reconnects or self._rounds.deserted is not None
         out: list[Effect] = []
         for node_id, loss in list(self._losses.items()):

@@ -1,7 +1,12 @@
 """Describes where in its script a job or a group has stalled, and whether that may be on purpose.
 
 Members report their current line of the script in heartbeats. For a script without a Manager, the
-agents report it (node_registry.py).
+agents report it (node_registry.py) in a *stall*, a period without optimizer steps. Two of a stall's
+flags decide whether it is shown as a hang:
+
+- "is_busy": a rank still computes or does I/O, as in a validation. That is excused for BUSY_S.
+- "has_no_limit": no step has been made yet, and no earlier attempt shows how long the first one may
+  take. That is never a hang.
 """
 
 from collections.abc import Mapping
@@ -53,6 +58,7 @@ def of_group(
     is_joining = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
     if member is None or not is_joining or member["activity"] != "computing":
         return {}
+    # The group may have been evicted for being stuck, while its process is still alive.
     if record.is_left_behind:
         then = "it catches up if it makes progress again, and is killed at --stuck-kill-timeout otherwise"
         return {"why": record.failure, **as_entries(advice(then, ". If it hangs, ", remedy))}
@@ -100,7 +106,10 @@ def who_holds_up(job: Job) -> str:
 
 
 def of_job_without_manager(job: Job, why_not_back: str) -> tuple[OverallState, str]:
-    """Return the state of a job whose script has no Manager, and the reason for it."""
+    """Return the state of a job whose script has no Manager, and the reason for it.
+
+    `why_not_back` says what restarted workers are doing until they step again, and is otherwise "".
+    """
     agents = job.get("agents", {})
     stalls = _stalls(job)
     if hangs := [stall for stall in stalls if _is_hang(stall)]:

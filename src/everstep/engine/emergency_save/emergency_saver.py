@@ -223,6 +223,9 @@ class EmergencySaver:
             if step is None:
                 return
             self._has_saved_for_leaving |= cause is _Cause.LEAVING
+            # WON means that this group saves the step, and SAVED that its checkpoint exists
+            # already. BUSY means that another group is saving it, or that the storage does not
+            # answer.
             election = Election.BUSY
             if self._is_leader:
                 election = self._writer.elect(step, self._need.position)
@@ -261,6 +264,8 @@ class EmergencySaver:
 
     def _readiness(self, cause: _Cause) -> _Readiness:
         """Wait for the training thread, which is held, to pause. Then look at its state."""
+        # The thread is *parked* while it waits within Everstep, and touches no state. That is not
+        # enough in FSDP's backward pass, where `state_dict()` would free weights still in use.
         is_parked = self._runtime.parking.wait_until_parked(PARKING_S)
         is_at_rest = is_parked and not self._modules.is_within_sharded_pass
         # A thread that hangs never comes to rest. It cannot commit a step while it is held.

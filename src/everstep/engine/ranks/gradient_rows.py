@@ -1,7 +1,10 @@
 """Lays the gradients of one bucket out in a flat tensor, with a row for each rank of the group.
 
-copied_gradients.py averages the rows. Where the script cannot tell the difference, `.grad` becomes
-a view of them, so that the gradients exist only once.
+This is for a replica group whose ranks each hold the whole model. copied_gradients.py
+reduce-scatters the rows within the group, has rank r average row r with the other groups, and
+all-gathers the rows. So each gradient crosses the network once per group, not once per rank. Where
+the script cannot tell the difference, `.grad` becomes a view of the rows, so that the gradients
+exist only once.
 """
 
 from collections.abc import Container
@@ -79,6 +82,7 @@ class Rows:
 
     def free_if_unused(self) -> None:
         """Give the memory back until the next `fill`, unless the script has a view of it."""
+        # `keeps_memory` is set on the CPU, where allocating again is expensive.
         if not self.own_bucket.keeps_memory and users_of_memory(self._flat) == self._own_users:
             self._flat.untyped_storage().resize_(0)
 

@@ -8,12 +8,15 @@ the moves, and everything here runs on the training thread.
 The longer moves have files of their own: recovering.py settles, fetching.py recovers, voter.py
 votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
 
+Each backward pass, and each step without one, also reduces a *header*: a small table of the samples
+that each member has contributed (header.py).
+
 Optional reductions mainly serve to share a module's buffers before a forward pass
 (shared_buffers.py). That works only while all members make the same number of forward passes.
 
 `runtime.process_group` is the process group that connects this rank with the same rank of the
 other replica groups. But `runtime.group_rank` and `runtime.group_size` are about this replica
-group.
+group. Within `runtime.parking` this thread only waits, so an emergency save may read the state.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
 machine decides what happens next. No forward or backward pass is repeated, and no result that the
@@ -383,9 +386,12 @@ class Stepper:
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
+        # Joiners are admitted by an *entry vote*: an extra vote at the next iteration boundary,
+        # which commits nothing. It is held if all members ask for it in their headers.
         if self._loop.needs_entry_vote:
             with self._runtime.changed:
-                # A group may wait for days, and the start of an epoch has an entry vote anyway.
+                # Do not ask on behalf of a joiner that waits for the next epoch. That may be days
+                # away, and the start of an epoch has an entry vote anyway.
                 is_held = self._loop.is_mid_epoch and self._replica.does_proposal_await_epoch
                 if self._replica.does_proposal_await_boundary and not is_held:
                     header.ask_for_entry_vote()

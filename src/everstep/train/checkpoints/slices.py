@@ -5,9 +5,10 @@ buffers or the script's own values may differ. So nothing is assumed. Each rank 
 of each tensor, where that tensor lies, and the ranks exchange those. A rank's *slice* consists of
 whole tensors, so the files are read like any others.
 
-A rank may come to a save long after the others, or only when they have moved on. So the punctual
-ranks divide their tensors among themselves, and a late rank copies only what no rank before it had.
-In whatever order they come, each distinct tensor is copied once.
+A rank may come to a save long after the others, or only when they have moved on. So the ranks wait
+only briefly for each other (rank_exchange.py). Those that come in time are *punctual*, and divide
+their tensors among themselves. A late rank copies only what no rank before it had. In whatever
+order they come, each distinct tensor is copied once.
 """
 
 import dataclasses

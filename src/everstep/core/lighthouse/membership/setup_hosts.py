@@ -55,9 +55,10 @@ class SetupHosts:
     def _note_replacement(self, group: str, now: float) -> None:
         """Stop waiting for a missed group's state, since its present process is in its setup.
 
-        That process says Hello only after its setup, for which it needs the groups that hold the
-        state. And a lighthouse without a record admits those groups only once this group is
-        accounted for.
+        A group is *missed* if it is absent and may hold the newest state. A lighthouse that has
+        lost its journal record admits the other groups only once it knows what this one holds.
+        Waiting for the new process's Hello would deadlock: that comes only after its setup, which
+        needs those other groups.
         """
         holders = self._state.holders
         stranger = holders.strangers.get(group)
