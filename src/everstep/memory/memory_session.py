@@ -18,6 +18,10 @@ way:
     session.finish()                               # in any case
 
 All ranks make the same calls, on their training threads. Only `discard` is not collective.
+
+`bounds` is the range of the outermost loop. A script may have several *stages*, such as pretraining
+and fine-tuning, each with its own checkpointer `name` and session. A stage is *complete* once its
+loop has ended and a later stage's has begun.
 """
 
 import contextlib
@@ -67,7 +71,7 @@ from everstep.recovery.batch_checksum import UNKNOWN
 from everstep.running_function import RUNNING, at_early_end
 from everstep.settings.worker_environment import memory_server_address
 
-# This is the key of the unused gradients in the state. No object has this name.
+# The state's key for gradients that no optimizer step has used yet. No object has this name.
 _GRADIENTS = ""
 
 OTHER_LOOPS = (
@@ -131,7 +135,8 @@ class MemorySession:
         self._peers = peers
         # The ranks' common decision whether to resume, and from which checkpoint.
         self._choice = choice
-        # The parts to resume from, if any: the rank's own, and then the slices.
+        # The files to resume from, if any: the rank's own, and then those with the tensors that are
+        # equal on all ranks.
         self._parts = parts
         # The checkpoint's position and random state. This is None once the training has resumed.
         self._saved: _Saved | None = None
@@ -185,8 +190,11 @@ class MemorySession:
                 refusal = directory_error(agent, options, str(error))
                 peers.barrier()
                 raise refusal from None
+            # SKIP is for a complete stage with an empty loop. DISABLE means that the job has turned
+            # in-memory checkpoints off, as for lack of host memory.
             if choice.action in (ResumeAction.SKIP, ResumeAction.DISABLE):
                 return None
+            # RUNNING is empty except within an `es.restartable` function.
             if not (node.allows_restarts or options.directory or RUNNING):
                 agent.warn(_NO_RESTARTS)
             session = cls(options, agent, peers, choice, parts)
@@ -287,6 +295,11 @@ class MemorySession:
         self.optimizers = OptimizerSteps(objects.by_name)
 
     def _find_changes(self, *, are_objects_restored: bool) -> None:
+        """Find what the script has changed between `restore()` and its loop.
+
+        The loop loads the checkpoint again. Plain settings, such as a lowered learning rate, are
+        put back after each load. Any other change is undone, with a warning.
+        """
         changes, self._changes = self._changes, None
         if changes is None:
             return
@@ -362,6 +375,7 @@ class MemorySession:
         set_states(self.objects.generators(), saved.generators)
         self._saved = None
         if self._keeps_changes:
+            # With changed settings, the next steps cannot be compared with their first execution.
             self.saver.report(None)
         else:
             check = self._checks.compare(self._parts[0])

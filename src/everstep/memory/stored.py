@@ -4,7 +4,11 @@ This is the `directory` of es.MemoryCheckpointer. It is read if the agents' memo
 no usable checkpoint, as in a new job. The *claim* shows other jobs that the directory is in use.
 
 Rank 0 lists the directory, and each rank reads its own files into memory. The agents do all later
-writing (storage/).
+writing (storage/). Each file is a *part*: either one rank's own state, or a *slice* of the *shared
+state*, the tensors that are equal on all ranks. Every node needs all slices.
+
+A `Choice` is the ranks' common decision: here, to LOAD a stored checkpoint, to START without one,
+or to REFUSE with an error. Its `history` is what the agents remember across restarts.
 """
 
 import contextlib
@@ -172,7 +176,8 @@ class DirectoryStart:
         folder = self._directory.folder(checkpoint)
         read = functools.partial(read_record, folder / names.RECORD, CheckpointRecord)
         record = self._on_rank_0(read, CheckpointRecord)
-        # `choose` has left this generation unused, to name the checkpoint's copy in memory.
+        # A checkpoint's *generation* grows with each start or resume. `choose` has skipped one, to
+        # name the checkpoint's copy in memory.
         copy = replace(checkpoint, generation=choice.generation - 1, kind=CheckpointKind.LOADED)
         parts = [PartId(copy, rank) for rank in peers.local_ranks]
         parts += [PartId(copy, index, record.slices) for index in range(record.slices)]
@@ -225,6 +230,7 @@ class DirectoryStart:
             self._directory.set_aside(checkpoint, names.DAMAGED)
         if choice.history.rejected_before.generation:
             self._directory.reject(choice.history.rejected_before, self._job)
+        # With `needs_own_resume`, the checkpoints are bypassed on purpose, after repeated failures.
         if choice.action is not ResumeAction.START or choice.needs_own_resume:
             return []
         text = f"{self._path} has no checkpoint to resume from, so the script starts by itself"

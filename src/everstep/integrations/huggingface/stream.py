@@ -82,6 +82,8 @@ class StreamLoader(ShardedLoader[int]):
         # The base class's `_queue` has the job's position: `next` is the first part that nobody has
         # begun, and `begun` has the number of finished batch sets of each part in progress.
         self._queue.shards_in_epoch = self._parts
+        # The base class reads filler batches, and tests the storage, from `files`. After a read
+        # error it must not skip the rest of a shard, which here is a group's whole part.
         files = self.dataset.num_shards if _is_of_datasets(self.dataset) else 0
         self._shard_readers.files = Shelf([*range(files), None], self._open_file)
         self._shard_readers.may_skip_rest = False
@@ -167,7 +169,8 @@ class StreamLoader(ShardedLoader[int]):
             else:
                 # A collator may change its samples, which are drawn again if the step aborts.
                 yield self._loader.collate_fn(copy.deepcopy(batch))
-            # `_path` lists the parts that this group may read in this step.
+            # `_path` lists the parts that this group may read in this step. `_is_interrupted` says
+            # that a batch was not ready, so the rest of the step has filler batches.
             unfinished = (self._path or [])[self._ended_shards :]
             if not unfinished:
                 return

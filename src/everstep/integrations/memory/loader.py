@@ -1,7 +1,8 @@
 """Wraps a trainer's training loader, so that in-memory checkpoints can include its position.
 
-The trainer gets a TrackedLoader, whose iterator is a Pass. A LoaderReader does the reading for each
-kind of loader, and returns END after the last batch.
+The trainer gets a TrackedLoader, whose iterator is a Pass: one iteration over the loader, usually
+an epoch. steps.py saves its `position`, and returns there with `seek` after a restart. A
+LoaderReader does the reading for each kind of loader, and returns END after the last batch.
 """
 
 import collections
@@ -45,7 +46,12 @@ def untracked(loader: Any) -> Any:
 
 
 class Pass:
-    """An iterator for one pass through a loader. The trainer reads `read_ahead` batches early."""
+    """Replaces `iter(loader)` with an iterator whose position can be saved and restored.
+
+    `read_ahead` is the number of batches that the trainer fetches before it trains on them.
+    Lightning fetches one if a loader has no length. While a resume is pending, a new pass is left
+    unopened, since `seek` opens it with the checkpoint's random state.
+    """
 
     def __init__(self, reader: LoaderReader, read_ahead: int) -> None:
         self.reader = reader

@@ -240,6 +240,9 @@ class MemoryServer:
                     os.close(self._files[name, part])
                 self._files[name, part] = received
             case messages.BeginGeneration(choice):
+                # The stage starts or resumes. `needs_own_resume` means that the job keeps failing,
+                # and tries the script's own resume code instead. That frees the checkpoint, so
+                # write it first, in case the script has no such code.
                 if choice.needs_own_resume:
                     self._writes.write_committed(name)
                 self._close_progress_files(name)
@@ -248,8 +251,10 @@ class MemoryServer:
             case messages.EnterLoop():
                 self._complete_earlier_stages()
             case messages.Drop():
+                # The workers cannot save any more, so the checkpoint is freed without a successor.
                 self._writes.write_committed(name)
             case messages.EndAttempt(rank, kind, cause):
+                # An `es.restartable` function has failed, and restarts within the same workers.
                 self._inventory.note_failure(WorkerFailure(kind, self._place(rank), cause=cause))
             case messages.ConfigErrorRaised():
                 self.has_refused = True
@@ -262,6 +267,10 @@ class MemoryServer:
         self._writes.note(name, update)
 
     def _complete_earlier_stages(self) -> None:
+        """Mark the stages whose loops have ended as complete, since another loop begins.
+
+        That is done once per *generation*, a number that grows whenever a stage starts or resumes.
+        """
         for name, stage in self._inventory.stages.items():
             is_noted = stage.history.completed_generation >= stage.begin.choice.generation
             has_ended = any(it.has_left_loop for it in self._progress(name).values())

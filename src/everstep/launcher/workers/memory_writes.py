@@ -2,7 +2,9 @@
 
 A script asks for this with `es.MemoryCheckpointer(directory=...)`, so that the next job can resume.
 A *stage* is the training of one checkpointer `name`. Its FINAL checkpoint is the one from the end
-of its loop, and its `bounds` are None until that loop begins.
+of its loop, and the earlier ones are REGULAR. Its `bounds` are None until that loop begins, and it
+`is_in_use` if the current attempt has begun it. Its `oldest_valid` is normally the latest
+checkpoint that was *committed*: complete on all ranks, and replicated.
 """
 
 import functools
@@ -63,6 +65,7 @@ class MemoryWrites:
             self.writers[name].on_published = lambda at: self._log.note_stored(time.time() - at)
         match update:
             case UseDirectory(holds_claim=True):
+                # This node shows other jobs that the directory is in use.
                 self.writers[name].hold_claim()
             case Stopped():
                 # The node may be killed soon, so cancel older writes in favor of the newest.
@@ -87,6 +90,7 @@ class MemoryWrites:
                 self._write(name, checkpoint)
 
     def write_completion(self, name: str, *, has_job_finished: bool) -> None:
+        """Record that the stage's loop has ended, when the job finishes or a later stage begins."""
         stage = self._stages[name]
         if name not in self.writers or stage.bounds is None:
             return
@@ -124,6 +128,7 @@ class MemoryWrites:
                 )
                 self._log.note(name, LogOnce(text, is_warning=True))
             return True
+        # `held` has the newest first. `published` has those that are complete in the directory.
         stored = [it for it in writer.published if it >= held[-1] and it.kind is held[-1].kind]
         if not stored:
             text = f"the checkpoint of step {held[-1].step:,} is NOT complete in {writer.settings.path}"
@@ -136,6 +141,7 @@ class MemoryWrites:
         return bool(stored) and not (has_job_finished and writer.has_failed)
 
     def _reject(self, name: str) -> None:
+        """Keep later jobs from resuming from discarded checkpoints, as after `memory.discard()`."""
         before = self._stages[name].history.rejected_before
         self.writers[name].cancel(lambda it: it < before)
         self.writers[name].add(before)

@@ -40,7 +40,12 @@ class ScriptWatch:
         self._has_reported_unknown = False
 
     def poll(self, workers: Sequence[StartedWorker], now: float) -> ScriptsRun | None:
-        """Return the state of these running workers, if it has changed."""
+        """Return the state of these running workers, if it has changed.
+
+        `keeps_final_state` is True if the lighthouse decides the job's end, and so may order a
+        rerun from that state. It is False without replica groups, and with a lighthouse of release
+        0.4. Nobody needs the result then.
+        """
         if now < self._poll_at or not workers or not self._start.keeps_final_state:
             return None
         self._poll_at = now + POLL_S

@@ -3,6 +3,11 @@
 Each worker reports a *plan* to its agent: what a standby may import (core/import_plan.py). Once
 they have stopped importing, a thread loads the standbys one by one. It replaces a standby whose
 plan is outdated.
+
+An early import must not change how the script behaves. If the script first sets a variable that
+torch or `torch._dynamo` may read on import, the plan's `allows_torch` or `allows_compiler` is
+False. `imports_torch_like` compares these flags and the allocator's settings. A standby that
+differs in them is unusable, and is discarded at once.
 """
 
 import dataclasses
@@ -81,6 +86,8 @@ class StandbyPool:
         self._plans: dict[_WorkerKey, ImportPlan] = {}
         # A spare has this plan from the other nodes, until its own workers start.
         self._plan_of_others: ImportPlan | None = None
+        # A standby has found these modules unsafe to import early. A plan is cut off at the first
+        # of them, since its later modules may depend on that one.
         self._refused: set[str] = set()
         # When to load the missing standbys. This is None unless the loading thread runs.
         self._load_at: float | None = None

@@ -3,9 +3,11 @@
 `memory.iter()` needs this, and so does a loader that reads ahead, such as accelerate's. A
 *bookmark* is a position to which the loader's reader can return (*seek*) after a restart.
 
-A bookmark must be taken before a read, and a loader's state is verified by the batch that follows
-it. Reading that batch early would change the order in which random numbers are drawn. So a tracker
-takes bookmarks as it goes. A seek goes to the latest one, and repeats the few reads after it.
+Usually the save can take its own bookmark, but not in two cases. After a read-ahead (`look_back`),
+it needs one from before those reads. And a reader that seeks with the loader's `load_state_dict()`
+may have to verify that by the checksum of the next batch (`needs_checksum`). Reading that batch
+early would change the order in which random numbers are drawn. In both cases the tracker takes
+bookmarks as it goes. A seek goes to the latest one, and repeats the few reads after it.
 """
 
 import collections

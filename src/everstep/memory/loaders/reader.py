@@ -4,7 +4,14 @@ The checkpoint stores the position as a *bookmark*, and to *seek* is to return t
 class takes any iterable, and seeks by *reading forward*: it reads and discards the earlier batches.
 
 That is right only if the loader begins where it did before. A script may instead open its stream at
-a position that it has saved itself, so the first batch is compared before anything is skipped.
+a position that it has saved itself, so the first batch is compared before anything is skipped. If
+it differs, and the bookmark's own batch is not found either, `context.script_start` decides:
+
+    UNCHANGED    the script has started as before, so the batches are random: skip as many
+    RESTORED     it has called `memory.restore()`, and may have positioned the loader: skip none
+    OWN_RESUME   it has loaded a checkpoint of its own, so the position is unknown: raise
+
+A loader that still has its old length, or is known to be random, is treated as UNCHANGED.
 """
 
 from collections.abc import Iterator
@@ -60,7 +67,11 @@ class LoaderReader:
     def __init__(self, loader: Any, context: Context, mode: Seek, state_owner: Any = None) -> None:
         self.loader = loader
         self._context = context
+        # This is the script's `seek=` argument.
         self.mode = mode
+        # This gets and sets the states of the random number generators, sampler and dataset. A
+        # bookmark has them from before `iter()` (`opening`), from before the first read (`first`),
+        # and from its own position (`current`).
         self.parts = Parts(loader, context.objects, state_owner=state_owner)
         # The reader restores these objects, so nothing else may.
         self.sources: tuple[object, ...] = (loader, *self.parts.given)
