@@ -336,9 +336,13 @@ class Agent:
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
+        # A script with its own SIGTERM handler may leave its loop early, and still exit with 0. Its
+        # workers then leave the note `unfinished`.
         if code == CODE_OK and agent_notes.unfinished(self._node.scratch):
             code = CODE_DRAINED
         may_lack_manager = self._may_have_trained_without_manager()
+        # `final_states` keeps the trained state in this agent's memory. Unless the main rank has
+        # finished the code after the loop, that state must go to disk.
         if self._final_report.is_job_complete:
             self._earlier_runs.forget()
         else:
@@ -500,6 +504,7 @@ class Agent:
         is_new = self._failure_reporter.log_incident(incident)
         if not is_new:
             return
+        # An afterword only adds to the text of an earlier incident, and is no new failure.
         if not incident.is_afterword:
             self._queue.put(
                 IncidentAnnounced(group=incident.group, others_train=incident.others_train)
@@ -724,6 +729,9 @@ class Agent:
 
     def _count_unless_followed(self, group: str, name: str, why: str) -> str:
         """Count the failure, unless it has followed its rank here from another machine.
+
+        A rank that saves to a full shared disk, for example, fails wherever it runs. That
+        *exonerates* the machine which `--max-node-failures` has excluded for the same error.
 
         Return that machine if it is still excluded, and otherwise "".
         """

@@ -73,6 +73,8 @@ class HttpApi:
         app.router.add_get("/healthz", self._healthz)
 
     async def _healthz(self, request: web.Request) -> web.Response:
+        # Another job has found this history's id in its checkpoint folder, and asks whether the
+        # history still trains. The id is random, so the question needs no token.
         if "history" in request.query and self._jobs.trains(request.query["history"]):
             return web.Response(text=liveness.TRAINS)
         return web.Response(text="ok\n")

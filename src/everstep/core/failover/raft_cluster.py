@@ -17,7 +17,15 @@ Agents send each other the messages of messages.py. To poll an agent is to send 
 says what the sender knows of its cluster. The answer is a `View` too. In both, `asked_at` is the
 address that was polled.
 
-Each entry of Raft's log holds the voters, and the lighthouse's journal record of the job.
+Each entry of Raft's log holds the voters, and the lighthouse's journal record of the job. The job's
+*phase* follows from that record: NEW until a group holds state, then TRAINS, then ENDED.
+
+The leaders of two duplicates compare their *courses*, which say how far each job has trained. They
+commit a *decision* on which cluster *yields*: it drops its state, and joins the one that is *kept*.
+
+Nodes often fail together, and a change of the voters that counts on a dead one may cost the
+majority. So a leader first makes a *check*: it polls the voters, and changes nothing until they
+have answered or timed out.
 
 lighthouse/failover.py feeds the machine its events (cluster_inputs.py), and sends the messages.
 """
@@ -391,6 +399,7 @@ class RaftCluster:
         if cluster in ("", self._config.finished_with) or not is_worth_joining:
             return False
         if self.duplicates.kept_instead_of(self.id) == cluster:
+            # We must yield, but only once that job's leader shows that it still holds its state.
             return view.course is not None
         if self.duplicates.has_yielded(cluster) or not self._endpoints.is_of_this_job(view):
             return False

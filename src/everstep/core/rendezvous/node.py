@@ -72,7 +72,8 @@ class NodeMachine:
         self.lighthouse = ""
         # The lighthouse has welcomed this node on the link that is open.
         self.is_registered = False
-        # These are from the last NodeWelcome too.
+        # Whether the lighthouse answers EndReports, which say how a script has ended, and whether
+        # it ends a job that makes no progress. Older releases do not.
         self.decides_ends = False
         self.stops_stalled_jobs = True
 
@@ -90,7 +91,9 @@ class NodeMachine:
         # The message that ended the last round. It is cleared when the node joins again, or leaves.
         self.dissolved: RoundDissolved | None = None
         self.closed: RendezvousClosed | None = None
-        # The latest NodeMissed of the current round, and the number of such messages so far.
+        # A NodeMissed says that the round continues, although the lighthouse has lost contact with
+        # one of its nodes. These are the latest one of the current round, and the number of such
+        # messages so far.
         self.missed: NodeMissed | None = None
         self.missed_count = 0
         # A refusal is kept here until `take_refusal` hands it out.

@@ -4,7 +4,8 @@ A round is FORMING until enough nodes have arrived, HOSTING until rank 0 has ope
 then COMPLETE (current_round.py). To *dissolve* a complete round is to end it, and to expect its
 living nodes back for the next one.
 
-Nodes that arrive after a round's nodes are chosen wait for the next one.
+Once `min_nodes` have arrived, a round may wait a little for more, which is the *last call*. Nodes
+that arrive after a round's nodes are chosen wait for the next one.
 
 rendezvous.py calls `Rounds` when a node asks for a round, opens a store or is gone, and on each
 tick. The methods return the messages to send and the events to publish.
@@ -246,7 +247,11 @@ class Rounds:
     # ---- ending a round
 
     def remove(self, node_id: str, reason: str, now: float, *, keeps_place: bool) -> list[Effect]:
-        """Continue without a node that is lost or has left. With `keeps_place` its round stands."""
+        """Continue without a node that is lost or has left.
+
+        `keeps_place` means that the node may be alive, as when only its link has closed. A complete
+        round then stands, and keeps the node's rank for a while.
+        """
         self.barrier.remove(node_id)
         was_in_round = self._round.take_out(node_id)
         if not was_in_round:

@@ -4,6 +4,15 @@ The job is done only when the code after the training loop has run, which the
 lighthouse decides from the reports of all nodes (core/lighthouse/completion.py). If the main rank
 has not finished that code, the lighthouse may order a *rerun*: all workers start again, only to run
 it. A `note` is what a worker has told its agent about its script's progress.
+
+These fields of a worker's exit and its note decide what the node reports:
+
+    steps, reached   how many steps the worker has committed, and the job's step at the last one
+    ended_at         the step at which a loop has ended; a later committed step overrides it
+    has_departed     the group was drained or had to leave, so even exit code 0 is no finish
+    is_deliberate    the script has chosen an exit code other than 0, as with `sys.exit(1)`
+    is_too_late      the worker has started after the other groups had finished
+    final_state      where a rerun gets the weights: KEPT by the agent, or SAVED by the script
 """
 
 import dataclasses
@@ -75,6 +84,8 @@ class AfterLoopState:
         is_final = exited.is_deliberate and is_after_training(exited) and not exited.has_departed
         if is_final and not self.report.deliberate_exit:
             self._change(deliberate_exit=exited.cause)
+        # Rank 0 of a converted script has ended, and no drain or signal has made it. If the others
+        # have trained further, the lighthouse fails the job.
         if (has_finished or is_final) and exited.note.is_rank_zero_by_itself:
             self._change(has_rank_zero_quit=True)
 

@@ -54,7 +54,7 @@ class AttemptProgress(msgspec.Struct, frozen=True, kw_only=True):
     ran_s: float = 0.0
     # The steps that it has committed, or None for a script that has no es.Manager.
     steps: int | None = 0
-    # The place of its last step.
+    # Where its last step was, as a tuple that ends with the step. NOWHERE is less than any other.
     position: Position = NOWHERE
     # It has raised an exception that nothing outside of the script seems to have caused.
     has_own_error: bool = False
@@ -79,7 +79,9 @@ class _Failures:
 
     # The pause grows with this. An attempt with STEPS_OF_PROGRESS begins a new series.
     in_series: int = 0
-    # The fields below serve `--ft-max-no-progress-cycles`.
+    # The fields below serve `--ft-max-no-progress-cycles`. An attempt (a *pass*) makes progress if
+    # it gets further than all earlier ones, or than those since the furthest. `frontier` tracks
+    # that.
     frontier: Frontier = dataclasses.field(default_factory=Frontier)
     without_progress: int = 0
     latest: AttemptProgress = dataclasses.field(default_factory=AttemptProgress)
@@ -143,6 +145,8 @@ class RestartBudget:
         self._do_others_train = do_others_train
         if not do_others_train or not self._policy.is_automatic:
             return
+        # While the others train, attempts without a step do not count toward
+        # `--ft-max-no-progress-cycles`. None means all groups, since release 0.4 names none.
         for name, failures in self._failures.items():
             if group in (None, name) and not failures.latest.steps:
                 failures.without_progress = 0
@@ -184,6 +188,7 @@ class RestartBudget:
         if is_progress:
             failures.without_progress = 0
         elif policy.is_automatic or frontier.furthest > NOWHERE or attempt.has_own_error:
+            # With `--max-restarts N`, only the script's own errors count before the first step.
             failures.without_progress += 1
         if failures.without_progress < policy.no_progress_cycles:
             return None

@@ -35,11 +35,15 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     # A loop or the Manager has ended at this step. That no longer holds once a later step has
     # committed.
     ended_at: int | None = None
-    # These five are as in EndReport.
+    # The script has not run the iteration of the job's latest step to its end.
     owes_iteration: bool | None = None
+    # This many of the script's Managers have ended without an error.
     closed_managers: int = 0
+    # This worker is the main rank.
     is_main: bool = False
+    # The script keeps torchrun's ranks, so no other group does the work of group 0.
     needs_group_zero: bool = False
+    # Where the group would get its trained state from, if the code after the loop ran again.
     final_state: StateSource = StateSource.NONE
     # The worker was told that the other groups have finished the job.
     is_too_late: bool = False

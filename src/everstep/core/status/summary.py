@@ -13,6 +13,7 @@ now. Its less obvious entries are:
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
     choice    if groups hold conflicting states, a text that asks which to keep; else ""
+    ended     whether the quorum's members have left on purpose; their scripts may still run
 
 This file builds the entries about the whole job, and group_rows.py those about each group.
 """
@@ -60,6 +61,8 @@ def summary(
     with_nodes = [name for name, rendezvous in job["rendezvous"].items() if rendezvous["nodes"]]
     tracker.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
     mode = _mode_of(job, tracker)
+    # Without replica groups, this has the steps and the cost of each restart, from which the
+    # goodput follows. It is None with replica groups, and before the first step.
     attempts = restarts.attempts_of(job)
     known = [restarts.shown_record(record, job, at) for record in _groups_of(tracker)]
     # The unhealthy groups come first, so that the cut at `rows_max` keeps them.
@@ -121,6 +124,8 @@ def summary(
         "incidents": _newest_incidents(tracker, job, at),
         "incidents_since": tracker.began_at,
     }
+    # This adds the headline, and `ending`: None while any group or agent may continue, and then the
+    # outcome, which is "finished", "stopped" or "failed".
     entries |= condition(entries, job, {record.state for record in records})
     has_ended = is_finished or entries["ending"] is not None
     entries["about_steps"] += about_memory(entries["memory"], has_ended=has_ended)

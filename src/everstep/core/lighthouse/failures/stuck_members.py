@@ -6,6 +6,9 @@ asks them after each heartbeat, and acts on their results.
 
 lighthouse.py passes every heartbeat on. For a member that is silent but alive, agents.py passes on
 a heartbeat that it has extrapolated.
+
+A member that hangs is evicted, but gets `grace_s` seconds to wake up before it is killed. Its
+agents would kill it sooner, by the hang timeouts that they have learned, so those are suspended.
 """
 
 import msgspec
@@ -62,7 +65,7 @@ class StuckMembers:
         if state.suspicions.round is not None:
             return []
         # There are three reasons to continue without a member: it hangs, its first steps keep the
-        # others from training, or its first steps keep the leavers from leaving.
+        # others from training, or its first steps delay *leavers*, the groups being drained.
         stuck = self._progress.check_member(member, now)
         if stuck is None:
             stuck = self._progress.check_newcomer(
@@ -76,6 +79,7 @@ class StuckMembers:
                 # The leavers must not wait for this group again when it comes back as a joiner.
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
+            # If the member is about to count as stuck, this returns the time until its kill, once.
             kill_s = self._progress.take_charge(member)
             return (
                 suspend_learned_timeouts(self._registry, peer.hello.workers, kill_s)

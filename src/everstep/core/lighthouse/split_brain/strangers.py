@@ -19,6 +19,10 @@ depends on the *served* state, which is that of the lighthouse's current quorum:
   The operator chooses between them (conflicting_states.py).
 - If no connected member holds it, the lighthouse adopts the strangers' newest quorum
   (strangers_quorum.py).
+
+A state is identified by its *branch*, the chain of quorums that led to it. `a.continues(b)` means
+that a is b, or descends from b. A group is *missed* if the job waits for it, because it may hold
+state that the quorum lacks.
 """
 
 import msgspec
@@ -286,7 +290,7 @@ def _branch_of(hello: Hello) -> Branch | None:
     quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:
         return None
-    # Two processes may hold the same state, while only one of them has heard of a later restart and
-    # its gap. Both must get equal branches, so `up_to` drops the gaps that come after the process's
-    # quorum.
+    # Two processes may hold the same state, while only one of them has heard of a later restart of
+    # the lighthouse and its *gap*, the quorum ids that the restart has skipped. Both must get equal
+    # branches, so `up_to` drops the gaps that come after the process's quorum.
     return Branch(hello.record_id, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)
