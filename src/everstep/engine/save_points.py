@@ -4,6 +4,11 @@ That is known once Everstep or a trainer saves a checkpoint, or the process has 
 including the code at the epoch's end. An error that it raises later does not keep the job from
 saving, which matters when the lighthouse decides whether more restarts are useful
 (core/lighthouse/no_progress.py).
+
+`machine.kind` describes the loop whose iteration has started last. It `is_epoch` at the start of an
+epoch, and stays so throughout if the script iterates its own loader directly. It `is_range` in
+`manager.epochs()` and `manager.enumerate()`. `position.call` counts the epoch's calls of
+`manager.enumerate()`, so it is 0 at the epoch's start.
 """
 
 import math

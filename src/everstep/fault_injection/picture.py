@@ -1,4 +1,9 @@
-"""Draws a campaign as SVG: loss and progress over time, and the whole run's validation loss."""
+"""Draws a campaign as SVG: loss and progress over time, and the whole run's validation loss.
+
+A run has a `Cost` for each injected failure, which `is_total` if no copy of the weights survived.
+Its `Retraining` has the validation losses of the job, and of runs without failures to compare with.
+Only `everstep campaign --replay` measures those, so the third panel may be missing.
+"""
 
 import dataclasses
 import html

@@ -60,7 +60,11 @@ class BufferSets:
         self.next, self._committed = self._committed, self.next
 
     def claim_next(self, *, may_wait: bool) -> bool:
-        """Return whether `next` may be overwritten."""
+        """Return whether `next` may be overwritten.
+
+        `may_wait` is False for the last save, at a stop or at the end of the loop. If there is no
+        room for a third set, the agent's write is then canceled at once.
+        """
         writing = self._writing()
         for each in self._being_written:
             if each.checkpoint not in writing:
@@ -81,7 +85,10 @@ class BufferSets:
         return True
 
     def free_unused(self, *, is_dropped: bool) -> None:
-        """Free what the agent does not need, even if a loader's workers have inherited it."""
+        """Free what the agent does not need, even if a loader's workers have inherited it.
+
+        `is_dropped` means that the job has discarded the committed checkpoint too.
+        """
         unused = [self.next, *self._being_written]
         if is_dropped:
             unused.append(self._committed)

@@ -3,6 +3,12 @@
 Every worker calls `begin` when its MemoryCheckpointer starts. A *part* is one file of a checkpoint:
 a rank's own state, or a slice of the state that is equal on all ranks. A node's `Holdings` list the
 parts that its agent has in memory. A new spare has none, and fetches its parts from other nodes.
+Each node also keeps a *replica* of the parts of another node's ranks, its `partner_ranks`.
+
+`choose` decides from the holdings and the `Situation`, which is what the new workers know, such as
+their number and their directory. RESUME means to resume from memory. START means that nothing is
+restored from there, so the directory is tried next. REFUSE ends the job with an error, and must
+leave all checkpoints as they are.
 """
 
 import contextlib

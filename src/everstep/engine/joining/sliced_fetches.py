@@ -67,10 +67,11 @@ class SlicedFetches:
         return self._latest is not None
 
     def choose_primary(self, move: Recover) -> Recover:
-        """Put the donor first whose state all ranks take, if they hold copies.
+        """Put the same donor first on all ranks, if they hold copies of the model.
 
-        Each quorum draws it anew, so that a broken donor does not fail every try. Taking turns
-        would not do, since this group may be in only every second quorum.
+        Donors differ in some bytes, such as their random states. The first donor is the *primary*,
+        whose bytes count. Each quorum draws it anew, so that a broken donor does not fail every
+        try. Taking turns would not do, since this group may be in only every second quorum.
         """
         if type(self._runtime.transport) is not HttpTransport or not self._may_hold_copies():
             return move
@@ -91,11 +92,16 @@ class SlicedFetches:
         return self._http.fetch(transfer, arrival, slices)
 
     def read(self, address: str, key: str, arrival: Arrival) -> Fetching:
-        """Return a fetch of an offer that ends before the donor's optimizer steps."""
+        """Return a fetch from a donor that trains, and stops serving before its next update."""
         return self._http.read(address, key, arrival, self._next_slices(key, needs_check=True))
 
     def read_inexactly(self, address: str, key: str, arrival: Arrival, donor: str) -> Fetching:
-        """Return a fetch of the pre-join offer of the group with the name `donor`."""
+        """Return a fetch from the group named `donor`, to get first weights before joining.
+
+        That group's optimizer keeps stepping, so the pieces come from different steps. The other
+        ranks' slices therefore cannot be checked against the donor's digests (`needs_check`). The
+        catch-up makes the state exact later.
+        """
         slices = self._next_slices(f"{key}/{donor}", needs_check=False)
         return self._http.read(address, key, arrival, slices)
 

@@ -2,6 +2,14 @@
 
 This runs on the group's rank 0. A *holder* is a group that has the job's current state. A group
 relies only on the holders that made its last step, and are still in its quorum.
+
+`replica` is the group's state machine. These of its properties matter here:
+
+    cannot_train       steps must wait for the lighthouse, for absent groups, or for joiners
+    is_departing       the group is asked to leave, or has left
+    newest_proposal    the planned next quorum, which lacks the groups that leave
+    is_frozen          a failure round is open, so the lighthouse has yet to say who continues
+    has_current_view   the lighthouse is reachable, and no failure awaits its decision
 """
 
 import time

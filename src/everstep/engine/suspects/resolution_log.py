@@ -1,6 +1,10 @@
 """Reports failed and skipped batches and excluded groups, in the log and the job's status.
 
 A `Resolution` is what all ranks have concluded about an aborted step or a group's death.
+
+A fault `is_fatal` if the job has lost the group, and not only a step. Such a group `is_left_behind`
+if it only hangs so far, and may wake up. `stop` says why the whole job must end, if it must. The
+`skips` are then not made, and only `why_stopped` names them.
 """
 
 from collections.abc import Callable

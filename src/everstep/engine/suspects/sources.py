@@ -31,7 +31,10 @@ class Tracker(Protocol):
         """Whether nothing is left to draw but what is set aside, so that the loop cannot end."""
 
     def held(self, *, only_reduced: bool) -> list[list[int]]:
-        """Return the uncommitted batches that this rank's script has got."""
+        """Return the uncommitted batches that this rank's script has got.
+
+        With `only_reduced`, omit those whose gradients have not gone into a reduction yet.
+        """
 
     def unreadable(self) -> list[int] | None:
         """Return the samples to blame if a read of this source has just raised, or else None.
@@ -48,6 +51,7 @@ class Tracker(Protocol):
     def describe(self, numbers: Sequence[int]) -> str:
         """Return the words by which the user knows these samples."""
 
+    # `is_fatal` means that the samples have crashed a group, and not only made a step abort.
     def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None: ...
 
     def set_aside(self, numbers: Sequence[int]) -> None:
@@ -136,6 +140,8 @@ class Trackers:
         for skip in resolution.skips:
             if numbers := _numbers_in(name, skip.samples):
                 tracker.skip(numbers, step, skip.why, is_fatal=skip.is_fatal)
+        # Each report names data of a ShardedLoader that cannot be read, and whether to postpone or
+        # skip it. `remedy` does that.
         for report in resolution.unreadable:
             source, _ = report.sample
             if source == name:

@@ -2,7 +2,16 @@
 
 A resume from an in-memory checkpoint uses this to reach the saved position, the *bookmark*. But the
 restarted script's sampler may itself skip to the position of a checkpoint on disk. So the indices
-are compared, and only the rest of the way is skipped.
+are compared, and only the rest of the way is skipped. `mode` is the argument `seek` of
+`memory.enumerate()`: COUNT skips without comparing, and with NONE the script positions the loader.
+
+A *pass* is one iteration over the loader. It reads a `LoaderCopy`, which yields the same batches,
+but can skip indices, and records its workers' random states in `hooks.states`.
+
+`Inputs` are what the batches depend on: random states, the sampler's epoch, and the states of
+sampler and dataset. `parts.set` restores them. A bookmark has those from before `iter(loader)`
+(`opening`), and from before the first read (`first`). `Leftovers` are what a loader carries from
+one pass to the next, such as the random states of persistent workers.
 """
 
 import collections
@@ -104,6 +113,7 @@ class MapReader(LoaderReader):
     def _seek(self, bookmark: ReaderBookmark) -> None:
         details = bookmark.details_as(_Details)
         if details is None:
+            # The script had another kind of loader at the save.
             super()._seek(bookmark)
             return
         self._first_indices = details.first_indices
@@ -169,6 +179,8 @@ class MapReader(LoaderReader):
         # Many samplers that skip still report their full length, but now the true one is known.
         if count == left:
             return 0
+        # The position was not found. This guesses with a warning, or raises if the script's own
+        # resume may have moved the sampler.
         return self._count_without_proof(bookmark, may_have_moved=count != bookmark.length)
 
 

@@ -14,6 +14,13 @@
   that is kept, it is aborted only if it belongs to a needless save of this job.
 - Any error of the storage ends the pruning at once, unless it concerns only uploads.
 
+A save begins by writing an *Intent*, and ends with a *Proof*, which has the checksums, and then
+`.metadata`. Intent and Proof both name the job and its history.
+
+A checkpoint's *Standing* says which of its weights are not finite, whether it is kept permanently,
+and whether it is marked as bad. From that, `best_of` makes a resume's choice: the newest unmarked
+checkpoint among those with the fewest non-finite weights, but none before a rollback's target.
+
 The argument `subfolder` is where the job saves, or "" for the folder itself (ownership.py). The
 argument `job` is the job's name, which it writes into each of its checkpoints (files.py).
 """
@@ -207,8 +214,8 @@ class Pruner:
         intents = files.intents_among(names)
         # The process may be killed midway, so the order matters. `.metadata` goes first, so that
         # what remains does not look like a complete checkpoint. Then comes the data. The JSON files
-        # go last. The very last are the Intents (files.py), which announce a save and name its job.
-        # So whatever remains can still be recognized as that job's.
+        # go last. The very last are the Intents, so that whatever remains can still be recognized
+        # as their job's.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()
@@ -290,8 +297,8 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
     if checkpoint.is_complete and job in jobs:
-        # This job and another one have both written into this step's folder. A job that completes a
-        # save writes a Proof, a file of digests. The owner is the job whose Proof fits `.metadata`.
+        # This job and another one have both written into this step's folder. The owner is the job
+        # whose Proof fits `.metadata`.
         proof = _proof_of(checkpoint)
         return _Kind.OWN if proof is not None and proof.job == job else _Kind.PROTECTED
     # Unlike `is_complete`, `was_completed` also holds for a checkpoint that has lost `.metadata`.

@@ -51,6 +51,10 @@ class SamplerProgress:
         self.global_batch_size = global_batch_size
         self.is_exact = is_exact
 
+        # A *position* is an index into the job's order of samples, across all epochs. Those before
+        # the stream's `cursor` are committed or skipped, with two exceptions. `holes` were dealt to
+        # a group that failed, and are drawn next. Those in `aside` are *suspect*: they may have
+        # crashed a group, and their retry is postponed.
         self.stream = SampleStream()
         self._owed_samples = 0
         # The members that made the most recent committed step. They keep their slots in the next.
@@ -263,7 +267,8 @@ class SamplerProgress:
             self._owed_samples = max(0, self._owed_samples + change * self.batch_size)
         self.stream.commit(numbers, self.batch_size)
         members = [str(member) for member in contributions]
-        # Groups may have changed places to try a batch. A step that draws none leaves them so.
+        # Groups may have swapped slots, so that another one retries a suspect batch. A step that
+        # draws no batch keeps that order.
         if numbers or set(members) != set(self.contributors):
             self.contributors = members
 

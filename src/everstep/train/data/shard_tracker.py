@@ -7,6 +7,10 @@ may read in the current step.
 A shard can only be read in order. So to try a batch elsewhere, two groups exchange their shards,
 and to set a batch aside is to set its shard aside.
 
+The `queue` is the job's progress, and is equal on all members. Its `next` is the first shard that
+nobody has begun, and `begun` maps each shard in progress to its first uncommitted batch. Nobody
+reads the shards in `aside` for now. A group's *slot* is its number among the step's readers.
+
 The protocol `StreamTracker` in engine/suspects/sources.py describes the methods.
 """
 
@@ -51,7 +55,8 @@ class ShardTracker:
     ) -> None:
         """`plan_again` tells the loader that the queue has changed.
 
-        `drop_stand_in` tells it that its latest batch may be suspect.
+        `drop_stand_in` tells it that its latest batch may be suspect, and must not serve as a
+        *stand-in*: a batch whose gradients do not count, for a step in which no other is ready.
         """
         self._queue = queue
         self._readers = readers
@@ -101,6 +106,7 @@ class ShardTracker:
         _, number = report.sample
         shard, batch = divmod(number, _BATCHES_MAX)
         if report.remedy is Remedy.SKIP_PIECE:
+            # A piece is a part of a shard, such as one file's rest. The loader reads on after it.
             queue.lost_pieces.append(report.piece)
             return
         if report.remedy is Remedy.POSTPONE:
