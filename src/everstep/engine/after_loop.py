@@ -11,6 +11,14 @@ same then.
 
 The end of a loop does not prove that of the training, since another loop may follow. The end of the
 Manager does, and after that proof a rerun makes no step.
+
+`_note` writes fields of the ScriptNote (core/restarts/script_note.py), a file that the agent reads:
+
+    ended_at          the step at which a loop or the Manager has ended
+    closed_managers   how many of the script's Managers have ended regularly
+    owes_iteration    the script has not finished the iteration of the job's latest step
+    final_state       where a rerun would get the state: from the agent's copy (KEPT), from the
+                      script's checkpoint (SAVED), or only from another group (NONE)
 """
 
 import copy
@@ -119,6 +127,7 @@ class AfterLoop(Listener):
     def session_begins(self) -> None:
         self._steps_file = self._participant.session.runtime.steps_file
         self._manager_number = next(_managers_started)
+        # In a rerun: how many Managers had ended before, and the last one's step. Otherwise (0, 0).
         managers, step = proven_end()
         self._may_step = self._manager_number > managers
         self._final_step = step if self._manager_number == managers else None
@@ -127,6 +136,7 @@ class AfterLoop(Listener):
             return
         self.rerun = Rerun(rerun_word())
         held = self._participant.session.recovery.held
+        # The final state is with another group (WITH_FETCHED), or with our agent (WITH_KEPT).
         if self.rerun is Rerun.WITH_FETCHED:
             held.kept = KeptStart(0, read=None)
         elif self.rerun is Rerun.WITH_KEPT and self.final_state.has_agent:
@@ -253,7 +263,8 @@ class AfterLoop(Listener):
         if not self._participant.is_running:
             return
         position = self._machine.position
-        # A range loop's place says by itself that the loop is over.
+        # `manager.epochs()` and a converted script's `steps()` keep their count in the position
+        # (`ranges`), which the copy moves to the end. Other loops are skipped by their name.
         self._left += [] if position.ranges else [name]
         self._place_in_loop = copy.deepcopy(position)
         self._note_weights()
@@ -338,6 +349,7 @@ class AfterLoop(Listener):
         """`has_all_loops` says that a rerun cannot mistake another loop for one left early."""
         if self._source is StateSource.KEPT or not self._should_hold_final_state():
             return
+        # If the script has left its loop early, edit the copy so that a rerun skips that loop.
         edits: dict[str, object] = {}
         if (place := self._place_in_loop) is not None:
             edits["place"] = place.after_loop().state()

@@ -114,7 +114,9 @@ class CheckpointTools:
     # Some ranks of this group hold copies of a module.
     has_copies: bool
     whereabouts: Callable[[str], Whereabouts]
-    # This is `Comparison.prove_checkpoint`, among the groups and among the copies.
+    # This has the weights of a step's checkpoint compared among the groups, and among ranks that
+    # hold copies. It returns the steps of the checkpoints that have not passed that check yet, and
+    # its callback gets such steps if the weights differ.
     prove: Callable[[int, Callable[[Sequence[int]], None]], frozenset[int]]
     # This has all samplers move on past the data of some steps, after a rollback to a step.
     skip_steps: Callable[[int, int], dict[str, SkippedData]]
@@ -546,8 +548,9 @@ class EngineApi:
     def forward_begins(self, with_real_weights: Callable[[], AbstractContextManager[None]]) -> None:
         """Begin the step for a pass with gradients.
 
-        That may send, load or save the weights, and so may an emergency. Both happen within
-        `with_real_weights`, since torch.func may have put stand-ins into the module.
+        That may send, load or save the weights. So may an emergency save, whose thread asks this
+        one to pause by setting `parking.is_held`. Both happen within `with_real_weights`, since
+        torch.func may have put stand-ins into the module.
         """
         participant = self._participant
         parking = participant.session.runtime.parking

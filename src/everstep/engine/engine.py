@@ -10,6 +10,15 @@ follow the steps as listeners (loop/listeners.py).
 
 train/ and integrations/ call all this by way of api.py. All calls belong to the training thread,
 except `drain` and `report_error`.
+
+`_machine` (core/loop/machine.py) tracks the script's loop, and decides what its calls do:
+
+    takes_part       False before a converted script joins, after an eviction, and while a joiner's
+                     script runs up to the others' batch. Reductions and votes are then skipped.
+    may_begin_step   As above, but also False while a state transfer waits for the next iteration.
+    discards_step    The script replays a step that its loaded state includes, so the step aborts.
+
+`ranges.world` is set only in a converted script.
 """
 
 import dataclasses
@@ -519,6 +528,7 @@ class Engine:
         if objection and machine.since_vote.has_gradients:
             self.modules.restore_nonfinite_buffers()
         self._prepare_vote(objection, step_kind, needs_gradients=needs_gradients)
+        # ONLY_REDUCTIONS marks a vote on the script's own reductions between two optimizer steps.
         is_discarded = step_kind != ONLY_REDUCTIONS and machine.discards_step
         attempt, complaint = None, NO_COMPLAINT
         if machine.takes_part:

@@ -6,6 +6,11 @@ agent imports no torch, so it runs `python -m everstep.engine.final_state FOLDER
 
 One group keeps the job's state. In a converted script, the ranks of the other groups keep the parts
 that are their own, such as rank 0's best weights (state/rank_values.py).
+
+A *part* is one named entry of the state. The part "everstep" is the engine's own. `paths` holds two
+of the agent's files: this rank's, and that of the node's first rank. If every rank has the whole
+model, only the latter gets the modules and optimizers. The checkpoint on disk is made from the
+files of the group's first `writers` ranks: one in that case, and all if the model is sharded.
 """
 
 import functools
@@ -122,6 +127,7 @@ class FinalState:
             self._live_state.placement.load(self._part(name), state[name])
 
     def _own_names(self) -> tuple[str, ...]:
+        # Only a converted script keeps torchrun's ranks, and so has state that belongs to one.
         if not self._live_state.registry.has_ranks:
             return ()
         is_rank_zero = self._participant.numbers.rank() == 0

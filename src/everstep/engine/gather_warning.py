@@ -25,7 +25,8 @@ _WARNING = (
 class _Exchange(NamedTuple):
     name: str
     line: str
-    # These two identify the iteration.
+    # These two identify the iteration: the latest iteration boundary, and the numbers of steps and
+    # of accumulated batches since then.
     position: Position
     offset: tuple[int, int]
 

@@ -50,6 +50,10 @@ class MidEpochEntry(Listener):
         self.is_second_try = False
 
     def script_ends(self, error: BaseException | None) -> None:
+        """If the mid-epoch entry may explain the error, tell the lighthouse and the agent.
+
+        The agent reads `steps_file`. It also keeps the `agent_notes` for later processes.
+        """
         if error is None or self._has_loop_ended():
             return
         reason = _reason_to_wait(error)
@@ -75,6 +79,8 @@ class MidEpochEntry(Listener):
     def _tell_lighthouse(self, reason: str) -> None:
         """Wait for the answer, so that the reason arrives before the group's next process does."""
         runtime = self._participant.session.runtime
+        # The reason travels in a request for a donor. `view.donor` is the lighthouse's latest
+        # answer to such a request, and `donors_named` counts the answers.
         answers = runtime.view().donors_named
         runtime.feed(LookForDonor(cannot_enter=reason))
         runtime.wait_until(

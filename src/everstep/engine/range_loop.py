@@ -6,6 +6,13 @@ can resume, only at a *boundary*: the start of an iteration of this loop, or of
 part of the job's state. `machine.position` says where the job is: the loops that it has begun
 (`ranges`), the epoch or step (`number`), and the batch. A restarted script skips the loops and
 iterations before that position.
+
+Until it gets there, `machine.is_before_position` is true. A position `is_live` unless it comes from
+a checkpoint. Its `call` counts the epoch's calls of `manager.enumerate()` from 1. Its `offset` says
+how far past the boundary the state was saved, and a resume replays those steps without updates.
+
+A group normally joins when its first loop begins. If its loader is slow to reach the job's batch,
+it first reads forward in the phase PREPARING, while the others train on, and then joins.
 """
 
 import enum
@@ -134,6 +141,7 @@ class RangeLoop(Listener):
         self._live_state = live_state
         self._after_loop = after_loop
         self._on_first_loop = on_first_loop
+        # This is set only in a script that has called `es.init_process_group()`.
         self.world: WorldEvents | None = None
         self.progress = Progress()
         self.entry = MidEpochEntry(self._machine, participant, lambda: after_loop.has_loop_ended)
@@ -144,7 +152,7 @@ class RangeLoop(Listener):
         self._loops_begun = 0
         # The index of that loop among the job's, or -1 before the first.
         self._index = -1
-        # `LiveState.loads` when this group entered the job, or None before that.
+        # How often this process had loaded a state when it entered the job, or None before that.
         self._loads_at_entry: int | None = None
         # The job's state has replaced the one with which the script began, in this iteration.
         self.has_overruled_script = False
@@ -270,6 +278,8 @@ class RangeLoop(Listener):
         job = answer.loop
         if job is None:
             return None
+        # This is set if the group's previous process has failed to enter mid-epoch (mid_epoch.py).
+        # With `lacks_groups` the others are too few to train, so the group need not wait.
         if answer.waits_for_epoch:
             self.entry.is_second_try = True
             if not answer.lacks_groups:
@@ -302,6 +312,8 @@ class RangeLoop(Listener):
         """Find the script's loop among the job's, and begin it if it is a new one."""
         own = self._own
         position = self._machine.position
+        # A checkpoint may come from another version of the script, with other loops. The exception
+        # is when the workers restart only to rerun the code after the loop.
         may_be_edited = not position.is_live and self._after_loop.rerun is Rerun.NO
         index = index_among(own, position, self._index + 1, may_be_edited=may_be_edited)
         if isinstance(index, Refusal):
@@ -365,6 +377,11 @@ class RangeLoop(Listener):
         return self._calls
 
     def _count_on(self) -> None:
+        """Advance to the next iteration.
+
+        If the script has missed the job's batch in this one, warn. Raise ConfigError instead if the
+        group has yet to join, or running groups wait for it at that batch.
+        """
         machine = self._machine
         position = machine.position
         if machine.is_before_position or machine.phase is Phase.PREPARING:

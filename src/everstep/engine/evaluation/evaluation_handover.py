@@ -32,6 +32,7 @@ class BufferHandover:
 
         Return False if this member needs the buffers, and they have not arrived.
         """
+        # A group that is catching up gets no batches to evaluate, and so needs no buffers.
         if not len(self._buffers) or self._peers.is_learner:
             return True
         if self._peers.own_number == source:
@@ -41,6 +42,7 @@ class BufferHandover:
 
     def _send(self) -> None:
         """Compare the buffers with each member that has a share, and send it those that differ."""
+        # The members are numbered from 0, and those with a share come first.
         members_with_share = range(self._peers.share_count)
         for peer, keys in self._compare(members_with_share).items():
             self._exchange_pieces(peer, self._buffers.size_of(keys), self._buffers.content(keys))

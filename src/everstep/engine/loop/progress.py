@@ -14,7 +14,9 @@ class Progress:
     """Estimates the steps of an epoch. The estimate does not affect the training."""
 
     def __init__(self, resumed_epochs: int = 0) -> None:
-        # A script that resumes by itself says only its epoch. The job counts one step for each.
+        # A script that loads its own checkpoint and calls `manager.epochs(3, 10)` does not say how
+        # many steps it has made. The job then starts at step 3, as if each earlier epoch had been
+        # one step. With 100 steps in an epoch, the status adds 3 * 99 `uncounted_steps`.
         self.resumed_epochs = resumed_epochs
         # The job's step at the start of this epoch, and the steps of the previous one, or 0.
         self._epoch_began_at = 0
@@ -41,6 +43,12 @@ class Progress:
     def show(
         self, status: ScriptStatus, position: Position, step: int, steps_to_replay: int
     ) -> None:
+        """Publish the current epoch and batch, and the estimated final step, in `status`.
+
+        `position.number` is the epoch, and `position.call` counts its calls of
+        `manager.enumerate()` from 1. `position.ranges` has the bounds of each loop that the job has
+        begun, with the current one last. `step` is the job's step.
+        """
         steps_per_epoch = self._steps_per_epoch
         # Until an epoch has ended, extrapolate from its first `manager.enumerate()` loop.
         if not steps_per_epoch and position.call == 1:

@@ -9,6 +9,9 @@ The group fails as a whole (docs/internals/protocol.md). When a rank crashes or 
 others immediately abort their collectives and raise GroupFailed in the script. The leader closes
 its link, so that the lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S,
 its process exits.
+
+The exception is a rank that runs under an agent and has finished its training loop
+(`is_after_loop`). It may be exporting the model, so another rank's failure does not end it.
 """
 
 import collections

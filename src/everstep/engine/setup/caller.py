@@ -49,6 +49,8 @@ _SCRIPTS_DIFFER = (
     "torch.distributed calls on all ranks"
 )
 
+# The host answers with the collective's result (Known), asks for an earlier result that it does not
+# have (Lacking), or says that the groups have called different collectives (Mismatch).
 Reply = Known | Lacking | Mismatch
 _decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
@@ -127,7 +129,8 @@ class Caller:
         self._log_after_s = LOG_AFTER_S
         record = self._record
         known = self._fetch_one(index, operation, value)
-        # `history` identifies the running training. A host sets it only after its setup has ended.
+        # `history` identifies the running training. A host sets it only once it has reached its
+        # loop. A record is complete with the result of END, which every group calls at that point.
         while known.history and not record.is_complete:
             known = self._fetch_one(len(record.results), END, Value())
         if record.history:
@@ -149,6 +152,7 @@ class Caller:
                 continue
             if isinstance(reply, Mismatch):
                 raise ConfigError(_SCRIPTS_DIFFER.format(reply.detail))
+            # If the earlier results came from a running job, this host must belong to it too.
             if record.history not in ("", reply.history):
                 raise GroupFailed(OUTLIVED)
             record.history = reply.history
