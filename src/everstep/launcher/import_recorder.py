@@ -10,6 +10,10 @@ So the record ends for good once the script has
 - imported downloaded code, or a library that changes later imports.
 
 standby.py makes the recorded imports, and checks what only it can see.
+
+Only SAFE_LIBRARIES are recorded, whose import starts no process, opens no device and reads no rank.
+Variables with LATE_READ_PREFIXES identify the worker or are read after the imports, so the script
+may set them. *Own* files are the user's code, and the plan holds only while they are unchanged.
 """
 
 import functools

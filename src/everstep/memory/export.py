@@ -31,6 +31,8 @@ def read_stored(
         return map_part(folder / names.file_name(part), names.full_name(part))
 
     try:
+        # Each rank has a file with the state that only it has. The state that the ranks share is
+        # divided among `slices` further files.
         slices = read_record(folder / names.RECORD, names.CheckpointRecord).slices
         shared = [file_of(PartId(checkpoint, index, slices)) for index in range(slices)]
         return merge_ranks(

@@ -66,6 +66,11 @@ class MemorySchedule:
             return step >= min(self._due, self.stop_step) and not self._is_over
 
     def note_save(self, step: int, *, is_copied: bool) -> None:
+        """Note a save. If the next step to save is predictable, have `is_due` wait there briefly.
+
+        `is_copied` is False if the save has only measured the state's size, as the first one does.
+        The real save should then follow as soon as possible.
+        """
         with self._changed:
             self._due = math.inf
             self._passed = step

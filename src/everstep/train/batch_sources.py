@@ -81,8 +81,8 @@ def _one_step(
 
 def find_overlap(contributions: Contributions) -> str:
     """Return why the samples of these contributions may overlap, or "" if they do not."""
-    # Each member reports its own `slot`, and how many `slots` it has counted. That count is 0 if
-    # the member uses none of Everstep's samplers.
+    # Each member reports into how many `slots` it has divided the step's samples, and which `slot`
+    # it has read. `slots` is 0 if the member uses none of Everstep's samplers.
     drawing = [contribution for contribution in contributions.values() if contribution.slots]
     disagree_on_slots = len({contribution.slots for contribution in drawing}) > 1
     share_a_slot = len({contribution.slot for contribution in drawing}) < len(drawing)

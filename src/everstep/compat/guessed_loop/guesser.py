@@ -7,6 +7,11 @@ its loop (core/loop/machine.py). A *draw* is a request for a batch from our samp
 Joiners are let in at the vote that seems to end an iteration, and their transfer of state starts
 when the next step begins. So if the script is about to reach an iteration start
 (iteration_starts.py), a step with a transfer is deferred until there.
+
+A script may also reduce between its steps, such as a loss for its log, which a joiner would miss.
+Then `top.decides_entry` is true, and joiners are let in by an *entry vote* instead: an extra vote
+at the top of the loop, which commits nothing. While a group is evicted, `machine.takes_part` is
+false, and its script runs on without reductions or votes until `machine.may_rejoin()`.
 """
 
 from typing import Any
@@ -113,6 +118,7 @@ class Guesser(Listener):
                 self._reach(Start.START_STEP)
             case Call.DRAW:
                 self._reach(Start.DRAW)
+            # Everstep itself begins a step here, for example before it hands out a batch.
             case Call.WORK:
                 self._awaits_start = False
                 if not self._participant.has_open_step:

@@ -107,6 +107,7 @@ def running_clocks(
     def limit_of(key: str, is_hard_to_predict: bool = False) -> float | None:
         limit_s = limits.limit(key, is_hard_to_predict)
         if limit_s is not None and limits.is_left_to_learning(key):
+            # A learned limit is never shorter than the script's own timeout.
             return max(limit_s, view.patience_s)
         return limit_s
 
@@ -118,6 +119,7 @@ def running_clocks(
         return clocks
     if is_excused:
         for section in view.sections:
+            # An imposed section is one of Everstep's own waits or transfers.
             if section.is_imposed:
                 limit_s = policy.limits.given.get(section.name)
                 add(Mechanism.SECTION, section.since, limit_s, section.name)
@@ -131,8 +133,8 @@ def running_clocks(
         # that did not fit into the rank's shared memory.
         if section.has_own_timeout:
             continue
-        # A *cold* section is still warming up: the process has opened it only a few times. Mixed
-        # and cold sections get a higher minimum for a learned limit.
+        # A *cold* section is still warming up: the process has opened it only a few times. A
+        # *mixed* one may hold any kind of work. Both get a higher minimum for a learned limit.
         is_hard_to_predict = section.is_mixed or section.is_cold
         limit_s = limit_of(section.name, is_hard_to_predict=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)

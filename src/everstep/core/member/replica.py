@@ -26,6 +26,11 @@ A result that any script has seen is final, and is never reduced again. Suppose 
 when member A has completed a unit, such as the reductions of one `backward()`, and member B has
 not. A has counted the unit in `units`, and its script has the results. B freezes without counting
 it. In the barrier of the next quorum the two compare their counts, and B gets A's results.
+
+The *barrier* is a new quorum's first collective. From it the members derive the `plan`: who fetches
+the state from whom. A member is *settled*, and may make steps, once it has passed the barrier and
+either holds the state or is a learner. A learner that leaves its quorum *defers its join* until its
+script begins another iteration. `patience_s` is the timeout that the script has given, or 0.
 """
 
 import dataclasses

@@ -2,6 +2,11 @@
 
 The agent calls this when a worker has failed. The budget limits and delays this node's restarts.
 The check runs in the lighthouse, and ends a job whose restarts do not advance the training.
+
+A script with an es.Manager reports its committed `steps`, and leaves a `note` on where it was
+(script_note.py). For any other script, the agent counts the optimizer's steps (`counted_steps`).
+Such a script resumes by itself, so only a count that recurs shows that it gets no further.
+An error of the kind MAY_PASS is transient, and so does not count as the script's own.
 """
 
 import msgspec
@@ -41,7 +46,10 @@ def attempt_to_report(
     progress: AttemptProgress, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt | None:
     """Return the report for the no-progress check, or None if the user's options replace it."""
+    # A group that has twice failed to rejoin mid-epoch is reported whatever the options say.
     cannot_rejoin = any(note.cannot_rejoin for note in exited.notes)
+    # `is_automatic` is `--max-restarts auto`, and `no_progress_cycles` is the value of
+    # `--ft-max-no-progress-cycles`.
     is_as_under_torchrun = progress.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:
         return FailedAttempt(cannot_rejoin=True) if cannot_rejoin else None
@@ -68,8 +76,10 @@ def attempt_to_report(
 
 
 def _is_of_main(exited: WorkerExited) -> bool:
+    """Return whether the failed worker was the job's main rank."""
     note = exited.note if exited.error is None else exited.error.note
-    # In the native loop, group 0 takes itself for the main group until it has made a step.
+    # In a converted script (`needs_group_zero`), rank 0 has that role from the start. In the native
+    # loop, group 0 takes itself for the main group until it has made a step.
     has_role = note.needs_group_zero or bool(exited.steps) or note.ended_at is not None
     return note.is_main and has_role
 

@@ -4,6 +4,10 @@
 
 `attempt_number` counts the attempts of a group's workers on this node, from 1. The machine ignores
 events about an earlier attempt.
+
+A worker's *note* says where its script is, for example that its loop has ended (`ended_at`). If the
+code after the loop fails, the workers may start again to run only that code. Such a *rerun* loads
+the *final state*, of which an agent keeps a copy from the end of the training.
 """
 
 import enum
@@ -105,8 +109,10 @@ class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
         if self.error is None:
             return False
         if self.error.kind is ErrorKind.WRONG_VALUE:
-            # During an outage of the storage, the script would not have come this far.
+            # A wrong value, key or index may also come from an empty mount. That is ruled out once
+            # the script has made a step or finished its loop.
             return bool(self.steps) or self.note.ended_at is not None
+        # This includes CANNOT_START, such as a missing module.
         return self.error.kind >= ErrorKind.PROGRAMMING
 
     @property
@@ -290,7 +296,7 @@ class StartWorkers(msgspec.Struct, frozen=True):
     # The workers get a place for the final state, in case the code after the loop has to run again.
     keeps_final_state: bool = False
     rerun: Rerun = Rerun.NO
-    # For a rerun: the `closed_managers` and the `step` of its EndOrder.
+    # For a rerun: how many of the script's Managers had ended, and the last one's step.
     proven_end: tuple[int, int] = (0, 0)
 
 

@@ -15,6 +15,8 @@ wherever a command in it needs options such as `--lighthouse`, which are inserte
 
 A text without such a gap is a tuple of one piece. `advice(...)` concatenates strings and Advice.
 `as_entries` turns an Advice into the row's entries "next" and "next_around_lighthouse".
+
+In a job without replica groups, all workers count as one group, whose name is WORLD.
 """
 
 from collections.abc import Mapping

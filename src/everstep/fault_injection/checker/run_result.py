@@ -1,6 +1,8 @@
 """Applies the rules of checks.py to the folder in which a campaign has recorded one run of a job.
 
-Two rules need further training: the replay, and undisturbed runs (replay.py).
+Two rules need further training in plain PyTorch (replay.py). The *replay* trains on the job's
+committed batches, and should reach its weights. Undisturbed runs should reach a similar loss. A
+history's `main_line` has the commits that lead to the last weights, without the lost ones.
 """
 
 import concurrent.futures
@@ -89,11 +91,14 @@ def check_run(folder: Path, retraining: Retraining) -> RunResult:
         checks.learns(retraining.losses, retraining.undisturbed),
         checks.no_leak(records.usages),
     ]
+    # Only a job with `exact=True` records sketches, which are small summaries of its weights.
     if any(step.sketch for step in records.steps):
         others = sorted(folder.glob(UNDISTURBED_FOLDERS.format(nodes="*")))
         findings.append(is_exact(records.steps, [read(other).steps for other in others]))
+    # Compare the figures in the logs and in `everstep status` with the checker's own measurements.
     if records.logged or records.shown:
         findings.append(says_true(history, records))
+    # These are the backward passes into which the campaign has injected a NaN.
     if records.spoilt:
         findings += [checks.skips_bad_samples(records), checks.excludes_bad_gpus(records)]
     workers = usual_contributors(history)

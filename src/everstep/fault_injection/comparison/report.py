@@ -1,6 +1,11 @@
 """Writes results.md and results.json, when `everstep campaign` tests without replica groups.
 
 It compares the run with faults to two undisturbed runs, and checks that each fault led to a resume.
+
+`orders` has the planned faults, and in `every_steps` the interval of each es.MemoryCheckpointer.
+The workers record FaultDue where a fault is injected, and Began whenever they start to train. The
+`stage` of such a place is the checkpointer's name, or None if the script has none. The fault STOP
+is a regular stop followed by a new job, and not a crash.
 """
 
 from collections.abc import Iterator, Sequence

@@ -280,6 +280,7 @@ class _Fit:
 
     def setup_data(self, original: Original) -> None:
         if self._loop._combined_loader is None or self._loop._should_reload_train_dl:
+            # After a restart, `train_dataloader()` must see the same random numbers and counters.
             self._steps.repeat_inputs("loader")
             self._steps.copied_loaders.clear()
         original()
@@ -350,6 +351,7 @@ class _Fit:
         return int(model.global_steps if is_engine(model) else self._trainer.global_step)
 
     def _passes(self) -> list[Any]:
+        """Return each training loader's open iterator, whose position `steps` saves."""
         return list(self._loop._combined_loader._iterator.iterators)
 
     def _place(self) -> _Place:

@@ -51,7 +51,8 @@ def pass_on_finding(
             )
             client.report(hung)
         case NoteLeft():
-            # The worker has left a note for the agent, and waits for it to be read.
+            # The worker has written a file for the agent, such as a request to restart as replica
+            # groups (monitor/agent_notes.py). `Continue` only wakes the agent, which then reads it.
             on_request(WorkloadAction.Continue, "")
         case ControlRequested(action=action):
             log.warning("%s asks for %s: %s", name, action.name, event.detail)

@@ -8,6 +8,10 @@ these operations.
 
 Each rank's loader has a state of its own, which must outlive its node. So the groups share their
 bookmarks from time to time.
+
+A bookmark's `first_checksum` identifies the first batch of the pass in which it was taken, and is
+UNKNOWN if that batch was not hashed. `seeker.repeats` tests whether this pass begins with the same
+batch. `seeker.is_random` means that loading one state twice has given different batches.
 """
 
 import collections
@@ -114,6 +118,10 @@ class OwnLoader:
         return bookmark.first_checksum != UNKNOWN and self._seeker.repeats(bookmark.first_checksum)
 
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
+        """Make `batch` the next one to be read, or return False if the loader cannot get there.
+
+        `state` is the stored form of a bookmark from before that batch.
+        """
         seeker = self._seeker
         is_found = True
         bookmark = None if state is None else Bookmark(state.batch, state.content, *state.checksums)
@@ -124,6 +132,7 @@ class OwnLoader:
             if state.checksums:
                 is_found = seeker.go_to(bookmark)
             else:
+                # Checkpoints of release 0.5 have no checksums.
                 seeker.go_to_unverified(bookmark)
         elif self.has_indices:
             loader = self._loader
@@ -133,6 +142,8 @@ class OwnLoader:
         elif seeker.position > batch:
             is_found = seeker.rewind()
         elif bookmark is not None and self.is_stateful and not self._has_begun_alike(bookmark):
+            # The earlier pass may have begun elsewhere in a stream. Read up to the bookmark, and
+            # load it only if the loader's state differs from it there.
             seeker.load_if_elsewhere(bookmark)
         seeker.skip_to(batch)
         return is_found

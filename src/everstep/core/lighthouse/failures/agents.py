@@ -135,6 +135,7 @@ class Agents:
         if peer.has_said_goodbye:
             # Its end is expected.
             return out
+        # A bad batch may cause a hang, a crash or a lack of memory, so tell the other members.
         if report.may_be_of_batch:
             out += announce_death(self._state, peer.member, report.detail)
         # Even exit code 0 is a failure if the link has closed, since no Goodbye can come any more.

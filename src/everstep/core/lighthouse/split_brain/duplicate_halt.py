@@ -4,6 +4,10 @@ The duplicate job has a lighthouse of its own. The agents find it, and decide wh
 two continues (core/failover/duplicate_jobs.py). This file tells them how far our job has trained
 (its `Course`), and whether the operator has chosen it with `everstep keep`. The halt is a failure
 round whose Grant is held back, so nothing is lost.
+
+A *holder* is a member of the quorum that has the job's state. The Course also says whether the job
+has resumed after `everstep rollback`. Such a job repeats steps on purpose, so the agents must not
+conclude that the other job has done its work already.
 """
 
 from everstep.core.failover.messages import Course, DuplicateJob
