@@ -4,7 +4,12 @@ A `RebuiltProcessGroup` outlives the quorums. It builds a group for each, sends 
 newest, and frees those that have failed or are released. A build may block within torch. So it runs
 on a helper thread, and `configure` can stop waiting for it.
 
-quorum_group.py defines the stages in which a group ends.
+A group ends in up to four stages (quorum_group.py). An abort consists of the first two.
+
+    condemn      no more operations start
+    cut          the operations under way are made to fail
+    drain        the caller waits until they no longer touch their tensors
+    take_down    the group's threads and descriptors are freed
 """
 
 import ctypes

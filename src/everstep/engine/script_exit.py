@@ -1,7 +1,9 @@
 """Ends a Manager that has no `with` block, when its process exits.
 
-A clean exit counts as the end of the training, which also ends the groups that have rejoined
-(core/lighthouse/state/ending.py). So it needs proof, and only `everstep run` can give that.
+A clean exit counts as the end of the training. That also ends the groups that have rejoined, whose
+scripts may count their steps from 0 again (core/lighthouse/state/ending.py). But to an exit
+handler, `sys.exit(1)` looks like a clean exit. Only `everstep run` sees the difference, and records
+it in SCRIPT_END.
 """
 
 import atexit
@@ -39,6 +41,7 @@ def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
         return
     error = SCRIPT_END.error
     is_own_exit = isinstance(error, SystemExit) and not isinstance(error, EverstepError)
+    # `ranges.world` is set only in a converted script.
     if error is not None and is_failure(error) and is_own_exit and engine.ranges.world is None:
         # A script may exit with 99 to be requeued. It has not finished, but relies on the last
         # checkpoint, which an error would prevent.

@@ -8,6 +8,12 @@ is the shortest sequence of letters that repeats:
 
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
     AAA-AAA-        the script reduces a loss for its log after every third step
+
+Wrapped optimizers have the letters from "A" on. The other kinds are:
+
+    -  ONLY_REDUCTIONS  the script has only reduced tensors of its own
+    !  BY_SCRIPT        the script has asked for the vote itself, as with `should_commit()`
+    ?  ANY_OPTIMIZER    the step was skipped, as by a GradScaler, so its optimizer is unknown
 """
 
 from collections.abc import Iterable
@@ -51,7 +57,7 @@ class OptimizerOrder:
             self.add(name)
 
     def take(self, letter: str) -> None:
-        """Note the kind of the current step. The guesser calls this before each vote."""
+        """Note the kind of the current step. Call this before each vote."""
         if self._step_count == 0:
             self._first_kind = letter
         self._recent_kinds = (self._recent_kinds + letter)[-STEPS_KEPT:]

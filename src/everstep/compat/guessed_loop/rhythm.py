@@ -30,6 +30,9 @@ class Rhythm(Listener):
 
     def before_vote(self, step_kind: str) -> None:
         kind = self._loop.kind
+        # Only loops over Everstep's samplers and loaders, or over a native `manager.steps()`, are
+        # tracked. NO_LOOP is a script without any of our iterators. `is_range` is a loop such as
+        # `manager.epochs()`, whose count a joiner gets with the job's state.
         if step_kind != ONLY_REDUCTIONS and kind is not NO_LOOP and not kind.is_range:
             self._order.add_all(self._registry.wrapped_optimizers)
             self._order.take(step_kind)
@@ -47,6 +50,7 @@ class Rhythm(Listener):
             is_refused = (
                 0 < self._boundaries_refused < JOINER_WAIT_STEPS_MAX and not has_all_step_kinds
             )
+        # With False, the loop's state machine admits no joiner at this boundary.
         self._loop.believe(Belief(ends_iteration=not is_refused))
 
     def state_dict(self) -> dict[str, object]:

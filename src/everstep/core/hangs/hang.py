@@ -5,8 +5,11 @@ to poll, and passes a `View` of each (rank_view.py) to `receive`. That checks th
 the next polls, and returns what it has found (findings.py).
 
 A *clock* is one running timeout. At its *soft* deadline the rank becomes suspect, and at its *hard*
-deadline it hangs. The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds
-four:
+deadline it hangs. Its length, the *limit*, may be given by the user, or *learned* from recent
+durations. A rank *waits* while it is in a section that is marked as a wait for other ranks.
+
+The rules R1 to R4 and R8, in clocks.py, say which clocks run. By R8, the script's clocks do not run
+while Everstep itself keeps the rank waiting (the rank is *held up*). This file adds four:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is subject to its own limits or, if it has

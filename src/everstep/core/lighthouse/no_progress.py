@@ -18,6 +18,9 @@ There are two exceptions to the first row. If the main rank raises the same prog
 times in a row, without a whole epoch or a checkpoint in between, nobody would ever save. And a
 converted script that is refused on some ranks as the job begins must not train on the others.
 
+If the main rank fails in the code after the training loop, workers are started again to run only
+that code. That is a *rerun*.
+
 The counts are not journalled. A lighthouse that takes over begins to count anew.
 """
 
@@ -98,6 +101,7 @@ class _Series:
 
     @property
     def repeats_mistake(self) -> bool:
+        """Whether the repeated error is a programming error that no bad sample can have caused."""
         return self.repeats_error and all(attempt.is_mistake for attempt in self._attempts)
 
     @property
@@ -162,12 +166,17 @@ class NoProgressCheck:
         if attempt.is_refused_at_start:
             self.refused_start = _ends_with(failed, _DISAGREES, failed.exit_code)
             return []
+        # `position` is that of the attempt's last commit, and is empty if it has made none.
         out = self.note_step(failed.step) if attempt.position else []
         if attempt.has_job_stepped:
             out += self._state.note_first_step()
+        # A script without a Manager commits nothing. Its agent sets `is_progress` instead, from the
+        # script's optimizer steps or its running time.
         if self._advances(self._places, attempt.position) or attempt.is_progress:
             self._note_progress()
         if attempt.is_of_main:
+            # `has_passed_error` means that the error does not occur every time, as when a whole
+            # epoch has run before it. If the attempt also got further, the count starts over.
             if attempt.has_passed_error and not self._of_main.has_reached(attempt.position):
                 self._of_main = _Series()
             self._of_main.add(failed, attempt, now)

@@ -27,6 +27,7 @@ def group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
         stage=min(ballot.stage for ballot in ballots),
         # This tells whether a joiner wants to read the state of any rank.
         is_asked=any(ballot.is_asked for ballot in ballots),
+        # No joiner is admitted after this step if any rank's script has no place for it to enter.
         holds_joiners=any(ballot.holds_joiners for ballot in ballots),
     )
 

@@ -20,6 +20,7 @@ class Joining:
     has_allowed_late: bool = False
     # At the latest vote, a group that has not joined yet wanted to read this group's state.
     is_state_requested: bool = False
+    # Tracks the members' pause while many joiners relay the state to each other, in a tree.
     tree_wait: TreeWait = dataclasses.field(default_factory=TreeWait)
 
     # This member has dropped its training state, but the tensors still hold the old values.
@@ -35,7 +36,8 @@ class Joining:
     # come. The training thread waits for the count to grow, since two answers may be equal.
     donor: Donor = dataclasses.field(default_factory=Donor)
     donors_named: int = 0
-    # The latest answer to AskSetupHost. Only a group's leader asks.
+    # Who combines the collectives before a converted script's loop, as the lighthouse last
+    # answered. Only a group's leader asks.
     setup_host: SetupHost = dataclasses.field(default_factory=SetupHost)
 
     def note_donor(self, donor: Donor) -> None:

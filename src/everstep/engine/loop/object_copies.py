@@ -55,6 +55,8 @@ class ObjectCopies:
             for parameter in group["params"]
             if type(parameter) is torch.nn.Parameter
         }
+        # A `Part` is one registered object. `recovered` is the state from a donor or a checkpoint,
+        # which may also have objects that the script has yet to register.
         for name in filter(self._may_change, {**parts, **self._live_state.recovered}):
             part = parts.get(name)
             state = self._live_state.recovered[name] if part is None else dict(part.save())
@@ -108,6 +110,8 @@ class ObjectCopies:
 
     def _may_change(self, name: str) -> bool:
         """Return whether the script's own lines may change this part."""
+        # The parts "everstep" and "world" are Everstep's own. The sources are its samplers and
+        # loaders.
         others = {"everstep", "world", *self._modules.names, *self._live_state.positions.sources}
         return name not in others and name.rpartition(".")[0] not in others
 

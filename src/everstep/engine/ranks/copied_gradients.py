@@ -51,7 +51,8 @@ class _RowReduction(GradientReduction):
     def __init__(self, rows: Rows, watch: GradientWatch | None) -> None:
         super().__init__(rows.own_bucket, watch)
         self.rows = rows
-        # What `rows.scripts_writes` said when the early gather began.
+        # The script's count of writes to these gradients when the early gather began. After a
+        # further write, the bucket is gathered again.
         self.writes_at_gather = 0
 
     def _drop_gradients(self) -> None:
@@ -216,6 +217,8 @@ class CopiedGradients:
         with self._group_peers.collectives() as group:
             works = [group.all_gather(rows.as_real) for rows in late]
         for reduction in this.reductions[:final_count]:
+            # Rows that were gathered early lack `scale`, which turns the average over the groups
+            # into one over all their batches.
             if reduction.scale != 1.0:
                 reduction.rows.scale_other_rows(reduction.scale)
             reduction.rows.hand_over()
@@ -228,6 +231,8 @@ class CopiedGradients:
         early = this.reductions[: len(this.early_gathers)]
         if not early:
             return 0
+        # `lend_result` gave the early gather the result of part 2. `take_result_back` returns False
+        # if that result has been replaced since, as after a failure.
         are_final = [
             it.take_result_back() and it.writes_at_gather == it.rows.scripts_writes()
             for it in early

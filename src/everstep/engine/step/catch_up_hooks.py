@@ -1,6 +1,9 @@
 """The extra work in each step while a joiner copies the state and the others keep training.
 
-The rules for such a learner, and its stages, are in core/member/learners.py.
+Such a joiner is a *learner* (core/member/learners.py), and sends its *stage* with each vote. While
+FETCHING, it copies pieces of the state in the background. When CHECKING, it compares its state at
+the next vote. It is FULL once that state is equal, and is a full member if the step commits. A
+learner that cannot get there *drops out*: it leaves the quorum, and usually tries again later.
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
 a full member offers its state for reading (serving.py), and a learner copies or checks the

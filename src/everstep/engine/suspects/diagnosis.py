@@ -116,11 +116,15 @@ class Diagnosis:
             shared.suspect_batches.step_committed()
         is_usual = decision.committed and attempt.reduced_in == shared.quorum_id
         shared.quorum_id = attempt.reduced_in
+        # There is a case for each batch that is still suspect.
         self.has_work = shared.is_due = not is_usual or bool(shared.suspect_batches.cases)
         self._order = None
         if not shared.is_due:
             return
         self._dealt_to_absent = self._trackers.dealt_to_others(attempt.reduced_by)
+        # `held` lists this rank's batches in the attempt, and `blamed` the indices of those at
+        # fault. The probes show which backward pass first had non-finite gradients, counted from 1.
+        # The `complaint` says why this rank has voted no, and may name a batch too.
         held = self._trackers.held(only_reduced=True)
         bad_pass = 0 if decision.committed else probes.first_bad_pass()
         blamed = probes.bad_batch(len(held)) if bad_pass else ()
@@ -200,11 +204,14 @@ class Diagnosis:
                 runtime.log.error("%s", why)
             raise CannotTrain(why)
         if begun.member in resolution.excluded:
+            # Keep this process's steps from refilling the group's restart budget.
             runtime.steps_file.disown_steps(begun.attempt_id.step)
             raise SuspectMachine(
                 f"this group is excluded: {resolution.excluded[begun.member]}. Test its GPUs and "
                 "its memory"
             )
+        # A *trial* is the retry of a suspect batch. If Everstep itself saw wrong numbers from it
+        # (`is_measured`), the gradients are checked after each accumulating pass.
         self.probes.is_trial = any(case.is_measured for case in resolution.trials)
         staying = tuple(member for member in exchanged.members if member not in resolution.excluded)
         self._order = _Order(resolution, step, staying, done=set())

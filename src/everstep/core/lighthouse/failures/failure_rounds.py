@@ -6,7 +6,9 @@
    (suspects.py).
 3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
 
-These are rules G1 to G3 of docs/internals/protocol.md.
+A *suspect* is a member that seems to have failed, but is not evicted yet. The *known members* are
+those of the current quorum and of its proposals. These are rules G1 to G3 of
+docs/internals/protocol.md.
 """
 
 from collections.abc import Iterable
@@ -50,7 +52,10 @@ class FailureRounds:
         self._why_halted = ""
 
     def halt(self, why: str, now: float) -> list[Effect]:
-        """Keep the members frozen in a round, for this reason. With "" they continue."""
+        """Keep the members frozen in a round, for this reason. With "" they continue.
+
+        A job is halted while a duplicate job trains under its name, at another lighthouse.
+        """
         was_halted = bool(self._why_halted)
         self._why_halted = why
         if not why:
@@ -333,14 +338,16 @@ class FailureRounds:
             case Lost(is_unused=True):
                 return abandon_first_quorum(state)
             case Lost():
-                # The text names the missed groups, and advises the operator how to declare them
-                # dead. It is "" if no group is missed.
+                # A *missed* group is absent, but may still hold the weights. The text names those
+                # groups, and advises the operator how to declare them dead. It is "" if no group is
+                # missed.
                 if about_missed := operator_advice.describe_missed(state, now):
                     # Just after the lighthouse's start, the groups may yet connect. The text then
                     # says only that the lighthouse waits for them, and gives no advice.
                     is_early = operator_advice.has_just_begun(state, now)
                     return self._tell_why_undecided(about_missed, is_advice_withheld=is_early)
                 return self._tell_why_undecided(NOBODY_HOLDS)
+            # Won means that the answers suffice, and names the members of the next quorum.
             case Won() if self._why_halted:
                 return self._tell_why_undecided(self._why_halted)
             case Won(survivors) if self._risks_evicting_last_holder(survivors):

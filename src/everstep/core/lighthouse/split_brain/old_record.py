@@ -10,6 +10,9 @@ copy has the same id as its original, but a lighthouse that has lost its record 
 
 A Hello names the newest quorum that its process has heard of (`hello.report.newest`). That quorum
 is unknown if it is missing from the record (`_names_unknown_quorum` has the exact rule).
+
+A group is *missed* if it is absent, but may have newer weights in memory. The job does not restart
+from a checkpoint while a group is missed.
 """
 
 from everstep.core.branches import Branch
@@ -110,7 +113,8 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
 def advance_ids_past(state: JobState, hello: Hello) -> None:
     """Begin a later epoch if needed, so that the next ids exceed all that the process knows.
 
-    The lighthouse issues ids of `state.quorums.epoch`, so a later epoch gives higher ids.
+    The id of a quorum or a failure round is a pair (epoch, number), so a later epoch gives higher
+    ids. The lighthouse also begins an epoch at each start. Training epochs are unrelated.
 
     This function also keeps `state.quorums.highest_id_seen` up to date.
     """

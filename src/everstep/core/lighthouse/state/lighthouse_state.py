@@ -2,6 +2,13 @@
 
 All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
 (job_config.py) and its processes (roster.py). `JobState.persist` builds the job's record from it.
+
+The *known members* are those of the current quorum and of its proposals. A *missed* group is
+absent, but may have newer weights in memory, so the job must not restart from a checkpoint yet. A
+*branch* identifies a training state by the chain of quorums that led to it.
+
+A quorum's id is a pair (epoch, number), whose epoch grows with each start of the lighthouse. Only
+`wait_for_epoch` and `waiting_for_epoch` are about training epochs.
 """
 
 import itertools
