@@ -166,7 +166,8 @@ class MemoryCheckpointer:
         """Count like `range(start, stop)`, or from the checkpoint's iteration after a restart."""
         numbers = _range("steps", start, stop)
         module = calling_module()
-        # A script that has made no step may count from 0 or from 1.
+        # The third value is the number of steps made before the loop. A script that has made none
+        # may count from 0 or from 1.
         bounds = Bounds(numbers.start, numbers.stop, numbers.start if numbers.start > 1 else 0)
         items = self._loop(lambda it: it.steps(numbers, module), lambda: numbers, module, bounds)
         return _Loop(items, numbers)
@@ -237,7 +238,12 @@ class MemoryCheckpointer:
         module: str,
         bounds: Bounds,
     ) -> Iterator[T]:
-        """Run a loop in one of two ways, depending on whether it can be resumed."""
+        """Yield the items of `saving`, which saves and resumes, or else those of `plain`.
+
+        `plain` is the ordinary `range` or `enumerate`. It is used if nothing can be saved, after
+        the training loop, and within an iteration of `steps()` or `enumerate()`. `module` names the
+        script's module that has the loop.
+        """
         is_outermost = not self._has_begun
         if is_outermost:
             session = self._open(bounds)

@@ -6,9 +6,13 @@ The background threads of all ranks take these steps together:
 2. They give the files to their agents, and fetch the replicas.
 3. They commit the checkpoint. Only then do the agents drop the previous one, whose files are reused.
 
-A rank copies only its slice of the tensors that were equal on all ranks last time, and step 1
-verifies that they still are. If not, the save is repeated. A process's first save copies nothing: it
-finds out what is shared, and whether the nodes have enough memory.
+Tensors that are equal on all ranks, such as DDP's weights, are *shared*. Each rank of a node copies
+one slice of them into its file SLICE, and the rest of its state into its file OWN. Only OWN needs a
+*replica* on another node. `partner_ranks` are the ranks whose replicas this node holds.
+
+A copy assumes that the tensors that were shared last time still are, and step 1 verifies that. If
+not, the save is repeated. A process's first save copies nothing: it finds out what is shared, and
+whether the nodes have enough memory.
 """
 
 import dataclasses
@@ -173,7 +177,10 @@ class Committer:
         return peers.all_reduce(is_ready, min)
 
     def complete(self, copy: Copy, *, is_written: bool) -> SaveCost | None:
-        """Commit the ranks' copies, if they allow it. Return None if the save must be repeated."""
+        """Commit the ranks' copies, if they allow it. Return None if the save must be repeated.
+
+        With `is_written`, the agents also write this checkpoint to the directory.
+        """
         cpu_before_s = time.thread_time()
         own = copy.report
         own.checksums.update({key: checksum(data) for key, data in copy.unhashed.items()})

@@ -117,6 +117,8 @@ class OutermostLoop:
             raise session.mismatch(OTHER_LOOPS) from None
         context = self._readers.context
         context.any_rank = session.any_rank
+        # Tell the readers whether the script may have positioned its loaders itself: after
+        # `memory.restore()`, or after loading its own checkpoint, which changes its counters.
         if session.was_restored:
             context.script_start = ScriptStart.RESTORED
         elif self._start_checksum != self._target.start_checksum:
@@ -154,6 +156,7 @@ class OutermostLoop:
             self.is_in_iteration = False
             self._session.end_step()
         self._begin_epoch(numbers.stop, numbers.stop)
+        # Save the finished training, so that it can be exported or extended by a later job.
         if self._session.options.directory:
             self._iterators.begin_epoch()
             self._next_pass = self._training_loader.next_pass()
@@ -193,6 +196,11 @@ class OutermostLoop:
         )
 
     def _iterate(self, reader: Reader, module: str) -> Iterator[Any]:
+        """Run one `steps()` or `enumerate()` loop, and resume it if the checkpoint is from it.
+
+        An epoch may have several such loops, such as for training and validation. They are told
+        apart by their `number`, which counts from 1 in each epoch, and is 0 without `epochs()`.
+        """
         session = self._session
         session.end_step()
         self._module = module
@@ -341,7 +349,9 @@ class OutermostLoop:
         self._iterators.seek(target.iterators)
 
     def _arrive(self, reader: Reader | None, checksum: int = UNKNOWN) -> None:
-        # While a rank reads forward, the others must not wait in a collective, which times out.
+        """Finish the resume, once all ranks have reached the checkpoint's position."""
+        # This is a barrier without a timeout. While a rank reads its loader up to the position, the
+        # others must not wait in a collective, which times out.
         self._session.any_rank(False)
         self._target = None
         self._session.resume(self._sources(reader), checksum)

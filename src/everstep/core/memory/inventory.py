@@ -3,7 +3,8 @@
 The agent's MemoryServer applies the workers' messages here. After a restart, the new workers ask
 for the `holdings`, and decide from them where to resume. They send that decision back as a
 `Choice`. A *part* is one file of a checkpoint, and a *stage* is the training of one checkpointer
-name.
+name. The *generation* grows each time that the ranks begin a stage. Checkpoint ids sort by it
+first, so `CheckpointId(n)` is newer than all checkpoints of the generations before n.
 """
 
 import collections
@@ -151,6 +152,8 @@ class Inventory:
                 stage.retain(parts.__contains__)
             case AbortCheckpoint(checkpoint):
                 stage.retain(lambda part: part.checkpoint != checkpoint)
+            # Only a REGULAR checkpoint, saved within the loop, replaces older ones. A restart
+            # resumes neither from one saved after the loop, nor from a copy of one on disk.
             case CommitCheckpoint(checkpoint) | Drop(checkpoint) if (
                 checkpoint.kind is CheckpointKind.REGULAR
             ):
@@ -176,12 +179,15 @@ class Inventory:
         choice = begin.choice
         stage.is_in_use = True
         stage.history = stage.history.merge(choice.history)
+        # The script only passes through a stage that it has finished, so the checkpoint stays.
         if choice.action is ResumeAction.SKIP:
             return
         stage.begin = begin
         stage.bounds = None
         stage.retain(lambda part: part.checkpoint == choice.checkpoint)
         stage.drop_before(choice.checkpoint or CheckpointId(choice.generation))
+        # If failures are blamed on the checkpoints, those of the other stages are dropped too. A
+        # stage with a directory decides for itself when it begins.
         for each in self.stages.values() if choice.rejects_all else ():
             if not each.history.directory:
                 each.drop_before(CheckpointId(choice.generation))
@@ -208,16 +214,23 @@ class Inventory:
             self._attempt = replace(self._attempt, failure=failure)
         attempt = self._attempt
         stage = self.stages[self.current]
-        # The next attempt decides with the first stage, or with the one that has failed.
+        # `may_fall_back` is False for a script with a directory that shows no sign of resuming by
+        # itself. The next attempt decides with the first stage, or with the one that has failed.
         if not attempt.has_resumed or not (
             choice.may_fall_back and stage.begin.choice.may_fall_back
         ):
             return False
+        # The job has failed at the same step and phase as before the resume. After `limit` such
+        # failures in a row, the next attempt falls back to the script's own resume.
         if attempt.is_failure_counted and 1 < attempt.repeats.count <= attempt.repeats.limit:
             return True
+        # Otherwise the checkpoint is blamed only for an exception between the resume and the next
+        # save. That is not enough with a directory, which may have the only copy of the training.
         if choice.history.directory or stage.history.directory or attempt.has_committed:
             return False
         if attempt.failure.kind is FailureKind.COMMUNICATION:
+            # A collective has failed, so that exception may have come on another node. This is not
+            # assumed twice in a row: `excuses_communication` is False after such a failure.
             return choice.excuses_communication and choice.nodes > 1
         return attempt.has_raised_after_resume
 

@@ -1,7 +1,8 @@
 """The messages about in-memory checkpoints between a worker and its agent.
 
 The agent holds the checkpoints' files (*parts*) open, so that they outlive the workers. A *stage*
-is the training of one MemoryCheckpointer name.
+is the training of one MemoryCheckpointer name. Each start or resume of a stage begins a new
+*generation*, whose number is part of its checkpoints' ids.
 
 A running agent may start workers of a later release, so give each new field a default. If an agent
 must understand a change, increase VERSION. Workers do not use an agent of another version.
@@ -170,7 +171,7 @@ class Discard(msgspec.Struct, frozen=True, tag=True):
 
 
 class PutStepRecord(msgspec.Struct, frozen=True, tag=True):
-    """Keep what a rank has noted of the step that follows a checkpoint."""
+    """Keep a rank's record of a step after a checkpoint, to compare with its repetition."""
 
     part: PartId
     record: bytes

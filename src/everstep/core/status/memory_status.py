@@ -27,6 +27,12 @@ class MemoryStatus:
         self._warnings: BoundedSet[str] = BoundedSet(WARNINGS_MAX)
 
     def record_report(self, round_: str, report: MemoryNews, now: float) -> None:
+        """Take in a node's report from rendezvous round `round_`, unless a newer one is known.
+
+        Its `generation` grows each time that the ranks start or resume a *stage*: the training of
+        one MemoryCheckpointer name. All nodes report the same resume, so only the first report of a
+        round or generation counts it.
+        """
         for warning in report.warnings[-WARNINGS_MAX:]:
             self._warnings.add(warning[:TEXT_CHARS_MAX])
         if report.stored_age_s is not None:

@@ -89,8 +89,10 @@ class FailureReporter:
         if incident in self._logged_incidents:
             return False
         self._logged_incidents.append(incident)
-        # A mistake at the start has been spelled out already, and the final report follows at once.
+        # `ends_with` is the exit code if the incident ends the job. An exception before the first
+        # step has been spelled out already, and the agent's final report follows at once.
         is_left_to_final_report = bool(incident.ends_with and self._reported_causes)
         if incident.text != self._logged_failure and not is_left_to_final_report:
+            # `is_afterword` means that the line adds to an earlier one, and has no new failure.
             log.log(logging.INFO if incident.is_afterword else logging.WARNING, "%s", incident.text)
         return True

@@ -17,11 +17,16 @@ from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure
 
 
 def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) -> WorkerFailure:
-    """Under `--no-python`, a worker writes no file about its exception."""
+    """Describe the failure of a worker that had come to `place` in its script.
+
+    `writes_errors` is False under `--no-python`, where a worker writes no file about its exception.
+    An unexplained exit code is then taken for an exception.
+    """
     return WorkerFailure(
         kind=_kind_of(failure, writes_errors=writes_errors),
         place=place,
         rank=failure.rank,
+        # From WRONG_VALUE on, the kinds suggest a bug or a full GPU, rather than an outage.
         is_permanent=failure.raised is not None and failure.raised.kind >= ErrorKind.WRONG_VALUE,
         cause=f"rank {failure.rank}: {failure.cause}",
     )
@@ -29,6 +34,7 @@ def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) ->
 
 def may_lack_host_memory(failure: Failure) -> bool:
     """Return whether the worker, or a child of it, has ended as the OOM killer would end it."""
+    # In both cases the agent has ended the worker. `detail` is its reason for a kill.
     if failure.was_asked_to_end or failure.detail:
         return False
     if failure.raised is not None:
@@ -37,6 +43,7 @@ def may_lack_host_memory(failure: Failure) -> bool:
 
 
 def _signal_of(failure: Failure) -> int | None:
+    """Return the signal that has ended the worker. A shell reports signal N as code 128 + N."""
     code = failure.status.code
     if code is not None and code in CODES_OF_SIGNALS:
         return CODES_OF_SIGNALS.index(code) + 1

@@ -43,6 +43,8 @@ class StartedWorker:
     steps_file: Path
     # The id by which the rank monitor (monitor/reader.py), which detects hangs, knows the worker.
     monitor_id: int
+    # This knows which ranks wait in a collective. Its `diagnosis` names the ranks that they wait
+    # for, the `culprits`. Its `timeout` is that diagnosis once a collective has timed out.
     collectives: CollectiveWatch
     died_at: float | None = None  # seconds since the epoch
     # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
@@ -83,6 +85,8 @@ class StartedWorker:
         """Return whether the worker may have failed only because another rank was late or gone."""
         watch = self.collectives
         if self.process.has_hung:
+            # A rank is in `ended_without_proof` if the agent has ended it to break a stall,
+            # although nothing shows that it was the cause.
             return watch.is_waiting(self.rank) or self.rank in watch.ended_without_proof
         status = failure.status
         has_aborted = status.signal == signal.SIGABRT or status.code == CODE_ABORTED
@@ -92,6 +96,8 @@ class StartedWorker:
         if (timeout := watch.timeout) is not None and self.rank not in timeout.culprits:
             return True
         failed_at = time.monotonic() - (time.time() - failure.began_at)
+        # If the rank may have been stalled, any communication error counts. If it was stepping as
+        # usual, the error must itself say that another rank was late or gone.
         may_have_timed_out = watch.may_have_timed_out(self.rank, failed_at)
         if failure.raised is not None:
             is_of_peer = is_communication_error if may_have_timed_out else is_caused_by_peer

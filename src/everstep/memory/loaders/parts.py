@@ -25,7 +25,7 @@ class Parts:
     """The sampler, dataset and collate_fn of one loader."""
 
     def __init__(self, loader: Any, objects: Objects, *, state_owner: object = None) -> None:
-        """The reader loads the state of `state_owner` itself."""
+        """`state_owner` is a part whose `state_dict()` the caller saves and loads itself."""
         self._loader = loader
         self._objects = objects
         self._dataset = dataset = getattr(loader, "dataset", loader)
@@ -37,7 +37,8 @@ class Parts:
             for it in objects.by_name.values()
             if is_stateful(it) and any(it is part for part in parts)
         ]
-        # A Hugging Face stream would apply a loaded state to all later passes.
+        # `get` and `set` handle the `state_dict()` of these parts. A Hugging Face stream is not
+        # among them, since it would apply a loaded state to all later epochs.
         self._loaded = [
             it for it in self.given if it is not state_owner and not is_hugging_face_stream(it)
         ]
@@ -57,6 +58,7 @@ class Parts:
         )
 
     def get_at_opening(self) -> Inputs:
+        """Do as `get`, just before `iter(loader)`. Mosaic's dataset adds its own epoch counter."""
         next_epoch = self._dataset.next_epoch if is_mosaic_dataset(self._dataset) else None
         return msgspec.structs.replace(self.get(), next_epoch=next_epoch)
 

@@ -2,6 +2,12 @@
 
 A state may be incomplete, so by default the next batch must match the checksum in the saved
 position, the *bookmark*. Otherwise the epoch is read again up to there (recovery/state_rule.py).
+`mode` is the argument `seek` of `memory.enumerate()`, which can force either way.
+
+A *pass* is one iteration over the loader, and `index` counts the batches read in it. The batches
+also depend on random number generators and the sampler's epoch, which `parts.set` restores. A
+bookmark has those from three moments: before `iter()` (`opening`), before the first read (`first`),
+and at its own position (`current`). `_pass` has the first two for the pass that is being read.
 """
 
 from collections.abc import Iterator
@@ -75,6 +81,7 @@ class StatefulReader(LoaderReader):
         return batch
 
     def leftovers(self) -> Leftovers:
+        """Return what the next pass depends on, such as where an endless stream has stopped."""
         leftovers = super().leftovers()
         if (stream := self._lasting_stream()) is not None:
             leftovers.state = _packed_state(stream)
@@ -121,6 +128,7 @@ class StatefulReader(LoaderReader):
         return _States(self._loaded or self._state(), self._at_start)
 
     def _why_slow(self) -> tuple[str, str] | None:
+        """Return why a resume must read the earlier batches again and the remedy, or None."""
         if not self._at_start:
             return super()._why_slow()
         if self.mode is Seek.STATE:
@@ -133,6 +141,7 @@ class StatefulReader(LoaderReader):
         return self._loaded or _packed_state(self._owner)
 
     def _seek(self, bookmark: ReaderBookmark) -> None:
+        """Make the bookmark's batch the next. Without states, the base class reads up to it."""
         states = bookmark.details_as(_States)
         if states is None or not states.current or not states.at_start:
             super()._seek(bookmark)
@@ -159,6 +168,7 @@ class StatefulReader(LoaderReader):
             self._context.agent.tell(LogOnce(_IS_RANDOM))
 
     def _agree(self, is_right: bool) -> bool:
+        """Return `is_right` or, if the ranks open their loaders together, whether all pass True."""
         return not self._context.any_rank(not is_right) if self.is_collective else is_right
 
     def _load(self, state: bytes, bookmark: ReaderBookmark) -> bool:
