@@ -2,6 +2,9 @@
 
 `over_groups(config)` uses this module if that release is installed. ReplicaGroupTrainer does what
 all releases need. In 0.3 the Trainer itself holds the model, the optimizers and the checkpointer.
+
+`_diloco` is set if the config has a `semi_sync_method`. Each group then trains by itself between
+synchronizations, so a step averages neither gradients nor token counts over the groups.
 """
 
 import importlib

@@ -4,6 +4,9 @@
 all releases need. In 0.4 the Trainer reads the data and logs. The model, the optimizers and the
 checkpoints belong to a TrainingEngine, which is `self.engine` here. `engine_of(manager)` is
 Everstep's own, and unrelated.
+
+`_diloco` is set if the config has a `semi_sync_method`. Each group then trains by itself between
+synchronizations, so a step averages neither gradients nor token counts over the groups.
 """
 
 import copy

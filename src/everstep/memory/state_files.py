@@ -259,7 +259,12 @@ class _Stored:
 def _names_to_read(
     saved: Mapping[str, Any], own: Mapping[str, Any], on_difference: OnDifference
 ) -> list[str]:
-    """Compare the tags of the objects. What the caller has saved beside them has none."""
+    """Compare the saved objects with the script's, and return the names of the entries to read.
+
+    Both mappings have each object's *tag*, which says what kind it is, such as a module. An entry
+    without a tag is the caller's own data, and is always read. An ElsewhereTag is a placeholder for
+    an object that is saved with the loop's position, or within another object.
+    """
     skipped = {name for side in (saved, own) for name in side if side[name] == tags.ElsewhereTag()}
 
     def kinds_of(side: Mapping[str, Any]) -> dict[str, str]:

@@ -6,6 +6,11 @@ file per *part*: a rank's own state, or a slice of the state that all ranks shar
 The nodes write into a folder whose name begins with "incomplete-". Whichever node finds all files
 there *publishes* the checkpoint, by renaming the folder. The nodes do not coordinate, so several
 may do any of these operations at once.
+
+A *stage* is the training of one MemoryCheckpointer `name`. Its checkpoints are ordered by
+*generation*, which grows each time that the ranks begin the stage, and then by step. A FINAL
+checkpoint is saved after the loop, and a REGULAR one within it. A *rejected* checkpoint must not be
+resumed although it is intact, for example because the script or an operator has discarded it.
 """
 
 import contextlib

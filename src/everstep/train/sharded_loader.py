@@ -292,6 +292,8 @@ class ShardedLoader(Generic[Shard]):
     def _plan_step(self) -> None:
         """Work out this group's slot and path, and how many batches this rank takes in the step."""
         self._drop_readers_after_resume()
+        # A group that is catching up is not among `members`. It mirrors the last of them, to make
+        # as many passes, and `me` is then that member's name instead of its own.
         members, me = self._engine.members()
         readers = self._queue.slots(members)
         # Usually this group is in that list. Exception: it has just been evicted from the job. It
@@ -310,6 +312,7 @@ class ShardedLoader(Generic[Shard]):
             self._local_batches = self._share_of(self._batches_per_step, paths)
         self._held_back = set()
         if self._was_plain:
+            # This group has trained normally in the last step, so its ranks exchange nothing.
             if self._shard_readers.by_shard.keys() - self._path:
                 self._shard_readers.keep(self._path)
         elif me == str(self._engine.member()):

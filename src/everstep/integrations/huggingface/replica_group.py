@@ -151,9 +151,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._exact = exact
         self._sharded = ShardedRanks(trainer, self) if trainer.is_fsdp_enabled else None
         self._loader: ReplicaGroupLoader | StreamLoader | None = None
+        # This chooses the checkpoint to resume from. It recognizes the job's own checkpoints by a
+        # *mark*, an id of the job that it keeps in the TrainerState.
         self._beginning = Beginning(manager, trainer.args)
         RenamedWeights(trainer)
+        # The job's counts of tokens and operations. `show()` overwrites the trainer's with them.
         self._totals = Totals(trainer, is_sharded=trainer.is_fsdp_enabled)
+        # A *request* is a save that a callback asks for, perhaps in one group alone. The first
+        # group saves at once. Another group's request makes all groups save after the next step.
         self._requests = SaveRequests()
         self._has_jit_checkpoint = remove_jit_checkpoint(trainer)
         # The current step's sums over all groups: the `RequestCounts`, and then the totals.
@@ -310,6 +315,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Return the mean count of the groups whose batches count in this step."""
         assert self._loader is not None
         count = torch.as_tensor(token_count, dtype=torch.float32)
+        # A loader `is_idle` if this rank's batches do not count in this step.
         weighted = torch.stack([count, torch.ones_like(count)]) * (not self._loader.is_idle)
         # If a group dies between this allreduce and `backward()`, the engine normally warns that
         # the loss may be scaled wrongly. That is a problem for a sum over the groups, but this

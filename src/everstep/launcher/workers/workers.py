@@ -342,6 +342,8 @@ class GroupWorkers:
             "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
         }
         if self._start.keeps_final_state:
+            # With replica groups, the lighthouse may have the code after the loop run again if it
+            # fails. For that, the workers can leave their final state with the agent.
             environment |= self._node.final_states.variables(self._start, local_rank)
         environment |= self._node.memory.variables()
         environment |= self._output_variables(files)
@@ -446,6 +448,8 @@ class GroupWorkers:
         """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""
         worker.status = dying_status(worker.process.pid)
         worker.died_at = time.time() - (time.monotonic() - at)
+        # `memory.has_stopped` means that a MemoryCheckpointer is ending all ranks at a requested
+        # stop. No exit counts as a failure then.
         is_clean = worker.status.is_clean or self._is_replaced or self._node.memory.has_stopped
         self._client.worker_ended(
             worker.name_at_lighthouse,
@@ -498,6 +502,8 @@ class GroupWorkers:
             group=self._start.group,
             attempt_number=self._start.attempt_number,
             local_rank=local_rank,
+            # `has_refused` means that a MemoryCheckpointer has raised a ConfigError, which a
+            # restart would raise again.
             code=CODE_CONFIGURATION if failure and self._node.memory.has_refused else status.code,
             signal=status.signal,
             detail=detail,

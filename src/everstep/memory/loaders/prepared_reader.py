@@ -6,6 +6,11 @@ loader is ours: it gets its batches from the reader for that kind of loader.
 
 At a resume, `_seek` lets accelerate deliver one batch, which is discarded. It has then read ahead
 as at the save. A *dispatcher* is accelerate's loader in which rank 0 reads for all ranks.
+
+A *pass* is one iteration over the loader, usually an epoch. A checkpoint stores the position in it
+as a *bookmark*, and `index` counts its reads. `parts` gets and sets the generators and samplers
+that decide its order. *Leftovers* are what carries over to the next pass, such as the states of the
+loader's own generators.
 """
 
 import collections
@@ -61,6 +66,8 @@ class PreparedReader(LoaderReader):
         self.parts = base.parts
         self.sources = (loader, *base.sources)
         self._reads_per_batch = _reads_per_batch(loader)
+        # accelerate reads ahead, so a save needs the base loader's position of a few reads ago. The
+        # tracker remembers those positions.
         self._tracker = PositionTracker(base, look_back=self._reads_per_batch + 1)
         self._skipped: int = loader.skip_batches
         self._padding = b""
@@ -154,6 +161,7 @@ class PreparedReader(LoaderReader):
     def _seek(self, bookmark: ReaderBookmark) -> None:
         details = bookmark.details_as(_Details)
         if details is None:
+            # The script had another kind of loader at the save.
             super()._seek(bookmark)
             return
         if self.index:
@@ -170,7 +178,9 @@ class PreparedReader(LoaderReader):
         self._batches = self._iterate()
         self.index = bookmark.index
         if details.leftovers is not None:
+            # The save came before the pass's first read, so there is no batch to discard.
             self._tracker.reader.continue_after(details.leftovers)
+            # This raises if the script's own resume has skipped batches of the loader.
             self._refuse_shortened(bookmark, self.parts.length())
         else:
             self._next()

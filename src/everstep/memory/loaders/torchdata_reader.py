@@ -4,6 +4,11 @@ accelerate's `use_stateful_dataloader` makes such loaders. Their `state_dict()` 
 lacks the sampler's order. So at a resume from an in-memory checkpoint, the pass is opened as it was
 the first time, and then indices are skipped. The script's own loader is used rather than a copy,
 because the script may save the loader's state in its own checkpoints.
+
+The *bookmark* is the checkpoint's position: the index and the checksum of the next batch. If
+indices cannot be skipped, the reader *reads forward*: it loads and discards all earlier batches.
+`mode` is the script's `seek` argument. With "state", indices are skipped without comparing the
+checksum.
 """
 
 import inspect
@@ -85,11 +90,13 @@ class TorchdataReader(LoaderReader):
 
     def _seek(self, bookmark: ReaderBookmark) -> None:
         opening = bookmark.details_as(_Opening) or self._opening
+        # If the script has already read this pass's first batches, the open iterator may be kept.
         if opening != self._opening or not self._is_within_pass(bookmark):
             self._opening = opening
             self._prepare_opening()
             self._reopen(bookmark)
         if not self._begins_as_before(bookmark):
+            # The first batch differs from that before the restart. This call only warns of that.
             self._count_without_proof(bookmark, may_have_moved=False)
         if not self._has_indices:
             self._read_forward(bookmark.index, _NO_STATE[0])

@@ -3,6 +3,11 @@
 That is the newest one that is undamaged on every rank, finite, and not marked as bad. Rank 0
 proposes one after the other, and all ranks read each. A checkpoint that is skipped stays where it
 is.
+
+A checkpoint's `Standing` is what its folder tells without loading it: which weights are not finite
+(None if that was not recorded), whether it was the folder's first checkpoint, and whether it is
+*marked as bad*. That mark means that its weights may have differed between groups, or were rolled
+back. If no checkpoint is finite, `best_of` takes the one with the fewest non-finite weights.
 """
 
 import dataclasses

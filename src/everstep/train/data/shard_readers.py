@@ -198,6 +198,8 @@ class ShardReaders:
 
     def _loss_of(self, failure: Failure) -> Remedy | None:
         """Return the least that must be skipped, or None if that would be more than one file."""
+        # The loader may name a *piece* of the shard that it can skip, such as the rest of one of
+        # its files. `can_be_passed` means that the batches after the failed one can be read.
         if failure.piece:
             return Remedy.SKIP_PIECE
         if failure.can_be_passed:
@@ -214,6 +216,8 @@ class ShardReaders:
                 continue
             failure, trial = last_failure
             cannot_skip = trial.is_broken and self._loss_of(failure) is None
+            # Waiting is hopeless after `outage_max_s`, or if this rank has long been unable to read
+            # anything while other groups train.
             if cannot_skip or trial.is_hopeless(now, self._job_was_idle_at, outage_max_s):
                 self.has_raised = True
                 raise failure.error

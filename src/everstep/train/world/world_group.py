@@ -2,6 +2,10 @@
 
 As in its base class, every operation is an all-reduce, which engine/world.py makes. Each call waits
 for the other ranks, also with `async_op=True`.
+
+A *whole call* is a function such as `broadcast_object_list`, which sends sizes and data in separate
+collectives. If a sender changes in between, `_break_off_whole_call` raises to end that call, so
+that it can be repeated from its start. Outside of such a call it does nothing.
 """
 
 import sys
@@ -97,6 +101,7 @@ class WorldGroup(MembersGroup):
         return Work([], outputs)
 
     def _note_exchange(self, name: str, tensor: Tensor) -> None:
+        """Note the call, to warn if the loss may depend on the entries of ranks that are down."""
         is_of_objects = self._whole_call is not None
         if not is_of_objects:
             self._world.gather_warning.note_exchange(name, tensor)
