@@ -10,6 +10,9 @@ state, so it is the same everywhere. The lighthouse has no part in this.
     that group fails with it too    the batch is skipped (B3)
     that group passes               the first group gets a strike, and too many exclude it (B5)
     a rank cannot read a stream     the job does what that rank asks for (B7, read_trial.py)
+
+The second try of a batch is its *trial*. After a fatal failure it may end another group, so the
+batch is *set aside*, and drawn by nobody, while the job has too few groups to risk that (B4).
 """
 
 import collections
@@ -147,6 +150,11 @@ class SuspectBatches(msgspec.Struct):
     def _admitted(
         self, rank_reports: Sequence[RankReport], members: Sequence[MemberId]
     ) -> list[RankReport]:
+        """Return the reports, less the evidence that a change of the members has made unreliable.
+
+        A member that has left since the attempt began may have sent a NaN that made all others vote
+        no. Their batches have then neither failed nor passed.
+        """
         present = checksum_of(members)
         return [it if it.begun_among == present else without_hearsay(it) for it in rank_reports]
 
@@ -158,7 +166,9 @@ class SuspectBatches(msgspec.Struct):
         """Close the cases whose batches have passed. Return those that count against a machine."""
         at_fault = {fault.member for fault in faults if not fault.is_fatal}
         failed = {sample for fault in faults for sample in fault.samples}
+        # Settled samples will not be drawn again, for example because they are committed.
         settled = {sample for each in rank_reports for sample in samples_of(each.settled)}
+        # `bad_pass` is nonzero if the rank's own gradients were not finite.
         passed_on = {
             sample: each.member.replica_id
             for each in rank_reports
@@ -242,8 +252,9 @@ class SuspectBatches(msgspec.Struct):
     # ---- machines
 
     def _forget_strikes(self, step: int) -> None:
-        # A script may report errors now and then, for reasons of its own. They count against a
-        # machine only while they keep the job from getting further.
+        # A strike `is_measured` if Everstep itself saw non-finite gradients. The others come from
+        # the script, which may report errors now and then for reasons of its own. They count
+        # against a machine only while they keep the job from getting further.
         self.strikes = [
             strike
             for strike in self.strikes[-STRIKES_KEPT_MAX:]

@@ -5,6 +5,9 @@ was doing, such as an upload. So the kill comes much later (rule G7c of docs/int
 
 The lighthouse grants the grace period with the eviction, and the group itself keeps the time. So a
 hung process also ends if the lighthouse dies meanwhile, or the others finish the job.
+
+A heartbeat's `activity` is what the training thread does, such as COMPUTING in the script or
+WAITING for other groups. `activity_s` is the time since the thread last made progress.
 """
 
 from everstep.core.messages import Activity, Heartbeat
@@ -48,6 +51,10 @@ class GracePeriod:
         return beat.activity is Activity.WAITING or beat.steps > self._at_eviction.steps
 
     def has_moved(self, beat: Heartbeat) -> bool:
+        """Return whether the script has made any progress since the eviction.
+
+        That is enough for a group that has left the job, and so will never wait for it again.
+        """
         return beat.activity_s < self._at_eviction.activity_s
 
     def is_over(self, beat: Heartbeat) -> bool:

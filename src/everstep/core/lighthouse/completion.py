@@ -17,6 +17,12 @@ docs/internals/protocol.md:
    none if any rank has exited with an error on purpose: a new process would not know why.
 3. If all agents are idle for `--no-progress-timeout`, nobody is waited for any longer.
 
+An agent is *busy* while its workers run or are about to start. It is *idle* if they do nothing that
+could finish the job, as while they wait for a rendezvous. So a busy agent may be idle too.
+
+One group's script may end while the job continues. Its agent then gets GO_AHEAD, and finishes or
+restarts that group as usual. Or it gets UNFINISHED, which makes an exit with 0 count as a failure.
+
 If rank 0 of a converted script ends by itself while the others train on, the job fails at once.
 
 Only the main rank's progress and the job's failure are journalled. The agents repeat their reports
@@ -46,6 +52,7 @@ from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAIL
 # may all have found that nothing is left to do.
 OTHERS_EXIT_WITHIN_S = 60.0
 
+# A script that was killed has the ending NONE.
 _FAILURES = (Ending.NONE, Ending.RAISED)
 
 _UNFINISHED = "the main rank has not finished its script"
@@ -297,12 +304,15 @@ class Completion:
                 why += f". {_IF_RANK_ZERO_IS_NOT_NEEDED}"
             return self._fail(JobFailure(why, CODE_FAILED))
         mains = [report.group for report in reports if report.is_main]
+        # A script may use several Managers in a row. Those that have ended cleanly must make no
+        # step in the rerun.
         closed = max(report.closed_managers for report in reports if report.step == last_step)
         return self._rerun(mains, closed, last_step, now)
 
     def _rerun(self, mains: list[str], closed_managers: int, step: int, now: float) -> list[Effect]:
         """Have all groups run the code after the loop again, or fail if they cannot."""
         reports = self._reports.values()
+        # In a script that keeps torchrun's ranks, no other group can do the work of rank 0.
         needs_group_zero = any(report.needs_group_zero for report in reports)
         needed = [*mains, *[GROUP_ZERO] * needs_group_zero]
         if failed := next(filter(None, map(self._registry.no_longer_restarted.get, needed)), None):
@@ -312,7 +322,8 @@ class Completion:
             )
         if not all(report.may_rerun for report in reports):
             return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
-        # Each agent keeps only its own ranks' part of the final state, so all are needed.
+        # KEPT means that the agent holds its ranks' part of the final state, so a group needs that
+        # from all its agents. SAVED means that the script would load its own checkpoint.
         groups_with_state = {it.group for it in reports if it.final_state is StateSource.KEPT}
         groups_with_state -= {it.group for it in reports if it.final_state is not StateSource.KEPT}
         if not groups_with_state and not any(it.final_state is StateSource.SAVED for it in reports):
@@ -384,6 +395,7 @@ def _failure_by_choice(report: EndReport, job_step: int) -> JobFailure | None:
 
 
 def _shows_end_of_training(report: EndReport) -> bool:
+    # TOO_LATE means that the workers started after the others had finished the training.
     return report.is_after_training or report.ending is Ending.TOO_LATE
 
 

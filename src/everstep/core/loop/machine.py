@@ -5,6 +5,18 @@ A *boundary* is the start of an iteration that follows a step, with no gradients
 iteration, the script *replays*: it runs from the boundary to the position without changing the
 state. A *range loop* is `manager.epochs()` or, in a converted script, `manager.steps()`.
 
+Loops that count together form a *family*, such as `manager.epochs()` (RANGE_EPOCHS) and
+`manager.enumerate()` (RANGE_BATCHES), or a sampler's epochs and its batches (DRAWS). If loops are
+nested, only one family has boundaries. In a script that uses none of Everstep's iterators
+(NO_LOOP), heuristics guess them.
+
+Suppose that a script loads a state from batch 40 of epoch 3. It is LOADED, and then SEEKING from
+the start of that epoch to batch 40. If running groups wait there (`position.is_live`), it is
+SEEKING_ALONE, without collectives. A replay may follow. All these phases are OFF_POSITION: the
+script's calls do not move the position. The event ARRIVED ends them, and undoes the script's
+changes to the registered objects. OFF_COURSE ends them and keeps those changes, because the script
+has taken a path that does not lead to the position.
+
 The machine alone decides three things: where a group may enter, which position a checkpoint has,
 and where a resume begins. phases.py has its transitions. An ordinary iteration reports these
 events:
@@ -45,7 +57,10 @@ EVICTED_STEPS_MAX = 512
 
 
 class VoteTerms(NamedTuple):
-    """Whether a vote cast now may admit joiners or stop the job. The fields are as in Ballot."""
+    """Whether a vote cast now may admit joiners or stop the job. The fields are as in Ballot.
+
+    `holds_joiners` postpones joins to the next boundary, and `holds_end` postpones a stop.
+    """
 
     ends_iteration: bool
     holds_joiners: bool
@@ -250,13 +265,19 @@ class LoopMachine:
         self._fire(Event.JOINS)
 
     def range_begins(self, own: Range, index: int, *, may_be_edited: bool) -> None:
-        """Note that the script has come to the range loop of this index in `position.ranges`."""
+        """Note that the script has come to the range loop of this index in `position.ranges`.
+
+        That list has the arguments of each range loop that the job has begun, such as a warm-up and
+        then the main loop. With `may_be_edited` it comes from a checkpoint, and the user may have
+        changed the script since, for example to train more epochs.
+        """
         ranges = self.position.ranges
         self._has_stepped = True
         self._has_work_after_step = False
         if index == len(ranges):
             self._move_to_start_of([*ranges, own])
             return
+        # A checkpoint of release 0.4 lacks the arguments, so its `unit` is empty.
         if may_be_edited or not ranges[index].unit:
             ranges[index] = msgspec.structs.replace(own, start=ranges[index].start)
         if index < len(ranges) - 1:
@@ -289,6 +310,8 @@ class LoopMachine:
             self.missed_boundaries = 0 if is_boundary else self.missed_boundaries + 1
         self._has_stepped = False
         if not is_boundary:
+            # A sampler may report one iteration's start several times, so its starts are not
+            # counted.
             if not kind.repeats_starts:
                 self.offset.batches += 1
                 self.offset.reductions = 0
@@ -340,6 +363,8 @@ class LoopMachine:
         if not self.is_before_position or start.kind.family != position.family:
             return
         self._has_stepped = False
+        # These are the epoch or step, which call of `manager.enumerate()` in that epoch, and the
+        # batch's index in that call.
         own = (start.number, start.call, start.batch)
         jobs = (position.number, position.call, position.batch)
         # Other loops have no count of their own. They begin wherever the job is.
@@ -372,6 +397,7 @@ class LoopMachine:
             self.may_restore()
 
     def forward_begins(self) -> None:
+        # No step begins before a converted script's first loop, or after `defer`.
         if self.phase in (Phase.SETUP, Phase.DEFERRING):
             return
         self.since_vote.has_forward = True
@@ -418,7 +444,10 @@ class LoopMachine:
     # ---- a vote
 
     def vote_begins(self, step_kind: str) -> None:
-        """Note that a step is about to be decided. step_kinds.py lists the kinds."""
+        """Note that a step is about to be decided. step_kinds.py lists the kinds.
+
+        ONLY_REDUCTIONS is a vote on the script's own reductions, between two optimizer steps.
+        """
         self._is_step_at_vote = step_kind != ONLY_REDUCTIONS
         if not self._is_step_at_vote or self.discards_step:
             return
@@ -444,7 +473,8 @@ class LoopMachine:
             self.position.is_amid_step &= had_forward
         if step_kind == ONLY_REDUCTIONS or self.phase is Phase.AT_BOUNDARY:
             return
-        # The vote on a step that the script has skipped may come in the middle of the next one.
+        # ANY_OPTIMIZER marks a step that the script has skipped, as a GradScaler does. The vote on
+        # it may come in the middle of the next step.
         self._has_stepped = step_kind != ANY_OPTIMIZER
         if not self.offset.steps:
             self._accumulates = self.offset.batches > 0

@@ -7,6 +7,11 @@ state: the weights and all that goes with them.
 The training thread makes the same moves as on the leader (`next_move`), except that it sends its
 ballot to the leader, which casts the group's vote. The base class (replica_state.py) describes the
 fields that a View fills.
+
+A new quorum begins with the move Build, which sets up the process group and ends with the
+*barrier*, a collective in which the members compare their states. The group is *settled*, and may
+reduce and vote, once it has passed the barrier and has the state or is catching up. It is *frozen*
+during a failure round, and then accepts no results.
 """
 
 import msgspec

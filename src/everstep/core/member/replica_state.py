@@ -3,6 +3,9 @@
 Two classes build on ReplicaState. Replica (replica.py) adds the rules that react to events.
 Follower (follower.py) is for the other ranks of a group, and copies the fields from rank 0.
 
+Each new quorum begins with the *barrier*, a collective in which the members exchange *claims* that
+say which training state each has, if any. From these, all compute the same recovery plan.
+
 After the fields come the methods: simple questions, what the training thread does next, what the
 member tells others, how its time is counted, and the state changes that the rules call.
 """
@@ -141,7 +144,8 @@ class ReplicaState:
         self.objection = ""
 
         # -- Failures.
-        # The newest failure round. A member with state is frozen from the Notice until the Grant.
+        # The newest failure round. A member with state is frozen from the Notice until the Grant:
+        # it accepts no result of a collective.
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
         # This member has reported a failure, or dropped out, and awaits the decision.
@@ -397,8 +401,9 @@ class ReplicaState:
     def _claim(self) -> Claim:
         """Return what this member tells the other members about itself in the barrier."""
         # A member that wants to leave needs the joiners to get the state soon. So it lets no joiner
-        # catch up, and all members pause for the transfer, which is faster. The joiners of an
-        # interrupted tree need that pause too, or what they have fetched would be outdated.
+        # catch up, and all members pause for the transfer, which is faster. Joiners that were
+        # relaying the state to each other when a failure came (tree_wait.py) need that pause too,
+        # or what they have fetched would be outdated.
         must_pause = self.departure.wants_to_leave or self.joining.tree_wait.is_on
         return Claim(
             self.lineage if self.holds_state else None,
@@ -413,6 +418,8 @@ class ReplicaState:
 
     @property
     def _must_not_be_proposed(self) -> bool:
+        # A group cannot join yet if it has dropped out and its script has not begun another
+        # iteration, or if it was evicted as stuck and has not woken up.
         return self.joining.defers_join or self.departure.stuck_grace is not None
 
     def report(self) -> Report:

@@ -113,6 +113,8 @@ class Restoration:
             # Only the node's link had failed, and the node is still in its round. It may have
             # missed the message that other nodes wait for the next round.
             return self._rounds.resend_waiting(node)
+        # A round is *deserted* if it ended because all its nodes were lost. None of them was told,
+        # so its workers may still run.
         if node.spec.is_of_replica_group and last.round == self._rounds.deserted:
             self._rounds.restore(last)
         if awaits_reconnects:

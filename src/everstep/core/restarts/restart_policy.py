@@ -28,10 +28,13 @@ Two kinds of failure are never followed by a restart:
 The lighthouse ends a job that makes no progress (core/lighthouse/no_progress.py). And it says
 whether a group whose workers have exited with 0, or have failed after their loop, is done or starts
 again. Until then the group is WAITING (after_loop_state.py). A *rerun* starts the workers again
-only to run the code after the loop.
+only to run the code after the loop. A group that loses a worker or a node after its loop is *held*:
+its other workers run on, since they may be saving the result, and none restarts before the
+lighthouse has decided.
 
-A node that stops restarting a group closes the group's rendezvous with an exit code. The group's
-other nodes then end with the same code.
+A *closed* rendezvous has no next round, so its group cannot restart. A node that stops restarting a
+group closes it with an exit code, and the group's other nodes then end with the same code. If it is
+closed without a code, running workers continue.
 """
 
 from everstep.core.rendezvous.node_messages import EndDecision, EndOrder, FailedAttempt, NodeHealth
@@ -363,8 +366,10 @@ class RestartMachine:
         why = exited.cause
         after_loop = group.after_loop
         is_after_loop = after_loop.lighthouse_decides and after_loop.is_after_loop(exited)
-        # The lighthouse considers a rerun's failure together with the first one.
+        # A worker's request not to be restarted ends the group here, with two exceptions that the
+        # lighthouse decides: in a rerun, and after the loop on any rank but the main one.
         is_decisive = after_loop.rerun is Rerun.NO and (exited.note.is_main or not is_after_loop)
+        # A converted script is *refused* if it raises ConfigError before the job's first step.
         if exited.note.is_refused_at_start and is_decisive:
             attempt = FailedAttempt(is_refused_at_start=True)
             return self._stop_restarting(
@@ -469,6 +474,8 @@ class RestartMachine:
                 if is_late or group.stage is GroupStage.PAUSING:
                     return self._restart(group, now)
             case EndDecision.GO_AHEAD:
+                # The job does not depend on how this group's script ended, so the usual rules
+                # apply.
                 was_held = after_loop.is_held
                 after_loop.go_ahead()
                 if is_waiting and has_exited_cleanly:

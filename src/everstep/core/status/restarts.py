@@ -2,6 +2,11 @@
 
 The job's events show when its workers were launched. Only the agents see when they step again
 (attempts.py), and a job that has made steps before is not back until then.
+
+All workers count as one group, named WORLD. `attempts["newest"]` has a row for each of their recent
+attempts, oldest first. A row has the attempt's rendezvous `round`, the ages of its launch, first
+step, last step and end (None until they happen), and in `cost_s` the seconds that each phase of the
+restart before it took.
 """
 
 import collections
@@ -43,6 +48,7 @@ def why_not_back(job: Job, world: GroupRecord) -> str:
     if attempts is None:
         return ""
     latest = attempts["newest"][-1]
+    # If the rounds differ, the latest reported attempt is not the current one.
     if world.state is GroupState.RESTARTING or world.round not in ("", latest["round"]):
         return "the workers are being restarted"
     if latest["first_step_s_ago"] is not None:
@@ -98,6 +104,7 @@ def incident_entries(incident: Incident, job: Job, at: float) -> dict[str, objec
 
 def goodput_entries(attempts: Job, *, is_down: bool, has_failed: bool) -> dict[str, object]:
     """Return the goodput and the lost time. If the job `is_down`, that time is still growing."""
+    # `at_stake_s` is the further time that is lost if the latest attempt never steps again.
     at_stake = Cost(**attempts["at_stake_s"]) if is_down or has_failed else Cost()
     lost = Cost(**attempts["lost_s"]).plus(at_stake)
     wall_s = max(attempts["wall_s"] + sum(at_stake), sum(lost), 1e-3)

@@ -28,6 +28,8 @@ AGENTS_MAX = 20_000
 class Line(NamedTuple):
     """An incident whose text is not complete yet."""
 
+    # The agent's report. Its `what` begins the line ("group 1 died"), and its `then` ends it
+    # ("restart 2 of 10").
     failed: WorkersFailed
     incident: Incident
     made_at: float
@@ -97,6 +99,7 @@ class IncidentLines:
 
     def _is_pause_expected(self) -> bool:
         survivor = next(self._state.connected_holders(), None)
+        # Workers of release 0.3 do not report their pauses.
         return survivor is not None and survivor.hello.tells_pauses
 
     def _send_line(self, line: Line) -> Effect:

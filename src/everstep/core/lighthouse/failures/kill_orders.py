@@ -18,7 +18,9 @@ from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import Fence, VouchFor
 from everstep.core.types import Cause, Log, MemberId
 
-# Members that are evicted for these causes are not killed. They end by themselves, or come back.
+# Members that are evicted for these causes are not killed. One that has LEFT ends by itself. The
+# others rejoin: one that could not reach a peer (BROKEN_PATH), and a new one that was slow in its
+# first steps or dropped out while catching up (WARMING_UP).
 NOT_KILLED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 # Agents suspend a stuck worker's timeouts for this much longer than it needs to end by itself.
 SUSPENSION_MARGIN_S = 10.0
