@@ -51,6 +51,8 @@ class Saves(Listener):
         checkpoints.open(*participant.group_place())
         if newest := checkpoints.newest():
             participant.resume_at(newest)
+        # `rescuer` writes the emergency saves. An es.Checkpointer has one. There is none if only a
+        # trainer's own code can save the state.
         if checkpoints.rescuer is None:
             return
         from everstep.engine.emergency_save.step_listener import EmergencySaveListener
@@ -81,6 +83,8 @@ class Saves(Listener):
             # Without a lighthouse no group can join, so the state is never sent.
             if self._participant.session.runtime.has_lighthouse or state.has_checkpointer:
                 state.check()
+        # This is set when a step commits at which a save is due, and only in the first group, which
+        # writes the checkpoints.
         if state.checkpoints.is_asked_for:
             with self._participant.session.runtime.copying("checkpoint"):
                 state.checkpoints.save(state.save_checked())

@@ -2,6 +2,10 @@
 
 A write is due periodically and when the agent exits, so that the next job can resume. The storage
 may block a call for hours, so no other thread of the agent touches it.
+
+Each node writes its own files of a checkpoint into an "incomplete-" folder. The node that finds all
+files there *publishes* the checkpoint, by renaming that folder. After `memory.discard()`, the
+checkpoints so far are *rejected*: they are renamed so that no job resumes from them.
 """
 
 import collections
@@ -46,6 +50,8 @@ class DirectoryWriter:
         self.directory = Directory(settings.path)
         self._node = node
         self._report = report
+        # Two of a job's agents hold a claim: a file that they keep rewriting, so that other jobs
+        # stay out. Its `check` raises OSError if another job has taken the directory over.
         self.claim: DirectoryClaim | None = None
         # These are the checkpoints that this node has seen published.
         self.published: set[CheckpointId] = set()
@@ -170,6 +176,7 @@ class DirectoryWriter:
             incomplete = self.directory.checkpoints(INCOMPLETE)
             for previous in [it for it in incomplete if it < checkpoint][:1]:
                 self.directory.delete_incomplete(previous)
+        # The write waits for the other nodes' files, unless a newer write is queued.
         if not write.run(may_wait=lambda: len(self._writes()) == 1):
             if len(self._writes()) == 1 and not write.is_canceled:
                 self._warn(f"other nodes have not written their files to {self.directory.path}")

@@ -4,7 +4,9 @@ A script passes the current `state_dict()` to `dcp.load` to be filled, and torch
 checkpoint that lacks any of its keys. So each new key, even the version number, would make all
 older checkpoints unloadable. The script calls `dcp.load` itself, so Everstep cannot pass options.
 The only way left is to patch torch's default planner. The patch affects only Everstep's states,
-and keys that would be missing because of the wrapper's prefix (compat/wrapper_prefix.py).
+and keys that would be missing because of the prefix of es.DistributedDataParallel, the *wrapper*: a
+script that saved `module.fc.weight` before release 0.6 may now ask for `fc.weight`
+(compat/wrapper_prefix.py).
 
 It is never undone, since a script loads its Manager's state while that does not run.
 """

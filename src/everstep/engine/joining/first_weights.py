@@ -121,6 +121,8 @@ class FirstWeights:
     def is_job_running(self) -> bool:
         """Return whether other groups hold the job's state. All ranks call this together, once."""
         donor = self._wait_for_answer()
+        # A donor `exists` if some member can serve its state while it trains. With `has_holders`,
+        # members have the state, but send it only when this group joins.
         return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
 
     def ask_for_job(self, *, of_all_ranks: bool) -> Donor:

@@ -26,7 +26,11 @@ from everstep.recovery import Peer
 
 
 class OwnStart(NamedTuple):
-    """The state with which this group would begin a history. The fields are as in Hello."""
+    """The state with which this group would begin a history.
+
+    With `needs_initial_donor`, the history cannot begin from this group's state, and the group has
+    to fetch another's. An example is a script that loads its pretrained weights on rank 0 only.
+    """
 
     step: int
     needs_initial_donor: bool

@@ -41,6 +41,8 @@ class Request(msgspec.Struct, frozen=True, tag="request"):
     value: Value
     # The collective is complete with this many groups.
     groups_needed: int
+    # Whether to wait for group 0 even if enough others have asked. Rank 0 may have died halfway
+    # through work that they depend on, such as preparing the data.
     needs_group_zero: bool
 
 

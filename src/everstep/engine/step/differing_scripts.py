@@ -3,11 +3,13 @@
 The members notice such a *mismatch* before anybody uses a result (collectives/votes.py). The
 Stepper then calls the functions here, on every member. There are two ways out:
 
-- If the mismatch involves an optional reduction, the members may stop making those, and train
-  on. The Stepper tries this only in groups of one rank.
+- If the mismatch involves an *optional* reduction, which a step can do without (such as the
+  broadcast of buffers before a forward pass), the members may stop making those, and train on. The
+  Stepper tries this only in groups of one rank.
 - Otherwise the members find the group whose script is the odd one, and that group ends.
 
-A learner whose script differs only drops out.
+A learner whose script differs only drops out. `catch_up_hooks` knows the learners: in a job that
+allows them, it is a subclass of NoLearners.
 """
 
 from typing import NoReturn

@@ -31,13 +31,18 @@ def exchange_reports(
 ) -> ExchangedReports | None:
     """Exchange the reports. Return None if this group loses its place meanwhile."""
     ranks = [own]
+    # A group of several ranks first gathers its own ranks' reports.
     if runtime.group_peers is not None:
         runtime.group_peers.check_same_place(INQUIRY)
         name = f"inquiry {stepper.current_beginning().attempt_id}"
         ranks = [_decode(each)[0] for each in runtime.group_peers.gather(_encode(ranks), name=name)]
+    # Send only the reports that show a problem, or concern `suspects`: the samples of batches that
+    # have failed earlier.
     relevant = of_group(ranks, suspects)
     content = _encode(relevant) if relevant else b""
     me = stepper.current_beginning().member
+    # `reduce_optional` blocks like a collective, but needs no vote. If a member issues another
+    # operation here, all members skip this one.
     values = gather(content, me, stepper.reduce_optional, INQUIRY, is_alike_in_group=True)
     if values is None:
         return None

@@ -45,10 +45,13 @@ class MemoryStop:
     def signal_now(self) -> None:
         """Send the pending signal, if there is one, without waiting for a step boundary."""
         pending, self._pending = self._pending, None
+        # `has_stopped` means that the workers have saved, and are exiting by themselves.
         if pending is None or self._memory.has_stopped:
             return
         workers, number = pending
         progress = self._memory.progress()
+        # `progress` has each worker's status. With `catches_sigterm`, the script has no handler of
+        # its own, and Everstep has installed one.
         if number == signal.SIGTERM and progress and all(it.catches_sigterm for it in progress):
             # SIGTERM would end these scripts at once, but Everstep's handler takes it for a request
             # to save. And no handler runs in a rank that waits in a collective.

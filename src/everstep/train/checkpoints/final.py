@@ -56,6 +56,8 @@ class _Plan(msgspec.Struct, frozen=True):
 def write(folder: Path, paths: list[str]) -> str:
     """Write this node's part, if it has one. Return where the state is, as text for people."""
     found = ((file, file.facts()) for file in map(KeptFile, paths))
+    # Only a group's first `writers` ranks write: rank 0 if all ranks hold the same model, and
+    # otherwise all of them.
     kept = [(file, it) for file, it in found if it is not None and it.rank < it.writers]
     if not kept:
         return ""
@@ -82,6 +84,8 @@ def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> 
     copy = StateCopy(state, Registry(), facts.rank, is_last=True, exchange=None)
     copy.note_shards(tree, facts.boxes)
     if facts.rank > 0:
+        # An Intent lists rank 0's unsharded tensors, so that other ranks can omit equal ones. This
+        # one is empty, so the rank writes its own, under names that include its rank.
         copy.compare_with_rank_0(Intent(files.VERSION, writer, {}), dict(copy.digests()))
 
     def fill(data: BinaryIO) -> tuple[Entry, ...]:
@@ -109,6 +113,8 @@ def complete(folder: Path) -> str:
     if plan is None or len(receipts) < plan.ranks:
         return _WHERE_A_PART_IS.format(step=number, path=folder)
     metadata = dcp_format.metadata_of(receipts, plan.key_paths, plan.writer)
+    # A Proof has the digests by which a Checkpointer verifies the files. `is_kept` exempts this
+    # step from the deletion of old checkpoints.
     proof = Proof(
         version=files.VERSION,
         job=plan.writer,

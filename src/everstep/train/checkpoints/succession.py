@@ -5,9 +5,9 @@ One job owns a Checkpointer's folder, and each other job saves into a subfolder.
 The surviving job is not always the folder's owner. It may have been started shortly before the
 owner was cancelled, or have lost the folder to a duplicate job that has yielded since. So a
 subfolder takes precedence if its newest checkpoint has a later step than the folder's, and was also
-saved later. ownership.py says which subfolders count. But the subfolder may also be that of a
-different job, which was given the same folder by mistake. The jobs' commands tell the two cases
-apart.
+saved later. It counts only if its job began after any `everstep rollback`, and no Checkpointer was
+given it as its own folder (ownership.py). But the subfolder may also be that of a different job,
+which was given the same folder by mistake. The jobs' commands tell the two cases apart.
 
 This does not check whether the subfolder's job still runs. All groups must come to the same result,
 and a job that is about to replace a running one needs that one's checkpoint.
@@ -35,6 +35,12 @@ _CANNOT_TELL = (
 
 
 class _Newest(NamedTuple):
+    """The newest complete checkpoint of a subfolder, as its Proof (a file of digests) describes it.
+
+    `job` is the name of the job that saved it. `command` is a digest of the script's path and
+    arguments, or "" if none was stored.
+    """
+
     subfolder: str
     step: int = -1
     saved_at: float = 0.0

@@ -5,8 +5,10 @@ workers fetch ahead, so this rank's blocks pass through these places:
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `used`  ->  committed
 
-When the members change, a prefetched block may now be another rank's. The loader will still
-deliver its batch, which is then *stale*, and is dropped.
+A group's samples are split into *shares*, usually one per rank. A step deals its blocks out in turn
+to the shares of all groups, and a share's index in that order is its *slot*: 3 groups of 4 ranks
+have 12 slots. When the members change, so do the slots, and a prefetched block may now be another
+rank's. The loader will still deliver its batch, which is then *stale*, and is dropped.
 
 Only sampler.py calls this. An argument `epoch` is the epoch that the script's loop is in.
 """

@@ -3,6 +3,9 @@
 Shards are read in order, and a member (a replica group that trains) keeps its shard to the end. If
 a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
 alone, so every member computes the same queue without communication.
+
+A member's *slot* is its index among the readers of a step. Its *path* is the shards that it may
+read in that step: its current one, and the one that follows if that ends.
 """
 
 import itertools
@@ -33,7 +36,8 @@ class ShardQueue:
         # The members that made the last committed step, in the order of their slots, and the shard
         # that each of them holds, or NO_SHARD.
         self.readers: dict[str, int] = {}
-        # Nobody reads these shards for now, since each has a batch that is set aside.
+        # Nobody reads these shards for now, since each has a batch with which a group has died, and
+        # too few groups are left to risk a retry (core/batches/suspect_batches.py).
         self.aside: list[int] = []
         self.skipped: list[SkippedBatch] = []
         # The readers that had no batch ready in the last step.
@@ -112,6 +116,8 @@ class ShardQueue:
         for shard, steps in self.postponed.items():
             self.postponed[shard] = max(0, steps - 1)
         for reader, reading in readings.items():
+            # A ShardedLoader knows no batch size, and uses that field to say that its shard is not
+            # ready.
             if reading.batch_size == IS_WAITING:
                 self.waiting.add(reader)
             path = paths[reading.slot]

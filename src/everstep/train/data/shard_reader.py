@@ -143,6 +143,8 @@ class ShardReader:
             return True
         has_control_passed = pause_s > 0 and self._can_read_other_data()
         start = self._start
+        # If the loader raised while it resumed from its saved `state_dict()`, that state may be at
+        # fault and not the data. So seek to the batch without it.
         if has_control_passed and failure is not None and failure.may_be_of_state:
             start = start._replace(state=None)
         opened = self._open_at(start, self._is_closed)
@@ -161,6 +163,8 @@ class ShardReader:
 
     def _note(self, failure: Failure, *, has_control_passed: bool) -> None:
         now = time.monotonic()
+        # `piece` is set if the loader has named the unreadable part of its shard, such as one of
+        # several files.
         place = failure.piece or failure.batch
         if self.last_failure is not None and self.last_failure[1].place == place:
             trial = self.last_failure[1]

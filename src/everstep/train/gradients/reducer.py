@@ -6,6 +6,11 @@
 
 train/ddp.py makes one Reducer for each module that a script wraps.
 
+A group's ranks hold *copies* if each has the whole module. They then reduce-scatter each bucket
+among themselves, average one slice each with the other groups, and all-gather the slices. An
+*early* gather runs during the backward pass, and is repeated if its result proves not to be final.
+Without copies, a rank averages whole buckets with the same rank of the other groups.
+
 trained_parameters.py keeps the buckets and the parameters' hooks, and backward_pass.py detects the
 end of a pass. The module's own hook, `BeforeForward`, is at the end of this file.
 """
@@ -83,6 +88,8 @@ class Reducer:
         """
         self._name = name
         self._engine = engine
+        # Probes record whether this rank's gradients are finite, before the average hides where a
+        # NaN came from.
         self._probes = engine.probes
         self._module = module
         self._parameters = parameters_in_order(module)
@@ -91,6 +98,8 @@ class Reducer:
         self._fsdp2_module_count = count_fsdp2_modules(module)
         self.buffers = SharedBuffers(engine, module)
         engine.add_rollback(name, self.buffers.before_this_step)
+        # `torch.func` replaces the parameters during its calls. This puts the real ones back while
+        # a step begins, which may send or load them.
         self._stand_ins = StandIns(module)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
@@ -476,6 +485,8 @@ class Reducer:
         """
         if self._copied_gradients is not None:
             self._copied_gradients.flush_last_bucket()
+        # If the forward pass needed no broadcast of the buffers, they travel with the gradients, so
+        # that the host waits for the GPU only once in the step.
         if self.buffers.is_spared:
             self.buffers.send_with_gradients(self._copies)
         self._engine.complete_reductions()
@@ -515,6 +526,7 @@ class Reducer:
     def _reduce_between_groups(self, reduction: GradientReduction) -> None:
         self._engine.pass_watch.note_gradients(reduction.bucket.parameters)
         self._engine.reduce_of_backward(reduction)
+        # Only the first bucket of a pass has a label, `what`.
         if reduction.bucket.what is not None and reduction.bucket.dtype is torch.bfloat16:
             warn_of_bfloat16(self._engine, self._engine.num_participants())
 
