@@ -128,7 +128,9 @@ class Advice:
             if self._is_main():
                 counts = decision.participants, decision.first_reduction_groups
                 self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)
-        # Members that could not commit, as they are fewer than `min_replicas`, wait in any mode.
+        # `lets_in` says that this vote has admitted joiners. An *entry vote* is held between two
+        # steps just for that, and commits nothing, so the step before it shows whether the members
+        # train. If they do not, as they are fewer than `min_replicas`, they wait in any join mode.
         is_entry_vote = decision.why == SkipReason.BETWEEN_STEPS
         has_trained = self._has_last_step_committed if is_entry_vote else decision.committed
         if decision.lets_in and has_trained and join is JoinMode.UNCHOSEN:

@@ -38,7 +38,9 @@ class RankState(Listener):
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._values = engine.live_state.rank_values
-        # In a rerun, all ranks know these two facts about rank 0.
+        # In a rerun, all ranks know these two facts about rank 0: whether its agent lacks the copy
+        # of its state from the end of the training, and whether it has registered objects that not
+        # all ranks have (`own_parts`).
         self._has_rank_zero_lost_copy = False
         self._has_rank_zero_own_parts = False
 
@@ -85,7 +87,9 @@ class RankState(Listener):
 
         A group that continued could become the main one, and export its own unchanged values.
         """
-        # Only the leader of a group has compared its entries with rank 0's.
+        # That copy is also needed if an object of all ranks has an entry that differs by rank, such
+        # as the best score, and the loaded state lacks rank 0's value. Only the leader of a group
+        # has compared its entries with rank 0's.
         needs_copy = torch.tensor([self._values.lacks_rank_zeros_entries], device="cpu")
         if (ranks := self._engine.rank_layout.among_ranks) is not None:
             ranks.share([needs_copy])

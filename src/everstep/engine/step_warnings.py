@@ -30,6 +30,8 @@ class StepWarnings(Listener):
         self._participant = participant
         self._live_state = live_state
         self._advice = advice
+        # This warns of a loop such as `for step in range(1000)`, which counts from 0 again after a
+        # restart.
         self.own_count = OwnCount()
         self.same_batches = SameBatches(self._warn_of_same_batches)
         self._unregistered = UnregisteredState(live_state, participant)
@@ -43,6 +45,7 @@ class StepWarnings(Listener):
 
     def before_vote(self, step_kind: str) -> None:
         participant = self._participant
+        # A vote on the script's own reductions, without an optimizer, is not a training step.
         if self._may_warn_of_position and step_kind != ONLY_REDUCTIONS:
             self._may_warn_of_position = False
             self._warn_of_position()
@@ -50,6 +53,10 @@ class StepWarnings(Listener):
             self.own_count.step_made(participant.known_step(), participant.session.runtime)
 
     def _warn_of_position(self) -> None:
+        """Warn if this process begins in mid-training, and its loader probably starts over.
+
+        `positions.sources` are Everstep's samplers and loaders, which restore their own position.
+        """
         session = self._participant.session
         positions = self._live_state.positions
         step = self._participant.known_step()

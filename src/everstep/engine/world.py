@@ -1,8 +1,11 @@
 """Follows a script that has called `es.init_process_group()`, and reduces over all its ranks.
 
-In the *setup*, the script's code before its loop, a reduction goes through the setup's host
-(setup/). From then on it is a part of the current step. train/world/ builds torch's default group
-on that.
+In the *setup*, the script's code before its loop, a reduction goes through one host (setup/). Its
+result is recorded, so that a group that restarts later gets it again. From the loop on, a reduction
+is a part of the current step. train/world/ builds torch's default group on that.
+
+The *range loop* is the script's loop over `manager.epochs()` or `manager.steps()`. In a *rerun*,
+the workers start again only to run the code after that loop, which the main rank has not finished.
 """
 
 import contextlib
@@ -118,6 +121,7 @@ class World:
         if is_in_setup:
             groups = self._setup.reduce(reduced, "sum" if op == "avg" else op, name)
         elif not engine.loop.machine.takes_part:
+            # The group is not training with the others: it has yet to join, or was evicted.
             groups = 1
         else:
             groups = self._reduce_across_groups(reduced, reduce_op)
@@ -176,6 +180,7 @@ class World:
 
     @property
     def relies_on_rank_zero(self) -> bool:
+        """Whether no history may begin with this group's own state, unless rank 0 is there."""
         # A group that has come to a running job trains in no other history, but starts again
         # (`SetupCollectives.note_entered`). It must not wait for rank 0 to find that out.
         return (
@@ -184,9 +189,11 @@ class World:
         )
 
     def setup_ends(self) -> None:
+        """Compare the ranks' registered names and random number generators, before joining."""
         if not self._engine.registry.modules:
             raise ConfigError(_NO_STATE)
-        # An equal start does not mean equal weights, since rank 0 may have read them alone.
+        # With `needs_rank_zero`, the reductions below wait for rank 0 however long it is down.
+        # Unless a Checkpointer has the weights, rank 0 may be the only one that has loaded them.
         has_checkpoint = self._engine.live_state.checkpoints.newest() is not None
         is_rerun = self._engine.after_loop.rerun is not Rerun.NO
         self._setup.needs_rank_zero = is_rerun or not has_checkpoint
@@ -204,6 +211,7 @@ class World:
         self._engine.after_loop.begins_job = has_other_groups and not is_job_running
 
     def group_has_entered(self, unit: Unit) -> None:
+        """Log where the job begins, and raise GroupFailed if it has had another setup."""
         engine = self._engine
         start = engine.loop.machine.position.number
         is_scripts_start = not (
@@ -241,6 +249,7 @@ class World:
         is_first = engine.participant.is_main()
         is_unsaved = self._absence.has_rank_zero_missed_last_step
         final_state = engine.after_loop.final_state
+        # The loop has run to its end, and no agent would keep the state and start a rerun.
         if engine.ranges.has_run_out and not view.is_departing and not final_state.has_agent:
             # All groups come here. They hold the state until rank 0 has come too, or has died.
             own = engine.participant.numbers.job_ranks().rank

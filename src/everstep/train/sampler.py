@@ -371,7 +371,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._progress.epoch > self._loop_epoch)
         if not self._is_endless:
-            # Even a `range` of epochs follows the job, since a completed epoch has no batches.
+            # FOLLOWS_JOB says that a restarted script's loop ends where the job does. That holds
+            # even for a `range` of epochs, since a completed epoch has no batches.
             self._engine.declare(Trait.FOLLOWS_JOB)
         self._is_iterating = True
         self._has_loader_workers = getattr(loader, "num_workers", 0) > 0
@@ -490,6 +491,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _start(self) -> Start:
+        """The loop's position, as reported to the engine when an iteration starts.
+
+        DRAWS stands for a loop over a sampler's batches. Within `epochs()`, the sampler's name lets
+        the engine compare the epoch with that of a loaded state. `call=1` then orders the batches
+        after the start of their epoch, which has 0.
+        """
         if self._is_endless:
             return Start(DRAWS)
         if self._epoch_count:
@@ -633,6 +640,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 log.info(_TABLE_NOTE, length * torch.int64.itemsize / 1e9)
         self._blocks.progress_replaced()
         # Usually the state has the others' position, and the script runs on to their epoch.
+        # `sampler_ahead` then names this sampler. Otherwise the loop must jump to that epoch.
         epoch = min(self._progress.epoch, self._epoch_count - 1)
         if epoch > self._loop_epoch and self._engine.iteration.sampler_ahead != self._name:
             log.warning(_OTHER_EPOCH_WARNING, self._loop_epoch, epoch)

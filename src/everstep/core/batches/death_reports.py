@@ -26,7 +26,11 @@ class DeathReports:
             self._deaths[death.member] = death
 
     def take(self, absent: Collection[str]) -> list[Death]:
-        """Return the deaths that name their batch, and those of `absent` members, each once."""
+        """Return the deaths whose batch is known, each once.
+
+        A report has no batch if the member could not name it. `absent` are the members lost in the
+        latest attempt at a step, for which the caller knows the assigned samples.
+        """
         known = [
             it for it in self._deaths.values() if it.batch is not None or str(it.member) in absent
         ]

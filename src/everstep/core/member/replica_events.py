@@ -19,7 +19,7 @@ class LinkUp(msgspec.Struct, frozen=True):
 
 
 class AskForNumber(msgspec.Struct, frozen=True):
-    """A link has opened, on which the group's number in the job is to be claimed."""
+    """A link has opened, on which to claim the group's index, which determines `manager.rank`."""
 
     # The lighthouse knows the message ClaimNumber.
     is_understood: bool
@@ -47,7 +47,8 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     # The address at which this rank serves its state to joiners while it trains. It is read only
     # from followers, since the leader's address is in ReplicaConfig.
     recovery: str = ""
-    # As in Hello. It is read only together with a `start_step`.
+    # No history may begin from this group's state alone, since another group may have loaded
+    # weights that it lacks. It is read only together with a `start_step`.
     needs_initial_donor: bool = False
 
 
@@ -76,7 +77,10 @@ class ReadyToRejoin(msgspec.Struct, frozen=True):
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The new quorum's first collective has ended. `claims` is indexed by quorum rank."""
+    """The new quorum's first collective has ended.
+
+    `claims` says what state each member has, by quorum rank, and so who copies from whom.
+    """
 
     quorum_id: QuorumId
     claims: tuple[Claim, ...]

@@ -13,6 +13,10 @@ A bucket is reduced as one flat tensor, which holds three things:
 
 With `gradient_as_bucket_view`, the flat tensor is then *shown*: each `.grad` becomes a view of it.
 No reduction ever runs in memory that the script can reach, so its input survives a failure.
+
+An average is *final* once no failure can make the members reduce it again. If a group's ranks hold
+copies of the model, each reduces a slice, and they all-gather the results. To overlap that with the
+backward pass, the all-gather *borrows* an average before it is final (ranks/copied_gradients.py).
 """
 
 import itertools

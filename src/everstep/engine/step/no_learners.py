@@ -17,7 +17,11 @@ from everstep.settings.config import JoinMode
 
 
 class NoLearners:
-    """Only the training thread calls it. CatchUpHooks explains the methods."""
+    """The training thread calls these hooks as it joins, and around each step.
+
+    Even without learners, they tell the server that sends this rank's state to other groups when a
+    step begins and ends.
+    """
 
     def __init__(self, runtime: MemberRuntime, recovery: Recovery) -> None:
         self._runtime = runtime
@@ -31,9 +35,11 @@ class NoLearners:
 
     @property
     def is_inexact(self) -> bool:
+        """Whether this group is catching up, and its weights may still differ from the job's."""
         return False
 
     def prepare_to_join(self) -> bool:
+        """Return whether this process allows catching up."""
         # A script may make a forward pass before its first step, and a hook may fetch the job's
         # weights for such a pass. From here on the hook is not needed.
         self._recovery.first_weights.stop_watching()
@@ -51,15 +57,18 @@ class NoLearners:
         self._recovery.server.step_begun(begun)
 
     def before_vote(self, quorum: Quorum) -> CatchUpStage:  # noqa: ARG002
+        """Return how much of the state this rank has fetched."""
         return CatchUpStage.FULL
 
     def step_ended(self, outcome: Outcome) -> None:
         self._recovery.server.step_ended(is_state_requested=outcome.is_asked)
 
     def drop_out(self, detail: str, reason: DropOutReason = DropOutReason.ELSEWHERE) -> None:
+        """Take this learner out of the quorum."""
         raise NotImplementedError
 
     def blame(self, operation: str) -> NoReturn:
+        """After mismatched collectives, make a learner drop out if it differs from its donor."""
         raise NotImplementedError
 
     def close(self) -> None: ...

@@ -35,11 +35,14 @@ class Suspicion(Listener):
         self._divergence = DivergenceWatch(self._runtime(), self._comparison, self._is_main)
 
     def step_decided(self, step: DecidedStep) -> None:
+        # Probes are sums of this step's gradients, which show whether those were finite.
         probes = self._diagnosis.probes.end_attempt()
         result = step.result
+        # There is no attempt if this group has not taken part in the step, or was evicted.
         if step.attempt is None or self._divergence is None:
             return
         self._diagnosis.step_decided(result, step.attempt, step.complaint, probes)
+        # `ran_along` says that this group was still catching up, and may lack the job's weights.
         if result.committed and not result.ran_along:
             self._divergence.step_committed(result.step, probes)
 

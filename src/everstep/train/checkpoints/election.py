@@ -51,7 +51,11 @@ class Elections:
         self._abandoned: set[str] = set()
 
     def run(self, step: int, position: int) -> Election:
-        """Return whether this group saves the step. After WON, call `withdraw` when it is done."""
+        """Return whether this group saves the step. After WON, call `withdraw` when it is done.
+
+        SAVED means that the checkpoint exists. BUSY means that another group is writing it, or that
+        the storage does not answer.
+        """
         results: list[Election] = []
 
         def elect() -> None:
@@ -102,8 +106,10 @@ class Elections:
             return False
         try:
             if checkpoint.rollback is not None:
-                # The job has resumed from it, and has made no step since.
+                # `everstep rollback` has chosen this checkpoint. The job has resumed from it, and
+                # has made no step since.
                 return True
+            # The proof has the checkpoint's checksums, and names the history that has saved it.
             proof = checkpoint.proof
         except files.Damaged:
             return False

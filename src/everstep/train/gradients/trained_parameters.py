@@ -50,7 +50,11 @@ class TrainedParameters:
         return self._buckets_for[is_trained]
 
     def reclaim_buffers(self) -> None:
-        """Take back the buffers of which the script has no view left, to make room on a GPU."""
+        """Take back the buffers of which the script has no view left, to make room on a GPU.
+
+        With `gradient_as_bucket_view`, a bucket's buffer is *shown* to the script: each `.grad` is
+        a view of it, until `zero_grad()` drops them.
+        """
         for buckets in self._buckets_for.values():
             for bucket in buckets:
                 bucket.reclaim_shown()

@@ -91,6 +91,7 @@ def _new_group(
 def broadcast_objects(
     world: WorldGroup, object_list: list[Any], src: int = 0, group_src: int = 0, **_: object
 ) -> None:
+    """Broadcast from the source or, if that is down, from the lowest rank that is up."""
     source = src or group_src or 0
     while not try_broadcast_objects(world, object_list, source):
         source = world.stand_in_for(source)
@@ -109,6 +110,7 @@ def scatter_objects(
     group_src: int = 0,
     **_: object,
 ) -> None:
+    """Scatter from the source. If that is down, warn and abort the step."""
     source = src or group_src or 0
     lists = (scatter_object_output_list, scatter_object_input_list)
     if not _try_from(source, world, functools.partial(_torchs_scatter, *lists, group=world)):
@@ -129,5 +131,7 @@ def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]
             return False
         is_recorded = world.rank() == source and int(received) != sent
         named = (source + 1) % world.size() if is_recorded else source
+        # This returns False on all ranks if the sender changes between two of the function's
+        # collectives, as when it dies. The call then starts over.
         if world.try_whole(functools.partial(send_from, named)):
             return True

@@ -97,7 +97,8 @@ class Proposer:
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
         has_leavers = len(staying) < len(current.members)
-        # The groups that wait for an epoch must hold up neither other joiners nor the job's end.
+        # A joiner whose script cannot enter in mid-epoch waits for the next epoch (T4f). It must
+        # hold up neither other joiners nor the job's end.
         ready = {m.id: m for m in joiners.values() if not m.waits_for_epoch}
         if ready or not staying:
             joiners = ready
@@ -110,7 +111,10 @@ class Proposer:
         return staying | joiners
 
     def _may_hold_joiners(self, current: Quorum) -> bool:
-        """Return whether the members may put off a proposal with joiners without a limit (T4d)."""
+        """Return whether the members may put off a proposal with joiners without a limit (T4d).
+
+        They do so in the middle of an epoch of `manager.epochs()`, for example.
+        """
         peers = map(self._state.roster.of, current.member_ids)
         return any(peer is not None and peer.heartbeat.may_hold_joiners for peer in peers)
 
@@ -133,6 +137,7 @@ class Proposer:
             # An evicted process says Hello again at once, from its link thread, while its script
             # may still be compiling. If it were let in now, the members would wait for it again.
             is_still_busy = is_busy_in_script(peer.heartbeat)
+            # A group defers its join after it has failed to catch up, until its next iteration.
             if is_still_busy or peer.defers_join:
                 continue
             # `with_has_rejoined` notes in the Member whether its group rejoins after a failure.
