@@ -64,6 +64,9 @@ class OwnSigtermHandler(Listener):
     def script_ends_early(self) -> None:
         """Leave as a drained group does, if the script may have ended for a member's notice."""
         runtime = self._participant.session.runtime
+        # `view.preempted` is the member whose notice the lighthouse has passed on last. That notice
+        # explains the script's end only if the member is still in the quorum, or took part in the
+        # latest step (`has_member_got_notice`).
         view = runtime.view()
         if (
             view.preempted is None

@@ -5,6 +5,9 @@ passes each node's `Holdings`: the checkpoint files that the agent has in memory
 previous attempt failed. A *stage* is the training of one checkpointer name. The *generation* is a
 number that grows each time that the ranks begin a stage.
 
+A REGULAR checkpoint is saved within the loop. The one saved after the loop serves only to extend a
+finished job: a loop that resumed there would not run, or set the variables that later code needs.
+
 `choose` has all the rules, in order. docs/reference/memory-resume.md lists them for users.
 """
 
@@ -151,7 +154,8 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
     history = functools.reduce(StageHistory.merge, (node.history for node in holdings))
     survivors = [node for node in holdings if node.attempt.generation == attempt.generation]
     bounds = situation.bounds
-    # With a directory, the script may have no resume code, and would begin at step 0 again.
+    # With a directory, the script may have no resume code, and would begin at step 0 again. A loop
+    # that starts later than it first did shows that the script has loaded its own checkpoint.
     may_have_resumed = bounds is None or bounds.start > history.first_start
     choice = Choice(
         # Skip one generation, which names the in-memory copy of a checkpoint from the directory.
@@ -165,6 +169,7 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         excuses_communication=attempt.failure.kind is not FailureKind.COMMUNICATION,
     )
 
+    # `is_in_use` means that this attempt has already begun a training of the same name.
     if any(node.is_in_use for node in holdings):
         if situation.directory:
             return replace(choice, action=ResumeAction.REFUSE, reason=NAME_USED_TWICE)
@@ -180,6 +185,8 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
         )
     if situation.has_discarded:
         return _rejecting(choice, DISCARDED)
+    # A failure is counted if it may recur after a resume, like a crash in the loop and unlike a
+    # lost node. `repeats` says how many attempts in a row have failed so at the same step.
     if attempt.is_failure_counted and attempt.repeats.count >= attempt.repeats.limit:
         choice = replace(
             choice, why_rejected=_SAME_PLACE.format(attempt.failure.cause), repeats=Repeats()
@@ -192,7 +199,9 @@ def choose(holdings: Sequence[Holdings], situation: Situation, stored: Stored) -
             return _rejecting(choice, why, in_all_stages=True)
         if may_have_resumed:
             return replace(choice, reason=why, needs_own_resume=True)
-    # One exception is not enough to reject what may be the only copy of the training.
+    # The script has raised between a resume and its next checkpoint, so the resume may be at fault.
+    # But one exception is not enough to reject a directory, which may have the training's only
+    # copy.
     if attempt.has_raised_after_resume and not situation.directory:
         return _rejecting(choice, _RAISED.format(attempt.failure.cause), in_all_stages=True)
 
@@ -234,6 +243,8 @@ def _rejecting(choice: Choice, reason: str, *, in_all_stages: bool = False) -> C
 
 
 def _from_memory(choice: Choice, holdings: Sequence[Holdings], situation: Situation) -> Choice:
+    # Checkpoint ids sort by generation, and then by step. A node may still hold a checkpoint that
+    # another node has replaced or dropped, so the highest `oldest_valid` applies to all.
     replaced_before = max(node.oldest_valid for node in holdings)
     rejected_before = choice.history.rejected_before
     oldest_valid = max(replaced_before, rejected_before)
@@ -257,6 +268,7 @@ def _from_memory(choice: Choice, holdings: Sequence[Holdings], situation: Situat
 def _from_directory(choice: Choice, stored: Stored, situation: Situation) -> Choice:
     rejected_before = choice.history.rejected_before
     completion = stored.completion
+    # If all checkpoints of the completed generation are rejected, its completion is void too.
     if CheckpointId(completion.generation + 1) <= rejected_before:
         completion = StageCompletion()
     finished_generation = completion.generation if completion.has_job_finished else 0

@@ -22,8 +22,10 @@ class Vacancies:
 
     def __init__(self) -> None:
         self._by_group: dict[str, _Vacancy] = {}
-        # A group is in use if its rendezvous has nodes, is closed, or waits for nodes to come back
-        # after a restart of the lighthouse.
+        # A group is in use if its rendezvous has nodes, or waits for nodes to come back after a
+        # restart of the lighthouse. It also counts as in use if its rendezvous is closed: it forms
+        # no more rounds, for example because its nodes have finished, so no node should be sent
+        # there.
         self._in_use: set[str] = set()
 
     def set_in_use(self, group: str, is_in_use: bool) -> None:

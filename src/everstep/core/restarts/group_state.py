@@ -113,6 +113,7 @@ class GroupState(msgspec.Struct):
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
+    # Whether the script has run the code after its training loop (see `end_report`).
     after_loop: AfterLoopState = msgspec.field(default_factory=AfterLoopState)
     # The result of `end_report` that was last sent to the lighthouse.
     reported: EndReport | None = None
@@ -197,9 +198,18 @@ class GroupState(msgspec.Struct):
         self.has_trained |= exited.counted_steps > 0
 
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
-        """Return what the lighthouse should know of the end of the group's script."""
+        """Return what the lighthouse should know of the end of the group's script.
+
+        A job with replica groups is done only when its main rank has run the code after the
+        training loop, such as the final save. From these reports the lighthouse decides whether it
+        has, or orders a *rerun*: the workers start again, only to run that code.
+
+        `is_busy` says that workers run or are about to, so the report may yet change. `is_idle`
+        says that no worker here does anything that could bring the job to its end.
+        """
         after_loop = self.after_loop
-        # The main rank runs the code after the loop again only after its pause.
+        # `is_held` means that the group has failed after its loop, and awaits that decision. If it
+        # has the main rank, it stays busy during the pause between restarts, which delays a rerun.
         is_pausing = after_loop.report.is_main and after_loop.is_held and now < self.pause_until
         if self.stage is GroupStage.JOINING:
             # A spare has yet to start, and may never.

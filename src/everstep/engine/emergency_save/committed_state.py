@@ -97,6 +97,9 @@ class CommittedState:
         """Return the state of `step`, without a copy. Raises NotCommitted if it is not at hand."""
         if obstacle := self.obstacle():
             raise NotCommitted(obstacle)
+        # The unfinished step may have changed buffers, such as BatchNorm's statistics. Each
+        # module's `rollback` returns those tensors with their committed values, which are saved
+        # instead.
         earlier = {
             _memory_of(tensor): value
             for rollback in self._state.registry.rollbacks.values()

@@ -7,6 +7,9 @@ barrier ends (recovery/relay.py).
 
 The Stepper calls `fetch` and `apply` on the training thread, when the member's state machine asks
 for them. The bytes travel on the transport's own threads (recovery/transport.py).
+
+This rank's state is *torn* (`is_torn`) from when a fetch begins to overwrite its tensors until it
+is known to equal the job's. If the donors die meanwhile, no new history may begin with that state.
 """
 
 import time
@@ -139,7 +142,8 @@ class Fetcher:
         runtime.log.info("copying the state of step %d", step)
         runtime.log.debug("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move, own_state)
-        # An Arrival is the buffer into which the transport writes the donors' state.
+        # An Arrival is the buffer into which the transport writes the donors' state. `outgoing` has
+        # the transfers that this group must serve in this quorum. If there are any, it is a relay.
         arrival = (
             RelayedArrival(
                 own_state,

@@ -89,6 +89,9 @@ class RankExchange:
     def post(self, name: str, value: bytes, *, is_emergency: bool) -> Posted:
         """Show `value` to the other ranks, whenever they come, and wait briefly for theirs.
 
+        Before a save, the ranks post their tensors' checksums to a list in their group's store, so
+        that only one of them copies each tensor that they share (train/checkpoints/slices.py).
+
         If the store fails, the result is empty, although the others may have seen `value`. The
         training thread calls this, or with `is_emergency` the emergency save thread.
         """

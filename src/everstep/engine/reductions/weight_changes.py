@@ -53,7 +53,13 @@ class Changes:
 
 
 class ChangeReduction(ABC):
-    """What both kinds have in common. The step counts them as the gradients of a backward pass."""
+    """What both kinds have in common. The step counts them as the gradients of a backward pass.
+
+    The engine calls `issue` to start the collective, again after a failure, and `hand_over` once
+    the result is final. The step's `header` is a small table that gives each member's weight in the
+    average. A *weightless* member has the weight 0, and sends zeros. `watch` checks what is sent
+    and received for NaN, so that the job can tell which group a NaN came from.
+    """
 
     def __init__(self, changes: Changes, watch: GradientWatch) -> None:
         self._changes = changes
@@ -81,6 +87,8 @@ class ChangeReduction(ABC):
     def average(self, start: int, end: int) -> Tensor:
         """Return this range of the average over the members whose changes have counted."""
         assert self.header is not None
+        # The reduction has divided by the number of members. `scale` corrects that to the sum of
+        # their weights: it is 3/2 for the weights 1, 1 and 0.
         scale = self.header.contributions.scale
         numbers = self._numbers(start, end)
         return numbers if scale == 1.0 else numbers * scale

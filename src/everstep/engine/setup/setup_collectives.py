@@ -43,7 +43,12 @@ _SKIPPED = (
 
 
 class SetupCollectives:
-    """The setup of one rank. Only the training thread calls it."""
+    """The setup of one rank. Only the training thread calls it.
+
+    There is no quorum yet. So each leader runs a SetupServer, and the lighthouse names one of them
+    to reduce the groups' values. The Caller is its client, and appends the results to the Record.
+    `copies` broadcasts them within this group, and is None in a group of one rank.
+    """
 
     def __init__(self, runtime: MemberRuntime, copies: Copies | None, ranks: JobRanks) -> None:
         self._runtime = runtime
@@ -64,6 +69,7 @@ class SetupCollectives:
         if runtime.group_rank > 0 or self._ranks.num_groups == 1:
             return
         number = runtime.view().group_number
+        # A group takes its number from its name only if the lighthouse is too old to assign one.
         if number is not None and number.is_by_name:
             raise ConfigError(_OLD_LIGHTHOUSE)
         server = SetupServer(self._record, runtime.own_host, runtime.token)
@@ -118,6 +124,12 @@ class SetupCollectives:
         self._record.history = history
 
     def _result_of(self, operation: Operation, value: Value) -> Result:
+        """Return the next result of this operation, skipping the results of other operations.
+
+        The record is complete once it has the collective with which Everstep ends every setup. If
+        no result matches by then, the other groups are not waiting for this operation, and the
+        result is this group's own `value`.
+        """
         assert self._caller is not None
         results = self._record.results
         index = self._position

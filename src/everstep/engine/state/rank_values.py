@@ -27,7 +27,7 @@ from everstep.engine.state.entry_digests import (
 )
 from everstep.engine.state.registry import Registry
 
-# An object with more entries than this is a table, and belongs to the job as a whole.
+# An object with more entries than this is not tracked by entry. A joiner gets all of it.
 ENTRIES_MAX = 4096
 # A dict with up to this many entries is sampled in each step.
 SAMPLED_ENTRIES_MAX = 256
@@ -75,6 +75,11 @@ class _Entry(NamedTuple):
 
 class RankValues:
     """Tracks the *entries*, or top-level keys, of the registered objects' state dicts.
+
+    A *part* is one registered object. Those that only some ranks have registered, the registry's
+    `own_parts`, are not in the job's state. An entry's *digest* reads only a sample of a large
+    value, and `is_whole` says that it has read everything. If not, a slower *checksum* covers the
+    entire value. That is 0 if it was not computed, or cannot be.
 
     It does nothing before `begin`, which only a converted script calls. The training thread uses
     it.
@@ -173,6 +178,12 @@ class RankValues:
         self.digest = hash((*sorted(compared), len(self._differing)))
 
     def _look(self, *, reads_all: bool) -> None:
+        """Digest the entries, and note those that have changed since the setup or the last load.
+
+        Without `reads_all`, this reads only small dicts, skips GPU tensors and takes no checksums.
+        With it, an entry that neither digest nor checksum covers may change unseen, so it joins
+        `_jobs` too.
+        """
         self._latest = {}
         for name in self._names:
             if not reads_all and not isinstance(self._registry.parts[name].owner, dict):
@@ -226,6 +237,7 @@ class RankValues:
 
     def compare(self, group: ProcessGroupWithVotes) -> None:
         """Find the entries that differ. All members call this after a vote with unequal digests."""
+        # `has_ranks` is set only in a converted script.
         if not self._registry.has_ranks:
             return
         self._look(reads_all=True)

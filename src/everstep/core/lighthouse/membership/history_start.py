@@ -428,5 +428,9 @@ class HistoryStart:
 
 
 def _may_hang(joiner: Peer) -> bool:
-    """Return whether this group has lost its place, and its script is not waiting for the job."""
+    """Return whether this joiner's script may be stuck, and would hold up a first quorum.
+
+    A group defers its join after it has left a quorum as stuck, or after a failed join. It is safe
+    to admit only if its heartbeat shows that its training thread now waits for the job.
+    """
     return joiner.defers_join and joiner.heartbeat.activity is not Activity.WAITING
