@@ -167,9 +167,10 @@ class GlooSockets:
 
         - The group `is_stuck`, and lives on. After its shutdown a socket is always readable, so
           that thread would use a whole core.
-        - The device is lazy. While its group is freed, Gloo closes an ended connection without
-          taking it out of the epoll. If a duplicate is open anywhere, the epoll reports it again,
-          and Gloo ends the process (`state_ <= CONNECTED` in pair.cc, torch 2.13).
+        - The device is lazy: it connects to a peer only within the first operation that needs that
+          peer. While its group is freed, Gloo closes an ended connection without taking it out of
+          the epoll. If a duplicate is open anywhere, the epoll reports it again, and Gloo ends the
+          process (`state_ <= CONNECTED` in pair.cc, torch 2.13).
         """
         if self._listen_socket is not None and (is_stuck or self._is_lazy):
             stop_polling_device(self._listen_socket)

@@ -81,7 +81,12 @@ class Suspects:
         self._notes += 1
 
     def spoils_pass(self, order: str) -> bool:
-        """Return whether the backward pass that begins now gives NaN. probe.py lists the orders."""
+        """Return whether the backward pass that begins now gives NaN.
+
+        `order` is the campaign's instruction to this worker. "nan" imitates a bad GPU, and spoils
+        every pass. "spoil" makes the first sample of this batch the bad one. Otherwise a pass gives
+        NaN only if its batch has the bad sample.
+        """
         number = self._passes
         self._passes += 1
         if order == "nan":

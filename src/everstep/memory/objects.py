@@ -141,6 +141,11 @@ def _check(objects: object) -> None:
 
 
 def _can_be_refilled(it: object) -> bool:
+    """Return whether an object without `state_dict()` can be restored in place.
+
+    That holds for a mutable container, and for an instance whose attributes are all of its state.
+    It does not for a function, a number or a DataLoader, for example.
+    """
     if isinstance(it, MutableMapping | list | collections.deque | set):
         return True
     if isinstance(it, classes.WITHOUT_STATE) or classes.conversion_of(type(it)):

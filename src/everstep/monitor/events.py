@@ -47,7 +47,10 @@ class ControlRequested(Finding, frozen=True):
 
 
 class NoteLeft(Finding, frozen=True):
-    """The rank has left a note for its agent (agent_notes.py), and waits."""
+    """The rank has written a request into its agent's folder, and wants it read at once.
+
+    For example, it waits to be restarted in a replica group (agent_notes.py).
+    """
 
 
 class RankHung(Finding, frozen=True):

@@ -301,6 +301,8 @@ class Monitor:
                 request = ControlRequested(rank, reason[:REASON_CHARS_MAX], WorkloadAction[name])
                 return [(watched.on_finding, request)]
             case {"has_note": True}:
+                # The worker has written a request into the agent's folder, such as for a restart as
+                # replica groups. This wakes the agent to read it.
                 return [(watched.on_finding, NoteLeft(rank, ""))]
         return []
 

@@ -10,6 +10,10 @@ The joiner detects that later, by comparing digests while the donor waits at a s
 A script may offload a tensor during a forward or backward pass, which frees its storage. That can
 happen on the donor or on the joiner. A chunk of a freed tensor never counts as equal, so it is
 compared again later.
+
+The donor first sends a *manifest*, which describes its tensors and regions. If the joiner's ranks
+hold copies of the model, each fetches a share of the chunks, and gets the rest from the other
+ranks, its *group peers* (slices.py).
 """
 
 import math
@@ -292,7 +296,12 @@ class Pieces(Arrival):
         return chunk_name(self.chunks, self._tensor_nodes, index)
 
     def lot_of(self, index: int, name: ChunkName) -> object:
-        """Keep a bundle together (`bulk_in_order`), so that its chunks arrive in a row."""
+        """Return a key that is equal for chunks which one rank should fetch for its group peers.
+
+        With None, each rank fetches the chunk itself. The key keeps a bundle together
+        (`bulk_in_order`), so that its chunks arrive in a row. `name` has a (path, begin, end) for
+        each piece of a tensor in the chunk.
+        """
         if self._tracks_changes and len(name) > 1:
             # A group peer's bytes that fail their check would make equal tensors count as changed.
             return None

@@ -131,6 +131,9 @@ class Seeker:
             self._first_checksum = bookmark.first_checksum
             return self._load(bookmark)
 
+        # If a checksum can verify the bookmark, `try_state` loads it and compares the next batch.
+        # Without a match it returns READ_FORWARD for a repeatable loader, which the caller then
+        # reads up to the position. Any other loader gets the state anyway, as UNVERIFIED.
         outcome = try_state(
             checksum=bookmark.next_checksum,
             batches_read=bookmark.position * self._batches_per_read,

@@ -3,9 +3,10 @@
 This runs on the agent's storage thread. The node that finds all files (*parts*) written *publishes*
 the checkpoint, by renaming its folder. A node's *partner* is the node whose parts it replicates.
 
-A node writes the parts of its own ranks, and the node of rank 0 also the shared state. It then
-watches the folder. If its partner's parts do not appear, it writes them from its replicas. Writing
-a part twice does no harm, so it is safe to mistake a slow partner for a lost one.
+A node writes the parts of its own ranks, and the node of rank 0 also the *shared state*: the
+tensors that are equal on all ranks. It then watches the folder. If its partner's parts do not
+appear, it writes them from its replicas. Writing a part twice does no harm, so it is safe to
+mistake a slow partner for a lost one.
 """
 
 import contextlib
@@ -59,7 +60,11 @@ class NodeWrite:
     advanced_at: float = dataclasses.field(default_factory=time.monotonic)
 
     def run(self, may_wait: Callable[[], bool]) -> bool:
-        """Return whether the checkpoint is published. Raises OSError and WriteCanceled."""
+        """Return whether the checkpoint is published. Raises OSError and WriteCanceled.
+
+        `may_wait` returns False once another write is queued. This node then finishes its own and
+        its partner's parts, but does not wait for those of other nodes.
+        """
         try:
             return self._is_published() or self._write_and_wait(may_wait)
         except OSError:

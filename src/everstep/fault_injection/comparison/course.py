@@ -2,6 +2,11 @@
 
 The script runs twice undisturbed, to measure the noise, and once with faults. The first run also
 shows the script's mode, its length, and where it writes. `Orders` tell a run what to inject.
+
+A run sees all files as read-only, except for the `writable` directories, whose changes stay in
+memory. Its processes leave *records*: Began when a rank starts to train, and ReadOnly when a Python
+audit hook sees a write to any other directory. If the first run fails after such a write, it is
+repeated with that directory writable.
 """
 
 import dataclasses

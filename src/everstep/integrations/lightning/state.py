@@ -41,6 +41,7 @@ class TrainerState:
     def __init__(self, manager: Manager, trainer: Any, *, finds_job_running: bool) -> None:
         self._engine = engine_of(manager)
         self._trainer = trainer
+        # Other groups already held the job's state when this process started.
         self._finds_job_running = finds_job_running
         # Whether the Trainer has called its `on_train_start` hooks.
         self.has_begun = False
@@ -81,6 +82,8 @@ class TrainerState:
     def _checkpoint(self) -> dict[str, Any]:
         """Return the Trainer's checkpoint, or nothing if it has none to give."""
         trainer = self._trainer
+        # A new job has nothing to save at step 0. A joiner of a running job may be at step 0 too,
+        # but needs its own checkpoint for the entries that are not sent (`_call_load_hooks`).
         if not trainer.global_step and not self._finds_job_running:
             return {}
         module = trainer.lightning_module

@@ -4,6 +4,10 @@
 can save at the start of a step. `steps.target` is the checkpoint's position while a resume is on
 its way there, and otherwise None.
 
+`steps.track(loader)` wraps the training loader so that its iterator is a `Pass`, which can report
+its position in the epoch and seek to one. Each step gets its batches through `steps.read`. That
+saves if a checkpoint is due, or completes a resume, and returns END after the last batch.
+
 The Trainer fixes its first epoch and batch before any callback runs. So after a restart it is told
 to resume from a temporary folder, which has only an empty trainer_state.json, and its methods that
 would load anything else are replaced. A release that loads in some other way finds nothing, and
@@ -249,6 +253,7 @@ class _Training:
         if self._steps_per_epoch:
             # The loop has its loader already, so this one is for a callback.
             return original()
+        # After a restart, the loader must be built with the same random numbers as before.
         self._steps.repeat_inputs("loader")
         return self._steps.track(original())
 
@@ -274,6 +279,7 @@ class _Training:
         if steps.target is not None:
             self._switch_off("eval_on_start")
             if state.global_step >= state.max_steps or self._place.epoch >= state.num_train_epochs:
+                # No step is left in which the resume could complete, so this raises.
                 steps.check_resumed()
         return control
 
@@ -285,6 +291,11 @@ class _Training:
         return original(*args, **kwargs)
 
     def _skip_batches(self, original: Original, loader: Any, count: int) -> Any:
+        """Skip only the batches that a resume from the Trainer's own checkpoint has skipped.
+
+        A resume from memory ignores `count`. It rebuilds the loader that the saved position refers
+        to, and the Pass then seeks within that.
+        """
         place = self._place
         if self._steps.target is None:
             place.skipped_batches = count

@@ -2,6 +2,11 @@
 
 This runs in the agent, and sees each `Update` that a worker sends to the MemoryServer. `name` is
 always the name of an es.MemoryCheckpointer, whose training is a *stage*.
+
+A stage begins with BeginGeneration, which has the ranks' `Choice`: RESUME from memory, LOAD from
+the directory, START with what the script has created or loaded, SKIP a completed stage, or DISABLE
+the checkpoints. `choice.reached` is the previous attempt's last step. Later, Drop removes
+checkpoints from memory, and Discard also rejects those in the directory.
 """
 
 import logging
@@ -89,6 +94,8 @@ class MemoryLog:
                 case EnterLoop(bounds) if bounds.steps_before is not None and self._reached.get(
                     name
                 ):
+                    # Everstep has restored nothing, so only the loop's start shows the step from
+                    # which the script continues.
                     repeated = max(0, self._reached.pop(name) - bounds.steps_before)
                     self.repeated_steps = (self.repeated_steps or 0) + repeated
                 case CommitCheckpoint(checkpoint, age_s):

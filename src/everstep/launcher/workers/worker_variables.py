@@ -114,7 +114,11 @@ def _device_variables(settings: JobSettings, group: str, index_on_node: int) -> 
 def job_rank_environment(
     settings: JobSettings, group: str, environment: dict[str, str], *, is_wanted: bool
 ) -> dict[str, str]:
-    """Return what to add to a `rank_environment` to give the worker job ranks, or to offer them."""
+    """Return what to add to a `rank_environment` to give the worker job ranks, or to offer them.
+
+    They are wanted with `--job-ranks`, or once a worker has asked for them. Until then, the offer
+    tells a converted script that its agent would restart it with job ranks on request.
+    """
     place = place_in_job(settings, group)
     if place is None:
         return {}

@@ -2,10 +2,14 @@
 
 The job may be saving meanwhile, and some of its groups may be out of reach. So the order matters:
 
-1. The chosen checkpoint gets a Rollback (files.py). From then on no job deletes it.
+1. The chosen checkpoint gets a `rollback.json`. From then on no job deletes it.
 2. The rollback takes the folder over, as a new job would (ownership.py). Whatever the job saves
    after that goes into a subfolder, from which no job resumes automatically.
 3. The later checkpoints move into `set-aside-N`, which is a folder of checkpoints like any other.
+
+The folder belongs to the history that has *claimed* it last, with a marker file. A save first
+announces itself with an *Intent* file. It then writes the data, a *Proof* file with its checksums,
+and torch's index (METADATA), which makes it complete. Finally it deletes the Intent.
 
 An interrupted rollback loses nothing, and the same command completes it.
 """
@@ -145,12 +149,14 @@ class CheckpointFolder:
         # The newest goes last, so that a job which starts meanwhile resumes from none in between.
         for later in sorted(it for it in files.steps_among(names) if it > step):
             checkpoint = Checkpoint.at(storage, "", later)
+            # Unlike `is_complete`, this also covers a finished save that has since lost its index.
             if checkpoint.was_completed:
                 new_folder = files.step_folder(aside, later)
                 self._move(checkpoint, new_folder)
                 say(f"step {later} is moved to {storage.url_of(new_folder)}")
             elif files.intents_among(checkpoint.size_by_file):
-                # A save that is about to end may not notice the new owner any more.
+                # A save that is about to end may not notice the new owner any more. So mark
+                # whatever an earlier owner saves at this step as bad.
                 for history in claimants_among(names)[:-1]:
                     storage.write(
                         f"{checkpoint.folder}/{files.bad_mark_name(history)}", lambda _: None

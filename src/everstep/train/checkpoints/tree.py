@@ -82,7 +82,9 @@ class StateCopy:
     Normally all tensors are copied at once. With `is_last` the state will not change any more, so
     each is copied only when it is written. Raises ConfigError for a value that cannot be saved.
 
-    With an `exchange`, this rank copies only its slice of the tensors that ranks share.
+    With an `exchange`, the group's ranks compare their tensors' checksums, and choose one writer
+    for each tensor that several hold. `division` has those checksums and writers, by path. This
+    rank copies only its *slice*: the tensors that no other rank writes.
     """
 
     def __init__(
@@ -103,7 +105,8 @@ class StateCopy:
             for path, tensor in tensors.items()
             if _is_written_here(tensor) and self.division.writers.get(path, rank) == rank
         }
-        # A slice that is larger than usual must not stay pinned for good.
+        # If a rank came late to the exchange (`is_uneven`), this slice may be larger than usual,
+        # and must not stay pinned for good.
         self._values: dict[str, HostValues] = (
             copy_later(own) if is_last else copy_now(own, may_pin=not self.division.is_uneven)
         )
@@ -143,7 +146,11 @@ class StateCopy:
                 yield path, digest.hexdigest()
 
     def compare_with_rank_0(self, intent: Intent, digests: Mapping[str, str]) -> None:
-        """Rename the tensors that differ from rank 0's, and drop those that another rank writes."""
+        """Rename the tensors that differ from rank 0's, and drop those that another rank writes.
+
+        `intent` is the file in which rank 0 announces the save, with its own `digests()` (as
+        `tensors`) and its `division`.
+        """
         own = {**digests, **self.division.checksums}
         of_rank_0 = {**intent.tensors, **intent.checksums}
         for path, value in own.items():

@@ -4,7 +4,10 @@ After a crash or NaN gradients, the engine asks which samples each group held. I
 groups so that another one retries the batch, sets the samples aside for later, or skips them. A
 sample's `number` is its position in the order of all epochs, not its index in the dataset.
 
-The protocol `Tracker` in engine/suspects/sources.py describes the methods.
+A *block* is one batch of such numbers. A step *deals* its blocks in turn to *slots*, one for each
+rank that draws its own samples. `exactness` is None unless the sampler has `exact=True`, which
+forbids setting samples aside. The protocol `Tracker` in engine/suspects/sources.py describes the
+methods.
 """
 
 from collections.abc import Collection, Sequence
@@ -34,6 +37,7 @@ class SampleTracker:
         self._order = order
 
     def held(self, *, only_reduced: bool) -> list[list[int]]:
+        """Return the script's uncommitted batches, or only those whose gradients were reduced."""
         return self._blocks.reduced if only_reduced else self._blocks.used
 
     def unreadable(self) -> list[int] | None:
@@ -69,6 +73,12 @@ class SampleTracker:
         return self._progress.groups_in_order(members)
 
     def place_of(self, number: int, groups: int) -> int | None:
+        """Return the index in `order` of the group that will draw the sample, if any will.
+
+        Each group has `share.total` consecutive slots. With 3 groups of 2 ranks, blocks 0 and 1 of
+        a step go to the first group, and blocks 4 and 5 to the last.
+        """
+        # This many samples will be drawn before it.
         before = self._progress.stream.place_of(number)
         if before is None:
             return None

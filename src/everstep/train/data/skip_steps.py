@@ -1,7 +1,8 @@
 """Moves a sampler or loader past the data of some steps, for `everstep rollback --skip-steps`.
 
 Only the script knows how much a step draws: it may accumulate, or step two optimizers with one
-batch. So each source keeps the sizes of its latest steps, and the next ones are taken to be alike.
+batch. So each *source* (a sampler or loader) keeps the sizes of its latest steps, and the next ones
+are taken to be alike.
 """
 
 import itertools
@@ -61,7 +62,13 @@ def skip_batches(
     recent_sizes: Sequence[int],
     ranks: int,
 ) -> SkippedData:
-    """Move a queue on as its readers would have. `recent_sizes` count sets of `ranks` batches."""
+    """Move a ShardedLoader's queue on, by simulating the steps. `recent_sizes` count sets.
+
+    A *set* has one batch for each of a group's `ranks`. The *readers* are the groups that made the
+    last step, and a *slot* is an index among them. A slot's *path* is its current shard, and a
+    second in case that ends within the step. `queue.begun` has the next set of each partly read
+    shard, and `queue.next` is the first unread shard.
+    """
     steps, size = _steps_and_size(steps, recent_sizes)
     readers = [*queue.readers] or [""]
     furthest = max(queue.begun.values(), default=0) + steps * math.ceil(size / len(readers))

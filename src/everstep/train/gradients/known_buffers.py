@@ -61,12 +61,14 @@ class KnownBuffers:
         """Return whether no rank needs a broadcast.
 
         `has_sent_values` says that the sent buffers hold what the end of the last step has brought.
+        `copies` reduces among this group's ranks, if several of them hold a copy of the module.
         """
         is_known = has_sent_values and self._versions == list(map(version_of, self._unsent))
         earlier = None if self._checksum is None else self._checksum.read() & _CHECKSUM_MASK
         self._checksum = self._start_checksum() if is_known else None
         may_spare = is_known and earlier is not None and not self._has_missed_a_write
         all_may_spare, *checksums = self._least([int(may_spare), *extremes(earlier)], copies)
+        # The checksums are one step old. If they differ, the previous call was wrong to skip.
         if self._has_spared and not are_equal(*checksums):
             self._has_missed_a_write = True
             if self._engine.is_first_rank_present():
