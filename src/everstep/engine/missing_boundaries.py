@@ -37,9 +37,12 @@ class MissingBoundaries(Listener):
 
     def step_decided(self, step: DecidedStep) -> None:
         loop = self._loop
+        # This counts the iterations in a row that have left gradients for the next one.
         has_missed = loop.missed_boundaries >= MISSED_MAX
         if loop.kind.repeats_starts and step.result.committed:
-            # A second step with new batches has drawn them before the first one's vote.
+            # A sampler or loader drives this loop, and reports a boundary when the script draws
+            # after a step. So a second step with new batches but no boundary shows prefetching.
+            # Steps that reuse their batches, as in PPO, have a higher limit.
             self._commits_since_boundary += 1
             most = 1 if self._samples.have_drawn else JOINER_WAIT_STEPS_MAX
             has_missed |= self._commits_since_boundary > most

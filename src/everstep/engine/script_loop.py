@@ -8,6 +8,16 @@ forward pass or its first reduction.
 
 A script without one of our loops reports no starts. Its boundaries are guessed from its other calls
 (compat/guesses.py). A *range loop* is `manager.epochs()`, or `steps()` in a converted script.
+
+The LoopMachine tracks where the script is in its loop. Two situations need special handling:
+
+- The group does not *take part* (`takes_part`): its script runs, but nothing is reduced or voted
+  on. That is so before it joins, from an eviction to the next boundary, and while it skips forward
+  to the batch at which the others wait.
+- The script has LOADED a state from further on in its loop, such as the middle of an iteration, and
+  must run up to there (REPLAYING). No step commits meanwhile, but its own code may update an EMA or
+  a counter a second time. So `perform` copies the registered objects before, and restores them
+  after.
 """
 
 import contextlib
@@ -65,7 +75,12 @@ class Call(enum.Enum):
 
 
 class Decide(Protocol):
-    """This is `Engine.decide`."""
+    """This is `Engine.decide`, which ends a step with a vote. An `objection` makes it abort.
+
+    Here `step_kind` is ANY_OPTIMIZER if the step has gradients that no optimizer has used, and
+    ONLY_REDUCTIONS if it has none. `needs_gradients` says that some member may have made a backward
+    pass, so this one must join the averaging even if it has not.
+    """
 
     def __call__(self, objection: str, step_kind: str, *, needs_gradients: bool) -> StepResult: ...
 
@@ -133,6 +148,8 @@ class ScriptLoop:
             self.batch_index = start.batch
         else:
             self.batch_index = start.number if start.kind is RANGE_STEPS else None
+        # `repeats_starts` marks a sampler, a ShardedLoader or a trainer, which may report the same
+        # start several times.
         if machine.kind is NO_LOOP and start.kind.repeats_starts:
             self._guess(Call.DRAW, None)
         is_boundary = machine.iteration_starts(start)
@@ -143,6 +160,8 @@ class ScriptLoop:
             self._tell(Listener.may_save)
             begins_epoch = start.kind is RANGE_EPOCHS and not is_after_last
             has_let_in = self._admit_to_epoch() if begins_epoch else self.hold_entry_vote_if_due()
+        # In a range loop, a reduction for the log needs no vote of its own: it is decided with the
+        # next step.
         if not start.kind.is_range:
             self.end_reductions(is_between_iterations=is_boundary or start.kind.repeats_starts)
         # The state is served when a step begins.
@@ -151,11 +170,15 @@ class ScriptLoop:
         if is_boundary:
             machine.boundary_passed()
         if machine.phase is Phase.LOADED:
+            # Beginning the step has loaded a state. Find out whether the script is behind it.
             machine.locate(start)
             self.perform()
 
     def hold_entry_vote_if_due(self) -> bool:
-        """Return whether a vote has let joiners in."""
+        """Return whether a vote has let joiners in.
+
+        A vote is due after an epoch, and if all members have asked for one in the previous step.
+        """
         if self.machine.is_entry_vote_due:
             self.get_ready(is_for_reduction=False)
         # If this group has just joined again, the others have held that vote.
@@ -229,6 +252,7 @@ class ScriptLoop:
         if self.machine.kind is NO_LOOP:
             self._guess(Call.WORK, None)
         self.get_ready(is_for_reduction=is_for_reduction)
+        # Wait here if the thread of an emergency save is reading the state.
         self._participant.session.runtime.parking.stop_if_held()
 
     def get_ready(self, *, is_for_reduction: bool) -> None:
@@ -336,6 +360,7 @@ class ScriptLoop:
         self._tell(Listener.step_begun)
 
     def _note_state(self) -> None:
+        # An emergency save may store the state as it is now, if a resume could return here.
         if self.machine.is_resumable:
             self._tell(Listener.between_steps)
 

@@ -49,6 +49,8 @@ def connect(
     held_number: int | None,
 ) -> MemberRuntime:
     """Open this process's servers and its link to the lighthouse. The group joins only later."""
+    # This is what the others lose if a group that is catching up leaves and enters again. With
+    # NCCL, each of the two makes them build a new communicator.
     reentry_s = NCCL_REENTRY_S if settings.backend == "nccl" else 0.0
     config = ReplicaConfig(
         replica_id=settings.replica_group_id,

@@ -7,6 +7,9 @@ New machines that do not find their job begin it a second time. Each of the two 
 then a duplicate of the other. When they meet, their leaders tell each other how far they have
 trained (their `Course`). A cluster *yields* by dropping its state and joining the other.
 
+The operator can choose the job that continues, with `everstep keep` (`Course.is_kept`). Otherwise
+the younger cluster yields, but only if it merely repeats training that the older one has done.
+
 A cluster yields only by a decision that it has *accepted* itself, in view of both present courses.
 The two take turns, so they never both accept one. The cluster with the lower id has the first turn.
 If it finds that the other should yield, it commits a decision that says so, which passes the turn.
@@ -35,7 +38,12 @@ DECISIONS_MAX = 16
 
 
 def merely_repeats(later: Course, earlier: Course) -> bool:
-    """Return whether the earlier job has done all the training that the later one has done."""
+    """Return whether the earlier job has done all the training that the later one has done.
+
+    `command` is a digest of the script's path and arguments. `start_step` is the step of the
+    checkpoint that a job began with. `groups` is its present number of groups, and `most_groups`
+    the highest so far, or 0 if unknown. A job that was rolled back repeats steps on purpose.
+    """
     if later.command is None or later.command != earlier.command or later.is_rolled_back:
         return False
     if not later.most_groups or not earlier.most_groups:
@@ -114,7 +122,7 @@ class DuplicateJobs:
         return self.kept_instead_of(cluster) is not None
 
     def see(self, theirs: str, address: str, view: View, now: float) -> None:
-        """Note the View of the duplicate's agent at `address`."""
+        """Note what the duplicate's agent at `address` reports of its cluster."""
         sighting = self._sightings[theirs] = self._sightings.get(theirs, _Sighting(now, now))
         sighting.at = now
         first = view.leader.address if view.leader else address

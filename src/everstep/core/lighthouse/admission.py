@@ -40,9 +40,11 @@ from everstep.core.types import (
 
 # The id of a job that the user has not named.
 DEFAULT_JOB_ID = "default"
-# The epoch only grows. A restarted lighthouse takes a higher epoch, which it derives from its
-# clock. The lighthouse also raises its epoch when a Hello names a higher id than the lighthouse has
-# issued. It then takes the Hello's epoch plus 1 (`Strangers.check`).
+# A quorum's id is a pair (epoch, sequence number). This *epoch* has nothing to do with training: it
+# keeps a new lighthouse from reusing ids, and only grows. A restarted lighthouse takes a higher
+# epoch, which it derives from its clock. The lighthouse also raises its epoch when a Hello names a
+# higher id than the lighthouse has issued. It then takes the Hello's epoch plus 1
+# (`Strangers.check`).
 #
 # This is the highest epoch that a Hello may name. A vote carries a quorum id as one signed 64-bit
 # number, which leaves 31 bits for the epoch. The Hello's epoch plus 1 must still fit into them.
@@ -340,6 +342,8 @@ class Admission:
             else:
                 out += self._rounds.notice_again(member)
         elif (
+            # An unsettled member cannot train: a collective has failed, it awaits a round's
+            # decision, or it has not finished entering its quorum.
             report.is_unsettled
             or report.quorum_id != state.quorums.current.id
             or state.current_suspects()

@@ -26,7 +26,8 @@ class LoopKind:
     repeats_starts: bool = False
 
 
-# The script has none of our loops, and its boundaries are guessed.
+# The script has none of our loops, so the worker guesses its boundaries from calls such as
+# `zero_grad()` and the forward pass.
 NO_LOOP = LoopKind("", 0)
 # `sampler.epochs()`, and the first batch of each step from a sampler, a ShardedLoader or a trainer.
 SAMPLER_EPOCHS = LoopKind("draws", 1, is_epoch=True, repeats_starts=True)

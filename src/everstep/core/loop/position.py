@@ -72,7 +72,11 @@ class Position(msgspec.Struct, rename=_STORED_NAMES):
 
     @property
     def needs_replay(self) -> bool:
-        """Whether a script that begins at the boundary has lines to run whose effect is stored."""
+        """Whether this is the position of a checkpoint from the middle of an iteration.
+
+        An example is a save between a GAN's two optimizer steps. A resumed script can only begin at
+        the boundary, so it must run the first step again without updating the state.
+        """
         return not self.is_live and (self.is_amid_step or self.offset != Offset())
 
     def after_loop(self) -> "Position":

@@ -4,8 +4,14 @@ A *learner* is a group that is catching up. While a quorum has learners, each me
 with its vote. Each member's state machine (replica.py) keeps the learners' stages in a dict, by
 their ranks in the quorum.
 
-The stages are ordered: ENTERED < FETCHING < CHECKING < FULL. A learner becomes a full member
-when it sends FULL and the step commits. The rules are P1 and P3 in docs/internals/protocol.md.
+The stages, in ascending order:
+
+    ENTERED    The learner has not voted in this quorum yet.
+    FETCHING   It will read its donor's state during the next step.
+    CHECKING   It will compare its state with its donor's at the next vote.
+    FULL       It has found the two equal, and becomes a full member if this step commits.
+
+The rules are P1 and P3 in docs/internals/protocol.md.
 """
 
 from everstep.core.member.learners import CatchUpStage

@@ -54,6 +54,8 @@ class _Group:
     launched: Launched
     # These are the open links of the group's agents.
     links: OrderedSet[int] = dataclasses.field(default_factory=OrderedSet)
+    # While a collective is stuck, this asks all nodes for their ranks' flight recorder state, with
+    # a HangNotice, and finds the rank that the others wait for.
     inquiry: Inquiry = dataclasses.field(default_factory=Inquiry)
     # How the group has ended, and the ids of the nodes that have reported its end.
     ended: NodeNews | None = None
@@ -151,6 +153,7 @@ class NodeRegistry:
         group = self._groups.get(node.group) if node is not None else None
         if node is None or group is None:
             return
+        # A report on in-memory checkpoints carries nothing else.
         if report.memory is not None:
             self._memory.record_report(report.round, report.memory, now)
             return
@@ -158,6 +161,8 @@ class NodeRegistry:
             node.report = report
             node.last_seen_at = now
             self._note_stall(node, report)
+            # Without replica groups, agents also time each run of the workers, for the goodput.
+            # Those reports include the step count.
             if report.attempts:
                 self._note_attempts(link, node.group, report, now)
             elif report.steps:
@@ -190,6 +195,8 @@ class NodeRegistry:
 
     def _note_stall(self, node: _Node, report: NodeNews) -> None:
         before = node.last_stall_report
+        # A stall has no limit before the first step, unless an earlier attempt has timed the
+        # startup. Such a report only says where the ranks are.
         if report.stall is not None and not report.stall.has_no_limit:
             node.last_stall_report = report
         elif before is not None and (report.round != before.round or report.steps > before.steps):

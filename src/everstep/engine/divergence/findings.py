@@ -71,7 +71,7 @@ class Finding:
     # The differing members that are newcomers, and those of them that another copy would not help.
     newcomers: tuple[int, ...] = ()
     incurable: tuple[int, ...] = ()
-    # The member whose weights all take over, if they are levelled.
+    # If the difference is resolved by copying one member's weights to all, this is that member.
     source: int = 0
 
 
@@ -98,7 +98,12 @@ def real_difference(
     standings: Sequence[Standing],
     step: int,
 ) -> Finding:
-    """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
+    """Return the Finding for a difference beyond rounding. `rows` has each member's digests.
+
+    If all veterans agree, they are right, however many newcomers differ. Otherwise it takes a
+    majority, in which a newcomer adds a vote to a veteran's only if it `was_compared`. Until then
+    it merely repeats what its donor had.
+    """
     veterans = veterans_among([each.joined_at for each in standings], step)
     compared = [rank for rank, each in enumerate(standings) if each.was_compared]
     differing = outvoted(rows, veterans, compared)

@@ -1,7 +1,9 @@
 """The training thread's part in emergency saves. It listens once the script has a Checkpointer.
 
-It notes where the script's state is that of a committed step, and says which of the script's
-exceptions call for an emergency save.
+An *emergency save* writes an unplanned checkpoint of the last committed step, usually in the middle
+of the next one. It is possible only from `_state.note()`, which takes a fingerprint of the weights
+between two steps, to `_state.forget()`, when the script begins to update its state. This listener
+makes those two calls, and says which of the script's exceptions call for such a save.
 """
 
 from collections.abc import Callable
@@ -82,6 +84,7 @@ class EmergencySaveListener(Listener):
         self._error_of_draw = error
 
     def batches_end(self) -> None:
+        # A resume can return to the code after an epoch's batches only within one of our loops.
         if self._loop.is_resumable:
             # The script may proceed to swap in other weights.
             self.between_steps()
@@ -101,8 +104,8 @@ class EmergencySaveListener(Listener):
         """
         view = self._runtime.view()
         if error is None or isinstance(error, SystemExit):
-            # A group that has left without a vote does not know whether the writer of the last
-            # checkpoint still lives (last_checkpoint.py).
+            # If it is frozen, the group has left during a failure round, without a vote. It does
+            # not know whether the writer of the last checkpoint still lives (last_checkpoint.py).
             return view.has_left and view.is_frozen
         if isinstance(error, EverstepError):
             return False

@@ -96,7 +96,11 @@ class JobTimes:
         return [*totals, True] if is_stopped or is_stopping else totals
 
     def load_state_dict(self, state: object, *, is_from_checkpoint: bool = False) -> None:
-        """Replace the job's totals with those from a peer or a checkpoint."""
+        """Replace the job's totals with those from a peer or a checkpoint.
+
+        The time since they were saved counts as lost, to the transfer or to the job's restart,
+        unless the job was stopped on purpose.
+        """
         spent = self._spent_now()
         loaded = msgspec.convert(state, JobTime)
         at = self._wall_clock()

@@ -43,8 +43,8 @@ class AllReduce:
         """`stepper` is None if nothing is reduced.
 
         A group may lose its place in the quorum in the middle of an iteration. Its script then
-        continues, but nothing is reduced until that iteration ends. `counter` is called at the
-        first `wait`.
+        continues, but nothing is reduced until that iteration ends. The first `wait` calls
+        `counter`, which counts the reduction toward the script's position within its iteration.
         """
         self._stepper = stepper
         self._reduction = reduction

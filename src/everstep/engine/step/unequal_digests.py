@@ -8,6 +8,14 @@ only asks for a full comparison takes the same way.
 
 A learner runs this code too, and gets the result of every collective. But its own settings and
 weights are not compared: the process group that is used here ignores its inputs (full_members.py).
+
+The conclusion is one of these. To *level* is to give all members the values of one.
+
+    EQUAL         Training continues.
+    ROUNDING      The weights differ only in their last bits, and are levelled.
+    SOME_DIFFER   The outvoted groups copy the state again. Those for which another copy would not
+                  help are *incurable*, and exit.
+    NO_MAJORITY   Nobody can tell whose weights are right, so all groups exit.
 """
 
 from collections.abc import Callable
@@ -126,6 +134,8 @@ class UnequalDigests:
     ) -> bool:
         """Make the settings equal, and return whether the weights need no investigation."""
         process_group, _ = self._catch_up_hooks.without_learners(quorum)
+        # If the settings are equal, the weights must have caused the mismatch, so all of them are
+        # compared. `do_all_compare_fully` is False if a member's release is too old for that.
         is_about_weights = self._recovery.do_all_compare_fully and are_equal(
             *process_group.least("the settings", extremes(self._comparison.settings()))
         )

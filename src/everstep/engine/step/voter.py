@@ -53,6 +53,7 @@ class Voter:
         loop: LoopMachine,
     ) -> None:
         self._runtime = runtime
+        # This may be the subclass CatchUpHooks, which handles learners (groups that catch up).
         self._catch_up_hooks = catch_up_hooks
         self._comparison = comparison
         self._recovery = recovery
@@ -87,6 +88,7 @@ class Voter:
         )
         if vote is None:
             return
+        # If `proposal` is not the current quorum, groups are about to join or leave.
         if vote.proposal not in (quorum.id, self._compared_for) and begun is not None:
             vote = self._before_members_change(vote, begun.attempt_id.step)
         self._runtime.timekeeper.wait_for_vote()
@@ -103,6 +105,9 @@ class Voter:
 
     def _before_members_change(self, vote: VoteCast, step: int) -> VoteCast:
         """Let the vote ask for a full comparison, if the job has checkpoints.
+
+        A vote compares only a part of the weights. A random digest matches no other member's, and
+        so makes the members compare all weights (unequal_digests.py).
 
         The proposed quorum may end the job, or have only one member. No other group would then be
         left to compare the next checkpoint's weights with.
@@ -132,6 +137,8 @@ class Voter:
         samples_digest = reduction_log.made_by()
         for header in attempt.headers:
             samples_digest = header.digest(samples_digest)
+        # The terms say whether groups may join, or the job may stop, at this point of the script's
+        # loop. To *hold* either is to put it off to the next iteration boundary.
         terms = self._loop.vote_terms(has_checkpoints=self._recovery.has_checkpointer)
         return Ballot(
             objection=objection,

@@ -5,7 +5,9 @@ docs/internals/protocol.md). A group that fetches in this way is a *reader*. It 
 the transfer, and abandons the transfer if the answer changes. So it does not wait for a donor that
 has stopped training.
 
-A donor has FAN_OUT readers at most. Further groups are told that all donors are busy.
+Donors are chosen among the *holders*: the members that are connected, have the state, and are not
+suspected of a failure. A donor has FAN_OUT readers at most. Further groups are told that all donors
+are busy.
 """
 
 import collections
@@ -50,6 +52,8 @@ class Donors:
             # epoch.
             self._state.wait_for_epoch(request.replica_id, request.cannot_enter)
         answer = self._name_donor(request, now)
+        # The answer also says where the members are in their training loop, if they report that.
+        # The asking group can then read its loader forward to their batch before it joins.
         holder = next(iter(self._state.connected_holders()), None)
         if holder is None or holder.heartbeat.loop is None:
             return answer
@@ -106,6 +110,7 @@ class Donors:
         kept = [peer for peer in fitting if str(peer.member) == request.last_donor]
         if kept:
             return kept[0]
+        # Release 0.3 does not understand "all are busy", and gets a busy donor instead.
         if request.can_wait:
             fitting = [peer for peer in fitting if load[peer.member] < FAN_OUT]
 

@@ -22,12 +22,16 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
 def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
-    A stuck process without a grace period ends. Any other one continues under a new incarnation.
+    The process normally continues under a new incarnation. But if its script hangs (Cause.STUCK),
+    it must make progress again within `grace_s`, the rest of `--stuck-kill-timeout`. If that is 0,
+    it ends at once.
     """
     state.evict(member)
     if not state.roster.is_connected(member):
         return []
     out: list[Effect] = []
+    # An entry means that the member has kept the others waiting. Its cause is WARMING_UP instead of
+    # STUCK if only its first steps were slow, for example because it compiles.
     stuck = state.suspicions.stuck.get(member)
     if stuck is None or stuck.cause is not Cause.STUCK:
         # `new_incarnation` may append a Persist to `out`, which must come before the refusal.
