@@ -45,7 +45,9 @@ class NcclProcessGroup(RebuiltProcessGroup):
     which is how to try NCCL on one GPU.
 
     `beside` is a process group of the same members, which is always configured before this one.
-    The members then find each other over its wires. `confirm_results` needs that.
+    The members then find each other over its *wires*, the plain TCP connections that carry the
+    votes. `confirm_results` needs those: it makes a result count only once it is complete on every
+    member.
 
     The constructor raises ConfigError if NCCL cannot work, or would end the process when a peer
     dies. For that check, `environ` has the process's original TORCH_* variables. (The Manager sets

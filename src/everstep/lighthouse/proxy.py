@@ -69,7 +69,9 @@ class Proxy:
         self._agent_http_protocol = agent_http_protocol
         self._server: asyncio.Server | None = None
         self._destination: Here | Peer | None = None
-        # While this is set, only links that another proxy has relayed are let through.
+        # failover.py sets this when the job drops its state to join a duplicate of itself (a split
+        # brain). This node's old workers use the same names as the duplicate's, and must not reach
+        # its lighthouse. So only links that another proxy has relayed are let through.
         self.refuses_links = False
         # This is resolved, and replaced, whenever the destination changes.
         self._destination_changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -263,7 +263,9 @@ class RendezvousServer:
         if isinstance(message, NodeHeartbeat):
             self._share_imports(self._import_plans[rendezvous], link, message)
         if isinstance(message, WorkersFailed | NodeHeartbeat) and message.exonerated:
-            # Another node of the group may have reported the same already.
+            # `exonerated` names a machine that was excluded for a rank's failures. That rank has
+            # now failed alike on another node, so the machine was not the cause. Another node of
+            # the group may have reported this already.
             with contextlib.suppress(LookupError):
                 self.admit_node(self._job_of[link], message.exonerated)
         if isinstance(message, FromAgent):
@@ -276,6 +278,7 @@ class RendezvousServer:
         rendezvous.receive(NodeMessage(link, message))
 
     def _share_imports(self, plans: ImportPlans, link: int, heartbeat: NodeHeartbeat) -> None:
+        """Tell spares which libraries the workers import, so that standbys can preload them."""
         if heartbeat.imports is not None:
             plans.note(link, heartbeat.imports)
         if heartbeat.wants_imports and (plan := plans.take_update_for(link)) is not None:
@@ -297,6 +300,7 @@ class RendezvousServer:
         registry = self._jobs.orders(self._job_of[link]).registry
         if registry.add_node(link, hello.group, hello.node):
             for each in self._all_of(self._job_of[link]):
+                # This agent is the first of a job that was started again under the same id.
                 each.receive(NewRun())
         if options := registry.take_differing_limits(hello.node):
             log.warning(

@@ -5,6 +5,12 @@ act alike on the result. They do so at an interval, and whenever the training ha
 
 In a regular save, the training thread never waits for another rank's training thread, so it cannot
 deadlock. Only the *last* save, at a stop or at the end of the loop, waits for all ranks.
+
+A *save* copies the state into host memory. The agent also *writes* some saves to the checkpointer's
+directory. A process's first save only measures the state, to see whether it fits.
+
+After a resume, each rank compares the steps that it repeats with their first execution, to detect
+unsaved state. The threads merge these *comparisons* into one line for the log.
 """
 
 import dataclasses
@@ -53,15 +59,19 @@ LAST_SAVE_TIMEOUT_S = 300.0
 class _Poll(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """What one rank knows, or the maximum of each field over all ranks."""
 
+    # The training thread has copied the state, and the copy has yet to be committed.
     has_copy: bool
     lacks_comparison: bool
     # The training thread is not waiting in the last save.
     is_training: bool
+    # `Saver.stop` was called, with this reason.
     is_over: bool
     reason: str
     discarded_before: CheckpointId
+    # The job is asked to save and exit, for example by SIGTERM.
     wants_stop: bool
     is_save_due: bool
+    # Repeated steps are normally not saved, and that has put off the first save for too long.
     is_overdue: bool
     is_write_due: bool
     is_writing: bool
@@ -89,6 +99,9 @@ class Saver:
     ) -> None:
         self._agent = agent
         self._peers = peers
+        # `choice` says how this attempt has begun: from which checkpoint, if any, and which step
+        # the previous attempt had `reached`. The generation grows with each attempt, and is the
+        # most significant part of a CheckpointId.
         self._generation = choice.generation
         self._why_disabled = choice.history.why_disabled
         # A job that has not trained yet should fail if it cannot write to its directory.
@@ -247,6 +260,7 @@ class Saver:
                 if is_scheduled:
                     self.schedule.agree_on_save(self._peers)
             if (is_write_due or poll.is_overdue) and is_scheduled and not is_brought_forward:
+                # Save after the nearest step, instead of the one that was agreed on.
                 self.schedule.bring_forward(self._peers)
                 is_brought_forward = True
             interval_s = STOP_POLL_S if self._directory else POLL_S
@@ -316,6 +330,7 @@ class Saver:
             self._committer.prepare(may_wait=False)
             self._copy_requests.put(True)
             cost = self._committer.complete(self._take_copy(is_last=True), is_written=True)
+            # None means that the save must be repeated, as when it has only measured the state.
             is_done = cost is not None
         if is_stop:
             # An agent may restart the job as soon as it knows, so all must have committed by then.

@@ -2,6 +2,9 @@
 
 A History (history.py) has the job's committed steps. Its `heads` are the steps by which the job has
 advanced, including those that it lost later.
+
+The campaign emulates a bad sample or a bad GPU by making a backward pass give NaN. `records.spoilt`
+lists those passes. A step `is_ruined` if such a NaN has reached the weights.
 """
 
 import collections
@@ -72,8 +75,8 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     faults = []
     for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
         name = f"failure {number} ({failure.kind})"
-        # `cost.step` is the job's step when the failure began. Only in a total failure may the job
-        # lose steps, and only back to a checkpoint.
+        # `cost.step` is the job's step when the failure began. Only if all nodes fail (`is_total`)
+        # may the job lose steps, and only back to a checkpoint.
         has_lost_all_steps = cost.steps_lost >= cost.step
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")
@@ -139,7 +142,8 @@ def samples_once(
         # once before position 53, twice before position 103, and so on.
         epochs, offset = divmod(position - overlap, dataset_size)
         if offset == 0:
-            # What is set aside may be late. If it never comes, the end of a later epoch shows that.
+            # Samples that are *set aside* wait for a group to rejoin, and may be late. If they
+            # never come, the end of a later epoch shows that.
             recent = commits[max(0, step - OVERLAP_STEPS) : step + 1]
             due = epochs - 1 if any(commit.has_set_aside for commit in recent) else epochs
             skipped.update(it for it in range(dataset_size) if counts[it] < due)
@@ -167,6 +171,7 @@ def skips_bad_samples(records: Records) -> Finding:
     ]
     if faults:
         return Finding(SKIPS_BAD, False, summarize(faults))
+    # A sample has no name if it comes from the script's own loader.
     if "" in bad:
         return Finding(SKIPS_BAD, None, _NEEDS_SOURCE)
     if any(step.is_ruined for step in records.steps):

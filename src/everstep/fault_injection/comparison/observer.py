@@ -7,6 +7,9 @@ module into each of the job's processes, so the script needs no change. It reads
 It counts steps by patching `MemorySession`, the *session* behind an es.MemoryCheckpointer. In a
 script without one it hooks the optimizers. When a fault is due, rank 0 reports that, and waits
 until the campaign has injected it. At the end, every rank writes its final state.
+
+A `Place` is a step within a *stage*: the training of one checkpointer, identified by its `name`.
+Without a checkpointer the stage is None.
 """
 
 import atexit
@@ -267,6 +270,10 @@ def _is_checkpoint(file: Path) -> bool:
 
 
 def _vary_rounding(optimizer: Any, *_: object) -> None:
+    """Change the gradients' last bits, as DDP does when it sums in another order after a restart.
+
+    A run without faults does this, to show how much of a difference between runs is noise.
+    """
     import torch
 
     for group in optimizer.param_groups:

@@ -97,6 +97,7 @@ class StepWatch:
             settings.replica_groups or settings.environment.get("EVERSTEP_LIGHTHOUSE")
         )
         self._attempts = attempts
+        # Without replica groups, this times the attempt for the job's goodput.
         self._timer: AttemptTimer | None = None
         if self._is_enabled and not settings.replica_groups:
             self._timer = attempts.begin(str(round_.round), memory)
@@ -280,6 +281,8 @@ class StepWatch:
         if not stepped:
             return
         self._is_in_debugger = any(rank.probe.is_in_debugger for rank in running.values())
+        # After a resume, a rank may read its loader forward to the checkpoint's batch. That is no
+        # stall as long as it advances.
         rereading = [rank for rank in running.values() if rank.probe.has_reread_further()]
         with self._detector_lock:
             if self._is_in_debugger or rereading:

@@ -1,7 +1,8 @@
 """Picks the reader for a loader that is passed to `memory.enumerate()` or `memory.iter()`.
 
 A *reader* iterates once over the loader, and can return to a checkpoint's batch after a restart.
-Depending on the loader, it skips indices, loads a `state_dict()`, or reads and discards batches.
+Depending on the loader, it skips indices (MapReader), loads a `state_dict()` (StatefulReader), or
+reads and discards batches (LoaderReader).
 """
 
 import inspect
@@ -36,12 +37,15 @@ class Readers:
         mode = Seek.parse(seek)
         context = self.context
         if is_prepared(loader):
+            # This is the wrapper that accelerate's `prepare()` returns.
             return PreparedReader(loader, context, self.reader_of(loader.base_dataloader, mode))
         if is_plain_map_loader(loader) and not is_stateful(loader):
             return MapReader(loader, context, mode, self._persistent)
+        # With `seek="none"` the script positions the loader itself, so no state is loaded.
         if mode is Seek.NONE:
             return LoaderReader(loader, context, mode)
         if only_counts(loader):
+            # This is a StatefulDataLoader whose state is only a count of batches.
             return TorchdataReader(loader, context, mode)
         if is_mosaic_loader(loader):
             return MosaicReader(loader, context, mode, loader)

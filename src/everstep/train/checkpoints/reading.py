@@ -39,11 +39,16 @@ class _Index(NamedTuple):
 
 
 class Standing(NamedTuple):
-    """What decides whether a job resumes from a checkpoint, and keeps it. See `files.Proof`."""
+    """What decides whether a job resumes from a checkpoint, and keeps it."""
 
+    # The names of the weights with a NaN or an infinity, or None if that is not known.
     nonfinite: tuple[str, ...] | None = None
+    # Its weights may be wrong, since the replicas were later found to differ. A rollback also marks
+    # the later saves that are still under way.
     is_marked_bad: bool = False
+    # The directory had no earlier checkpoint at this save.
     is_first: bool = False
+    # It is exempt from pruning, as when its step is a multiple of `keep_every`.
     is_kept: bool = False
     # An operator has rolled back to it. So it does not count as marked, and no older one is
     # preferred.

@@ -76,10 +76,17 @@ class Exactness:
         self._outcome = _Outcome.UNKNOWN
 
     def objection(self, contributions: Contributions, share: Share) -> str:
-        """Return why a step with these contributions must not commit, or ""."""
+        """Return why a step with these contributions must not commit, or "".
+
+        `contributions` says what each member has drawn from this sampler, and `share` which part of
+        its group's samples this rank draws.
+        """
+        # In a usual step, all members have drawn equally often and none is missing. `slots` is 0
+        # for a member that has drawn nothing.
         is_usual_step = contributions.common(share.total) is not None
         if is_usual_step or any(drawn.slots for drawn in contributions.values()):
             return "" if self._progress.is_whole(contributions, share) else _LACKS_BLOCKS
+        # Nobody has drawn, as in the step of an iteration's second optimizer.
         if self._outcome is _Outcome.REPLAYED:
             self.lose("it has resumed between the steps of two optimizers")
         return _FOLLOWS_ABORT if self._outcome in (_Outcome.ABORTED, _Outcome.REPLAYED) else ""
