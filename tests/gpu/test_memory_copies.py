@@ -8,6 +8,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 from everstep.memory.buffers import Buffer
 from everstep.memory.state_files import StateView
+from everstep.recovery.checksums import tensor_checksums
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.memory.states import load, saved
@@ -54,6 +55,11 @@ def test_a_save_works_without_pinning_and_leaves_no_cuda_error_behind(buffers, c
         assert fakegpu.take_last_error() == 0
         assert waits_of_a_correct_copy(buffers) >= TENSORS
     assert caplog.text.count("cannot be pinned") == 1
+
+
+def test_an_empty_shard_has_a_checksum():
+    on_gpu, on_cpu = ({"shard": torch.empty(0, 4, device=it)} for it in ("cuda", "cpu"))
+    assert tensor_checksums(on_gpu) == tensor_checksums(on_cpu)
 
 
 def gpu_bytes_to_load(files, objects):

@@ -23,9 +23,11 @@ log = logging.getLogger("everstep")
 
 def tensor_checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
     """Return a checksum of each tensor's path, dtype, shape and values."""
-    on_host = dict(tensors)
-    for device in {tensor.device for tensor in tensors.values() if not tensor.is_cpu}:
-        on_device = {path: it for path, it in tensors.items() if it.device == device}
+    # An empty tensor, such as a rank's shard of a small parameter, has no rows to sum.
+    empty = torch.empty(0, dtype=torch.uint8, device="cpu")
+    on_host = {path: it if it.numel() else empty for path, it in tensors.items()}
+    for device in {tensor.device for tensor in on_host.values() if not tensor.is_cpu}:
+        on_device = {path: it for path, it in on_host.items() if it.device == device}
         on_host.update(_sums_on_host(on_device))
     checksums = {}
     for path, tensor in tensors.items():
