@@ -66,6 +66,8 @@ def finish(cluster):
     (folder / "hurry").touch()
     # A Job is not Complete while a dead node still has one of its pods.
     cluster.wait("the job has succeeded", lambda: cluster.job_is(JOB, "SuccessCriteriaMet"))
+    # torch creates its cache as soon as an optimizer imports the compiler.
+    assert (folder / "compile-cache").is_dir()
     return folder
 
 

@@ -76,6 +76,8 @@ def test_two_time_limits_and_a_lost_node_change_no_weight(undisturbed, slurm):
     job.expect("resuming from the in-memory checkpoint", DEADLINE_S)
     finish(slurm, job)
     assert job.ask("Restarts") == "2"
+    # torch creates its cache as soon as an optimizer imports the compiler.
+    assert (slurm.home / f"everstep-{job.id}/compile-cache").is_dir()
     assert_same_weights(slurm.home, undisturbed)
 
 
