@@ -33,7 +33,7 @@ WATCHING = {
     DivergenceWatch: ("step_committed",),
     optimizer_module: ("are_finite",),
 }
-BEING_EXACT = {TemporarySeed: ("seed", "give_back"), Exactness: ("objection", "step_decided")}
+BEING_EXACT = {TemporarySeed: ("seed", "restore"), Exactness: ("objection", "step_decided")}
 watched_s: list[float] = []
 exact_s: list[float] = []
 
