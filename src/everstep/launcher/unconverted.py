@@ -30,14 +30,15 @@ _UNCONVERTED = (
 
 
 def watch_for_torchs_group() -> None:
-    """Start the thread. Call this before the script, in a worker whose ranks span the groups."""
+    """Start the thread. Call this before the script, in a worker under `--job-ranks`."""
     threading.Thread(target=_watch, name="everstep-unconverted", daemon=True).start()
 
 
 def _watch() -> None:
     while True:
         time.sleep(LOOK_EVERY_S)
-        # The order matters: after a Manager has started, torch's default group is Everstep's.
+        # Check this before the file below. A Manager that started between the two checks would
+        # otherwise have its process group taken for torch's own.
         uses_torchs_group = _uses_torchs_group()
         # Only a Manager writes this file, so the script is converted.
         if read_progress(Path(steps_path())) is not None:

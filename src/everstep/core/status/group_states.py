@@ -2,7 +2,10 @@
 
 The GroupTracker (group_tracker.py) derives each group's state from the events. summary.py corrects
 the tracker with the states found here. The raw status, called `job`, is what the lighthouse knows
-of the job right now. The header of summary.py explains its entries.
+of the job right now.
+
+Members of a quorum are TRAINING. A script without a Manager is only known to be RUNNING. A job
+without replica groups appears as one group with an empty name.
 """
 
 from collections.abc import Mapping
@@ -34,12 +37,13 @@ def known_states(
     # that ends up with None is omitted from the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
     for name, record in tracker.groups.items():
-        # No event tells of the end of a stuck group that has no agent.
+        # A group that was evicted as stuck (`is_left_behind`) is WAITING to rejoin. If it then
+        # exits and has no agent to report that, only its missing connection shows it.
         if record.is_left_behind and record.state is GroupState.WAITING and name not in present:
             states[name] = GroupState.FAILED
     for name in missed:
-        # The job waits for a missed group, which may hold its state. It is SILENT, unless the
-        # events show it as dead, which tells people more.
+        # The job waits for this absent group, which may hold the job's weights. It is SILENT,
+        # unless the events show it as dead, which tells people more.
         is_dead = name in tracker.groups and tracker.groups[name].state in DEAD_STATES
         if not is_dead:
             states[name] = GroupState.SILENT
@@ -47,7 +51,8 @@ def known_states(
         if name in tracker.groups and name not in missed:
             states[name] = _state_by_agents(report, tracker.groups[name].state)
         elif (report["step"] is not None or attempts_of(job)) and name not in missed:
-            # The workers have started under an earlier lighthouse, so no event has told of them.
+            # The agents report steps or attempts, so workers have started. That was under an
+            # earlier lighthouse, since no event has told of them.
             states[name] = GroupState.RUNNING
     for row in job["strangers"]:
         # `job["choice"]` is a text that asks the operator which of the conflicting states to keep.
@@ -71,6 +76,7 @@ def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
     rendezvous = job["rendezvous"].get(record.name)
     if not is_starting or rendezvous is None or rendezvous["nodes"]:
         return record
+    # Losing a node dissolves the group's rendezvous round.
     lost_at = max(record.since, record.dissolved_at)
     return msgspec.structs.replace(
         record,

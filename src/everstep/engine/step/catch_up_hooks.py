@@ -40,7 +40,7 @@ _ELSEWHERE = (
 
 
 class CatchUpHooks(NoLearners):
-    """Follows the steps of one rank. Only the training thread calls it."""
+    """Replaces the base class's hooks, which assume no learners. Runs on the training thread."""
 
     def __init__(
         self, runtime: MemberRuntime, recovery: Recovery, catch_up: CatchUp, mode: JoinMode
@@ -72,9 +72,9 @@ class CatchUpHooks(NoLearners):
     def prepare_to_join(self) -> bool:
         """Fetch a running job's weights if needed, and return whether to allow catching up."""
         super().prepare_to_join()
-        # A script may join before it has called `manager.steps()`, by printing `current_step()`.
-        # The members have come further in the same script, and are donors only if they allow
-        # catching up. So a process whose mode is still UNCHOSEN does as they do.
+        # Without `join=`, the mode is UNCHOSEN until the script calls `manager.steps()`. But an
+        # earlier call that needs the job, such as `current_step()`, already joins. The lighthouse
+        # names a donor only if the members allow catching up, and this process then does the same.
         has_donor = self._recovery.first_weights.before_joining()
         if has_donor:
             self.mode = JoinMode.RUN_ALONG
@@ -83,8 +83,8 @@ class CatchUpHooks(NoLearners):
     def allow_after_joining(self) -> None:
         """Allow catching up from now on, if this process has joined without a chosen mode.
 
-        Ranks and groups may get here at different times. They still agree on every join, since a
-        group's claim allows catching up only when all its ranks do, and the claims decide (P1).
+        Ranks and groups may get here at different times. They still agree on every join: on
+        entering a quorum, each group tells the others whether all its ranks allow catching up (P1).
         """
         if self.mode is JoinMode.UNCHOSEN:
             self.mode = JoinMode.RUN_ALONG
@@ -148,7 +148,8 @@ class CatchUpHooks(NoLearners):
         if check is not None:
             self._catch_up.fetch_differences(check, begun, self._donor_address(begun))
         # The fetch may take longer than `collective_timeout_s`, so the members must not wait for
-        # it in the vote. The script's functions may hang, and so run before and after this wait.
+        # it in the vote. The script's `state_dict()` and `load_state_dict()` may hang, and so run
+        # before and after this wait.
         self._recovery.transfers.wait_in_barrier()
         if check is not None:
             self._catch_up.conclude(check, begun)
