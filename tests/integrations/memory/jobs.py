@@ -8,6 +8,7 @@ import json
 import os
 import re
 import sys
+import tempfile
 import uuid
 
 from tests.integrations.memory import fork_server
@@ -48,7 +49,10 @@ class Jobs:
         options = ["--standalone", f"--nproc-per-node={ranks}", f"--max-restarts={restarts}"]
         worker = [sys.executable, "-S", fork_server.__file__, "work", self._address]
         worker.append(json.dumps(plan | {"folder": str(folder)}))
-        agent = start_agent(self._spawn, folder, *options, "--no-standby", "--no-python", *worker)
+        options += ["--no-standby", "--no-python"]
+        # A DataLoader's workers bind sockets in TMPDIR, and such a path has at most 107 bytes.
+        scratch = tempfile.mkdtemp(dir=self.folder.parent)
+        agent = start_agent(self._spawn, folder, *options, *worker, TMPDIR=scratch)
         (folder / "agent").write_text(str(agent.pid))
         assert agent.wait(DEADLINE_S) == code, agent.output()
         return stderr_of(agent)
