@@ -5,7 +5,7 @@ they have stopped importing, a thread loads the standbys one by one. It replaces
 plan is outdated.
 
 An early import must not change how the script behaves. If the script first sets a variable that
-torch or `torch._dynamo` may read on import, the plan's `allows_torch` or `allows_compiler` is
+torch or its compiler may read on import, the plan's `allows_torch` or `allows_compiler` is
 False. `imports_torch_like` compares these flags and the allocator's settings. A standby that
 differs in them is unusable, and is discarded at once.
 """
