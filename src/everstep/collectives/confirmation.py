@@ -37,6 +37,7 @@ class Confirmations:
         self._changed = threading.Condition()
         # Each of these functions says whether the kernel of one operation has ended.
         self._unconfirmed: collections.deque[Callable[[], bool]] = collections.deque()
+        # When the current `wait` began, or None if nobody waits.
         self._awaited_since: float | None = None
         self._is_stopped = False
 

@@ -74,6 +74,7 @@ class GlooSockets:
         # When `has_lost_connection` first saw a dead connection, on the monotonic clock.
         self._first_seen_closed_at: float | None = None
 
+        # Whether `_knock_once` has woken Gloo from its wait for peers.
         self._has_knocked = False
         self._shut_down_inodes: set[int] = set()
         # A `dup()` of each socket that was shut down. It keeps the connection open even if Gloo

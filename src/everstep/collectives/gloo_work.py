@@ -27,7 +27,7 @@ WAIT_SLICE = timedelta(milliseconds=20)
 
 
 class _Group(Protocol):
-    """What an operation needs of its group. GlooGroup explains these methods."""
+    """What an operation needs of its group. See GlooGroup and its base class, QuorumGroup."""
 
     def check_connections(self) -> None: ...
 

@@ -85,8 +85,9 @@ def _run_on_helper(work: Callable[[], None], *, wait_s: float) -> None:
 class NcclWork:
     """An operation of an NcclGroup.
 
-    Its `wait`, unlike torch's, blocks the calling thread until the GPUs of all members have
-    finished. That is needed because a member's vote for a step promises that its results are right.
+    Its `wait`, unlike torch's, blocks the calling thread until this member's GPU has finished, and
+    after `confirm_results` until all members' GPUs have. That is needed because a member's vote for
+    a step promises that its results are right.
     """
 
     def __init__(self, group: "NcclGroup", work: TorchWork, has_ended: Callable[[], bool]) -> None:
@@ -162,6 +163,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # The events that mark the end of operations are recorded on this stream. Each group has its
         # own, because the events of an aborted group would hold up those of the next.
         self.stream: torch.cuda.Stream | None = None
+        # `_abort` holds the first lock, and a thread that issues an operation holds the second.
         self._abort_lock = threading.Lock()
         self._issue_lock = threading.Lock()
         # On rank 0 this thread sends the communicator's id to the other ranks.

@@ -53,8 +53,8 @@ class Work(Protocol):
         be unable to, which *abandons* it. Then this raises, `is_completed` is False, and the
         backend may still write to the tensor. Use another tensor then.
 
-        During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
-        wait.
+        During a long wait `meanwhile` is called about every 20 ms, or more often. It may raise to
+        end the wait.
         """
 
     def is_completed(self) -> bool:
@@ -109,7 +109,7 @@ class ReconfigurableProcessGroup(ABC):
     def warm_up(self) -> None:  # noqa: B027
         """Open in advance the connections that the first large reduction would otherwise open.
 
-        Only NCCL connects lazily, so by default this does nothing. Either all members call this
+        Only NCCL needs that, so by default this does nothing. Either all members call this
         after `configure`, or none does. It raises the same errors as an operation.
         """
 

@@ -43,9 +43,10 @@ WorkT = TypeVar("WorkT", bound=Operation)
 
 
 class QuorumGroup(ABC, Generic[WorkT]):
-    """The group of one quorum.
+    """The communicator between the members of one quorum.
 
-    `build` and `take_down` run on helper threads. Any thread may call `condemn` and `cut`.
+    `build` runs on a helper thread. So does `take_down`, except when the process group is closed.
+    Any thread may call `condemn` and `cut`.
     """
 
     def __init__(self, membership: Membership) -> None:
@@ -136,6 +137,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
 
     def forget(self, work: WorkT) -> None:
+        """Stop tracking an operation that has ended, so that `drain` skips it."""
         self._pending.discard(work)
 
     def _add_pending(self, work: WorkT) -> WorkT:

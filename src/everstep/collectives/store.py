@@ -55,7 +55,8 @@ REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
 # The maximum total size of the values in unfinished gatherings.
 HELD_BYTES_MAX = REPLY_BYTES_MAX
-# This many may be open at once. Each rank of a group gathers with its peers in the other groups.
+# This many gatherings may be open at once. Each rank of a group gathers with its peers in the other
+# groups.
 GATHERINGS_MAX = 32 * 1024
 # How many failed gatherings the store remembers, so that a late member learns which rank left.
 FAILED_GATHERINGS_KEPT = 256

@@ -1,7 +1,7 @@
 """The process group that the engine uses. It checks that all members issue the same operations.
 
-It also carries votes. Large reductions go over Gloo or NCCL. Votes, barriers and small tensors go
-over direct connections (wires.py), which are much quicker for tiny messages.
+It also carries votes. Large reductions go over Gloo or NCCL. Votes, barriers and small CPU tensors
+go over direct connections (wires.py), which are much quicker for tiny messages.
 
 Before a reduction the members compare its name, size and dtype (a *comparison*). Without that, a
 mismatch would make Gloo hang, add up nonsense, or end the process that receives too many bytes.
@@ -114,8 +114,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     ) -> Work:
         """Check that all members are about to issue this operation, and then issue it.
 
-        If their operations differ, all members raise OperationsDiffer. Small tensors are sent in
-        the comparison's own messages. `what` names the operation. With None, a large tensor is
+        If their operations differ, all members raise OperationsDiffer. Small CPU tensors are sent
+        in the comparison's own messages. `what` names the operation. With None, a large tensor is
         reduced without a comparison.
 
         A large operation also skips the comparison if it comes in the same order as last time. A
@@ -214,7 +214,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
             self._inner.wires.exchange("the confirmation of the gradients", ())
 
     def wait_at_barrier(self, *, is_patient: bool) -> None:
-        """Wait until all members have come to this barrier."""
+        """Wait until all members have come to this barrier. `is_patient` disables the timeout."""
         self.least("the barrier", (), is_patient=is_patient)
 
     @property

@@ -91,7 +91,7 @@ class VotePort(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Wires:
-    """One member's connections for the votes of one quorum.
+    """One member's connections for the exchanges of one quorum, such as votes.
 
     There is an outgoing and an incoming connection for each hop. One thread at a time uses them,
     but any thread may call `shut_down`.
@@ -121,9 +121,11 @@ class Wires:
         return tuple(map(self.rank_ahead, range(self.hops)))
 
     def rank_ahead(self, hop: int) -> int:
+        """Return the rank to which this member sends in this hop."""
         return (self.membership.rank + (1 << hop)) % self.membership.size
 
     def rank_behind(self, hop: int) -> int:
+        """Return the rank from which this member receives in this hop."""
         return (self.membership.rank - (1 << hop)) % self.membership.size
 
     def fds(self) -> list[int]:

@@ -42,9 +42,10 @@ _EARLY = "early gathers"
 class WithinGroup:
     """The ranks of one replica group. All issue the same operations in the same order.
 
-    Tensors are dense and contiguous, and every operation works in place. An operation raises
-    StepInterrupted when a rank is gone, and OperationsDiffer when the ranks do different things.
-    Only `abort` may be called from another thread.
+    Tensors are dense and contiguous, and every operation works in place. An operation on the CPU
+    raises StepInterrupted when a rank is gone, and a reduction there raises OperationsDiffer when
+    the ranks issue different ones. An operation on a GPU detects neither. Only `abort` may be
+    called from another thread.
     """
 
     def __init__(self, membership: Membership, host: str, environ: Mapping[str, str]) -> None:

@@ -18,7 +18,7 @@ from everstep.inprocess.restart_server import listen
 
 
 class AttemptStore:
-    """This rank's end of the store. Only the main thread uses it."""
+    """Hosts the attempt's TCPStore, or connects to it. Only the main thread uses it."""
 
     def __init__(self) -> None:
         self.address: Address = ("", 0)

@@ -66,8 +66,8 @@ class Interrupted(BaseException):
 class Interrupter:
     """Calls a function on the main thread, and ends the attempt on request or when it hangs.
 
-    Only the main thread may use `call`, `atomic`, `begin_clean_up` and `finish_clean_up`. Any
-    thread may call the rest.
+    Only the main thread may enter and exit this context manager, or use `call`, `atomic`,
+    `begin_clean_up` and `finish_clean_up`. Any thread may call the rest.
     """
 
     def __init__(

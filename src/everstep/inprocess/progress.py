@@ -40,6 +40,7 @@ class Progress:
         self._clock = clock
         self._attempt_began_at = 0.0
         self._last_ran_python_at = 0.0
+        # When a check last found that a Manager was making this process wait.
         self._last_held_up_at = 0.0
         # The last heartbeat that a check has seen, and the longest silence since.
         self._heartbeat_at = 0.0

@@ -4,8 +4,8 @@ So this is the folder to read when a new release of torch breaks Everstep. Each 
 private names that it uses, and says why the public ones do not serve. They were checked with
 torch 2.13. No other file imports a private name of torch, but a few spell one out: see the end.
 
-All code that replaces something of torch's is here too, apart from fault_injection/probe.py. What a
-Manager needs is undone at its end, except for dcp_defaults.py.
+The code that patches torch's modules and classes is here too, apart from fault_injection/probe.py.
+What a Manager needs is undone at its end, except for dcp_defaults.py.
 
     patches.py           replaces a function for as long as somebody needs that
     c10d_functions.py    changes what a function of torch.distributed does

@@ -8,7 +8,7 @@ and keys that would be missing because of the prefix of es.DistributedDataParall
 script that saved `module.fc.weight` before release 0.6 may now ask for `fc.weight`
 (compat/wrapper_prefix.py).
 
-It is never undone, since a script loads its Manager's state while that does not run.
+The patch is never undone, since a script may load its Manager's state while no Manager is running.
 """
 
 import functools

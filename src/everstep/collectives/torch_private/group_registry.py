@@ -84,8 +84,9 @@ def _is_get_rank(frame: FrameType) -> bool:
 def refuse_async_save() -> None:
     """Raise ConfigError if `dcp.async_save` asks for the devices. Call this in `_device_types`.
 
-    That function would make collectives from another thread or process. Its question is the only
-    call that reaches the group before it starts, and a later error would stay in its Future.
+    That function would make collectives from another thread or process. Its query for the devices
+    is the only call that reaches the group before it starts, and a later error would stay in its
+    Future.
     """
     caller = sys._getframe(2)
     function = f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"

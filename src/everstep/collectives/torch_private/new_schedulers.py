@@ -56,6 +56,7 @@ class _NewSchedulers:
                 self.count += 1
 
     def alive_among(self, numbers: range) -> list[LRScheduler]:
+        """Return the schedulers with these numbers that have not been garbage collected."""
         return [it for it in map(self._by_number.get, numbers) if it is not None]
 
 

@@ -24,7 +24,7 @@ _lock = threading.RLock()
 
 
 def replace(owner: object, name: str, make: Callable[[Any], object]) -> Undo:
-    """Put `make(original)` in the place of this module's or class's function, unless it is there.
+    """Replace `owner`'s attribute `name` with `make(original)`, unless it is replaced already.
 
     Call the result once. The original comes back when every caller has done so.
     """

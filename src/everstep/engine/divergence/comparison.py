@@ -64,6 +64,7 @@ _SKIPPED_LAST_BATCH = "skipped its last batch"
 class ScriptDifference(NamedTuple):
     """How the scripts of members that have issued different collectives differ."""
 
+    # The ranks whose script differs from the majority's.
     odd_ranks: list[int]
     skipped_last_batch: list[MemberId]
     description: str
@@ -73,8 +74,8 @@ class Comparison:
     """Compares a registry's parameters, a part in each step, and all of them in `within` steps.
 
     In each step every member sends `digest(step)` with its vote. If two differ, all call
-    `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
-    uses this class.
+    `investigate` together. If that finds ROUNDING, all call `level` next. The training thread uses
+    this class, but an emergency save reads `differed_at` from its own thread.
 
     With `within=0` nothing is compared. `host` is the type of device whose memory is read directly.
     Tests pass another type, so that CPU tensors take the code path for GPUs.
@@ -149,13 +150,14 @@ class Comparison:
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]
 
-    # ---- weights that are handed on
+    # ---- full comparisons, for checkpoints, joiners and the training's end
 
     def ask_at_next_vote(self) -> None:
+        """Ask for a full comparison from the next vote on, until the weights are found equal."""
         self._asks_until = max(self._asks_until, self._equal_at + 1)
 
     def ask_before_end(self, end: int) -> None:
-        """Ask in the last two steps of a training that ends after `end` steps.
+        """Ask for a full comparison in the last two steps of a training of `end` steps.
 
         If the main group is outvoted in the first of them, the second makes another the main one.
         """
@@ -436,7 +438,7 @@ class Comparison:
 
 
 def unequal_digest() -> int:
-    """Return a number that differs from every other member's digest."""
+    """Return a random number, which almost certainly differs from the other members' digests."""
     return secrets.randbits(62)
 
 

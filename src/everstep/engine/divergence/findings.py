@@ -50,7 +50,7 @@ class Conclusion(enum.Enum):
     EQUAL = "equal"
     # The veterans or a majority have equal weights, and the others are wrong.
     SOME_DIFFER = "some differ"
-    # Nobody can tell whose weights are right. With two veterans that is always so.
+    # Nobody can tell whose weights are right. An example is a job of just two veterans.
     NO_MAJORITY = "no majority"
     # The members' hardware rounds differently, so nobody is wrong.
     ROUNDING = "rounding"

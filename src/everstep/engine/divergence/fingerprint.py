@@ -16,7 +16,7 @@ from everstep.inspection.parameter_bytes import samples_of
 
 
 class Fingerprint:
-    """Shows whether any of these parameters has changed. Making one does not wait for a GPU."""
+    """The write counts and sampled values of parameters. Making one does not wait for a GPU."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters

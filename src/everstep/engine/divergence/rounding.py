@@ -39,8 +39,8 @@ CHUNK_ELEMENTS = 2 << 20
 def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: int) -> bool:
     """Return whether `steps` steps of rounding explain this parameter's difference between members.
 
-    If in doubt, return False. All members call this together, while `.grad` still holds the step's
-    gradients.
+    If that is uncertain, return False. All members call this together, while `.grad` still holds
+    the step's gradients.
     """
     values = local_values(parameter)
     assert values is not None, "there was something to compare"

@@ -82,8 +82,8 @@ class Watched:
 class Layout:
     """All bytes of the parameters, one after another, divided into `parts` of equal size.
 
-    A step compares the part `step % parts`. The layout depends only on names, shapes, dtypes and
-    strides, so members that run the same script have the same one.
+    A step compares the part `step % parts`. The layout depends only on `parts_max` and on names,
+    shapes, dtypes, strides and device types, so members that run the same script have the same one.
 
     `host` is the type of device whose memory is read directly, normally "cpu".
     """

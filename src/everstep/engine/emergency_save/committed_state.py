@@ -47,7 +47,11 @@ class _Mark:
 
 
 class CommittedState:
-    """The training thread calls `note` and `forget`. Others read while it is paused."""
+    """Reads the state of the last committed step, after checking that the weights still match it.
+
+    The training thread calls `note` and `forget`. The emergency save's thread reads the state while
+    the training thread is paused, or seems to hang.
+    """
 
     def __init__(self, state: LiveState, comparison: Comparison) -> None:
         self._state = state
@@ -69,7 +73,7 @@ class CommittedState:
         self._mark = _Mark(step, self._state.loads, fingerprint, gpu)
 
     def forget(self) -> None:
-        """Note that the script proceeds to update its state."""
+        """Invalidate the noted state, as when the script proceeds to update it."""
         self._mark = None
 
     def obstacle(self) -> str:
@@ -87,7 +91,7 @@ class CommittedState:
     def reading(self) -> Iterator[dict[str, object]]:
         """Give the state as `read` does. Raises NotCommitted if it changes within the block.
 
-        A script that seems to hang is not held, and may wake up while its state is copied.
+        A script that seems to hang is not paused, and may wake up while its state is copied.
         """
         yield self.read()
         if obstacle := self.obstacle():

@@ -65,9 +65,11 @@ class _Cause(enum.Enum):
 class _Readiness(msgspec.Struct, frozen=True):
     """What one rank has found while it holds its training thread."""
 
-    # The thread stands at a place where the state may be read.
+    # The thread has paused where the state may be read, or the group is failing and cannot wait for
+    # that.
     is_at_rest: bool
     step: int | None = None
+    # Why this rank cannot save the committed state, or "" if it can.
     obstacle: str = ""
 
 
@@ -90,6 +92,7 @@ class EmergencySaver:
         self._modules = modules
         self._writer = writer
         self._loop = loop
+        # This acts on a SIGTERM whose handler has not run, because the main thread is in torch.
         self._poll_signals = poll_signals
         self._is_leader = runtime.group_rank == 0
         self._ranks = EmergencySaveChannel(runtime)
@@ -99,7 +102,7 @@ class EmergencySaver:
         # The thread holds this lock while it looks for a cause, and during a save.
         self._at_work = threading.Lock()
         self._is_closed = threading.Event()
-        # The training thread sets these two in `finish`. The thread clears the second.
+        # The training thread sets these two in `finish`. The save thread clears the second.
         self._has_script_ended = False
         self._is_failing = False
 
@@ -192,6 +195,7 @@ class EmergencySaver:
 
     @property
     def _is_patience_over(self) -> bool:
+        """Whether a leaving group has waited long enough for its training thread to pause."""
         since = self._leaving_since
         patience_s = min(LEAVING_PATIENCE_S, self._runtime.view().config.drain_grace_s / 2)
         return since is not None and time.monotonic() >= since + patience_s
@@ -242,7 +246,8 @@ class EmergencySaver:
         self._writer.end_rescue(step, is_saved=is_saved)
         if is_saved:
             self._saved_step = step
-            # Usually the next commit tells the status of a checkpoint, but none may come for hours.
+            # Usually the next commit reports a checkpoint to the job's status, but none may come
+            # for hours.
             self._runtime.status.note_saved(time.monotonic())
         if is_saved and election is Election.WON:
             self._say(f"saved step {step}")

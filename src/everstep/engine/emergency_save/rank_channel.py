@@ -22,7 +22,10 @@ _Value = TypeVar("_Value")
 
 
 class EmergencySaveChannel:
-    """One rank's end. Its methods raise an EverstepError once the group has failed or ended."""
+    """One rank's connection to the emergency save threads of its group's other ranks.
+
+    A wait for those ranks raises an EverstepError once the group has failed or ended.
+    """
 
     def __init__(self, runtime: MemberRuntime) -> None:
         self._runtime = runtime

@@ -50,7 +50,7 @@ SHARE_TIMEOUT_S = 60.0
 # If the others have not begun the evaluation after this time, a learner drops out. The timeout
 # doubles each time that happens, in case the others always need longer to reach the evaluation.
 LEARNER_TIMEOUT_S = 2.0
-# In `first_of`, this many members send their numbers. One is enough unless it has died.
+# In `first_of`, this many members send their values. One is enough unless it has died.
 SENDERS_MAX = 4
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
@@ -165,7 +165,10 @@ class Evaluation:
         return torch.stack(totals).sum(0)
 
     def first_of(self, own: Sequence[float], buffers: EvaluationBuffers) -> tuple[float, ...]:
-        """Return the numbers of the first member that answers. `own` must not be empty."""
+        """Return what the lowest-numbered member that answers has passed as `own`.
+
+        `own` must not be empty. It is used itself if none of the first SENDERS_MAX members answers.
+        """
         share = Share(0, (len(own),), tuple(own))
         empty = Share(0)
         shares = self._evaluate_and_exchange(

@@ -74,6 +74,7 @@ class EvaluationBuffers:
         return sum(self._buffers[key].nbytes for key in keys)
 
     def content(self, keys: Iterable[int]) -> bytes:
+        """Return the bytes of these buffers, one after another."""
         on_host = (self._buffers[key].cpu().contiguous() for key in keys)
         return b"".join(bytes_of(values) for values in on_host)
 

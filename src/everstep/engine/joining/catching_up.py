@@ -297,7 +297,7 @@ class CatchUp:
             # This group has dropped out.
             return
         progress.report.add(pieces.report)
-        # `unknown_parts` are those that only the donor has.
+        # `unknown_parts` are the registered objects that only the donor has.
         if not pieces.unknown_parts:
             # The fetch has written into the tensors that `state_dict()` returned, which may be mere
             # copies. So each part that differed must also be loaded into the script's object.
@@ -386,7 +386,7 @@ class CatchUp:
         self.has_weights = True
         self.stage = CatchUpStage.FULL
 
-    # ---- what entry, sweeps and check have in common
+    # ---- leaving the quorum
 
     def _drop_out(self, quorum_id: QuorumId, reason: DropOutReason, detail: str) -> None:
         self._runtime.feed(DropOut(quorum_id, reason, detail))

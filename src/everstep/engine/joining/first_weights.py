@@ -59,7 +59,7 @@ _NO_ANSWER = (
 
 
 class FirstWeights:
-    """Does the early fetch. Only the training thread calls it.
+    """Fetches the job's weights before this group joins. Only the training thread calls it.
 
     Each time a Manager starts, it gets a new FirstWeights object.
     """
@@ -99,6 +99,7 @@ class FirstWeights:
         self.unplaced_tensors = {}
 
     def note_state_held(self) -> None:
+        """Note that this rank holds the job's state, which makes the early fetch obsolete."""
         self._fetches.withdraw()
         self.forget()
         self.has_written = False
@@ -249,7 +250,10 @@ class FirstWeights:
         return self._request(reads_from=current.name) or current
 
     def _request(self, reads_from: str) -> Donor | None:
-        """Ask once, and return None if no answer comes in time."""
+        """Ask the lighthouse for a donor once, and return None if no answer comes in time.
+
+        `reads_from` names the donor from which this rank is fetching already, or is "".
+        """
         runtime = self._runtime
         answers_before = runtime.view().donors_named
         runtime.feed(LookForDonor(reads_from=reads_from))

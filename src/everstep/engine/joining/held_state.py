@@ -74,6 +74,7 @@ class HeldState:
         self.scripts_step = runtime.view().config.start_step
         # This says whether that state may lack something that rank 0 alone has loaded.
         self.may_lack_rank_zeros_state: Callable[[], bool] = lambda: False
+        # The state to begin with, if the job only reruns the code after its loop.
         self.kept: KeptStart | None = None
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
@@ -85,7 +86,10 @@ class HeldState:
         self.scripts_step = step
 
     def own_start(self) -> OwnStart:
-        """Return what this group offers. A Checkpointer's checkpoint is the same for all groups."""
+        """Return the step at which this group would begin a history, and if it needs a donor.
+
+        With a Checkpointer's checkpoint it needs none, since that is the same for all groups.
+        """
         if self.kept is not None:
             return OwnStart(self.kept.step, needs_initial_donor=self.kept.read is None)
         newest = self._state.checkpoints.newest()

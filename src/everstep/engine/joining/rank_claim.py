@@ -36,6 +36,7 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     compares_fully: bool = False
     # The group's number in the job, if its script has called `es.init_process_group()`.
     group_number: int | None = None
+    # "gloo" or "nccl". If it is empty, `read_claims` accepts it with either.
     backend: str = ""
 
 

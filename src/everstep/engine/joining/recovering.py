@@ -169,7 +169,7 @@ class Recovery:
                 group.confirm_results()
             if all(each.warms_up for each in claims):
                 group.warm_up()
-        # `units` counts the reduction results that a member's script has received in this step.
+        # `units` counts the units (reduction_log.py) whose results a member has in this step.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
             reduction_log.share_missing_results(group, claim.units, min(units), max(units))

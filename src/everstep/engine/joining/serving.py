@@ -134,6 +134,7 @@ class StateServer:
             self._serve_to(CatchUpStage.FETCHING, begun, Moment.PASS)
 
     def at_vote(self, begun: Beginning) -> None:
+        """End the offer of the pass, and serve the state to learners that verify their copy."""
         self._end_offer()
         self._serve_to(CatchUpStage.CHECKING, begun, Moment.VOTE)
 

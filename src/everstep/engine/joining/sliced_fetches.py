@@ -32,6 +32,7 @@ class SlicedFetches:
 
     def __init__(self, runtime: MemberRuntime, may_hold_copies: Callable[[], bool]) -> None:
         self._runtime = runtime
+        # This says whether the group's ranks seem to hold copies of a module, and not shards.
         self._may_hold_copies = may_hold_copies
         self._position = runtime.group_rank % SHARING_RANKS_MAX
         first_rank = runtime.group_rank - self._position

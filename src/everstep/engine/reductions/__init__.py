@@ -1,4 +1,4 @@
-"""Defines what travels in a step, in a form that can be sent again after a failure.
+"""Defines the reductions of a step, in a form that can be sent again after a failure.
 
 Begin with reduction_log.py. buckets.py has the gradients, and header.py says who has contributed
 them.

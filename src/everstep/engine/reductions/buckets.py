@@ -1,7 +1,8 @@
 """Buckets of gradients, which are fixed by the order of the parameters and reduced in that order.
 
 torch's DDP rearranges its buckets after the first iteration. If we did that, a joiner in its first
-iteration would reduce other buckets than the older members. So the buckets here never change.
+iteration would reduce other buckets than the older members. So the buckets here do not depend on
+the order in which gradients arrive. They do change if the script freezes or unfreezes parameters.
 
 A bucket is reduced as one flat tensor, which holds three things:
 
@@ -145,6 +146,7 @@ class _Buffer:
 
     @property
     def has_other_users(self) -> bool:
+        """Whether a view from outside this object, such as a `.grad`, shares the memory."""
         return users_of_memory(self._flat) > self._own_users
 
     def free(self) -> None:
@@ -199,6 +201,7 @@ def can_replace_with_view(
 
 
 def has_view(parameter: torch.Tensor, view: torch.Tensor) -> bool:
+    """Return whether the parameter's `.grad` is this view of a buffer."""
     gradient = parameter.grad
     return gradient is not None and not gradient.is_sparse and gradient.is_set_to(view)
 
@@ -231,7 +234,7 @@ def _copy_scaled(
 
 
 class GradientWatch(Protocol):
-    """Is shown a bucket's gradients as one flat tensor (suspects/probes.py)."""
+    """Inspects a bucket's flat gradients before and after averaging (suspects/probes.py)."""
 
     def note_sent(self, gradients: torch.Tensor) -> None: ...
 

@@ -56,6 +56,7 @@ class Gather:
         self._me = me
         self._what = what
         self._length_of = length_of or {}
+        # Each member's slice of the buffer.
         self._stretches: dict[MemberId, slice] = {}
         self._buffer: torch.Tensor
         self.values: dict[MemberId, bytes] | None = None

@@ -31,6 +31,7 @@ from everstep.engine.reductions.upload import upload
 LIMB_BITS = 21
 _LIMBS = 3
 _LIMB_MASK = (1 << LIMB_BITS) - 1
+# See `Contribution.batch_size`.
 IS_WAITING = 1
 
 
@@ -254,6 +255,7 @@ class StepHeader:
         # These are empty until the header has been reduced.
         self.contributions = Contributions()
         self._digest = b""
+        # Whether every member has asked for an entry vote (see _ASKS_FOR_ENTRY).
         self.do_all_ask_for_entry = False
 
     def ask_for_entry_vote(self) -> None:

@@ -210,7 +210,7 @@ class ReductionLog:
         return [unit for unit in self.units if not unit.is_optional]
 
     def close(self, *, is_awaited: bool) -> None:
-        """End the current unit."""
+        """End the current unit. `Unit.is_awaited` explains the argument."""
         if self.units and not self.units[-1].is_closed:
             self.units[-1].is_closed = True
             self.units[-1].is_awaited = is_awaited
@@ -276,7 +276,7 @@ class ReductionLog:
     ) -> None:
         """Give each member of a new quorum the results that it lacks, bit for bit.
 
-        It lacks no gradients, since it has confirmed them.
+        Gradients are skipped, since every member has confirmed that it holds them.
 
         This member has the results of the first `own_units` units. `fewest` and `most` are the
         lowest and the highest such count among all members.

@@ -63,7 +63,7 @@ class _Check:
 
 
 class SameBatches:
-    """Makes the checks of one rank."""
+    """Compares one rank's fingerprints with the other groups', and warns if they keep matching."""
 
     def __init__(self, warn: Callable[[Sequence[MemberId], int], None]) -> None:
         """Of the groups with equal batches, the first calls `warn(those_groups, group_count)`."""

@@ -63,7 +63,7 @@ class Samples(Protocol):
 class SourceHeaders:
     """A header for each source, by its name, and the one reduction that carries them all.
 
-    The protocol `Reduction` in reduction_log.py describes the methods.
+    The protocol `CopiedReduction` in reduction_log.py describes the methods.
     """
 
     def __init__(self, by_source: dict[str, Contribution], *, is_of_backward: bool) -> None:

@@ -53,7 +53,7 @@ class Changes:
 
 
 class ChangeReduction(ABC):
-    """What both kinds have in common. The step counts them as the gradients of a backward pass.
+    """An average of weight changes. The step treats it like the gradients of a backward pass.
 
     The engine calls `issue` to start the collective, again after a failure, and `hand_over` once
     the result is final. The step's `header` is a small table that gives each member's weight in the
@@ -203,7 +203,7 @@ class EightBitChanges(ChangeReduction):
 
 
 class SecondHalf:
-    """Gives the second half its place among the step's reductions. The first has the result."""
+    """The reduction that issues the second half of an `EightBitChanges`, which keeps the result."""
 
     def __init__(self, first_half: EightBitChanges) -> None:
         self._first_half = first_half

@@ -42,7 +42,11 @@ def number_of(text: str) -> int:
 
 
 def digest_of(value: object, *, reads_devices: bool) -> EntryDigest | None:
-    """Return None if the value has a tensor on a GPU, and the host may not wait for that."""
+    """Return a hash of a sample of the value.
+
+    Return None if the sample includes a tensor on a GPU, unless `reads_devices` allows waiting for
+    the GPU.
+    """
     texts: list[str] = []
     is_whole = True
     pending: list[Any] = [value]

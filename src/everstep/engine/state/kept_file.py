@@ -40,6 +40,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     # A checkpoint is made of the files of the group's first `writers` ranks.
     rank: int
     writers: int
+    # Where this rank's part lies within each sharded tensor.
     boxes: dict[str, Box]
     # The names of the parts that a rerun gives back to this rank alone.
     own_parts: tuple[str, ...] = ()
@@ -50,7 +51,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeptFile:
-    """One process's view of such a file."""
+    """Writes and reads the file that holds one rank's final state."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -84,7 +85,7 @@ class KeptFile:
                 file.write(bytes(_HEADER.size))
 
     def facts(self) -> Facts | None:
-        """Return None if the file has no state."""
+        """Return the Facts of the saved state, or None if the file has no state."""
         start, facts_bytes, _ = self._header()
         if not start:
             return None

@@ -29,6 +29,7 @@ class LateEntries:
         return bool(self._values or self.lacking)
 
     def expect(self, values: Mapping[str, object]) -> None:
+        """Keep these received values until their entries exist. They replace any earlier ones."""
         self._values = dict(values)
         self.lacking = [name for name in values if not self._has_submodule(name)]
 

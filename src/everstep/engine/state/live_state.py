@@ -77,8 +77,8 @@ class EmergencySaveWriter(Protocol):
 class Checkpoints:
     """The job's state on disk, as the engine sees it. Only the training thread calls it.
 
-    A Checkpointer overrides the methods. This class itself stores nothing, and stands in when the
-    script has no Checkpointer.
+    A Checkpointer overrides the methods. This class itself writes no checkpoints, and stands in
+    when the script has no Checkpointer.
     """
 
     since_due_s = 0.0
@@ -181,7 +181,9 @@ class Checkpoints:
 
 
 class LiveState:
-    """Everything that a joiner fetches, in named parts. Only the training thread uses it.
+    """Everything that a joiner fetches, in named parts.
+
+    The training thread uses it, but an emergency save reads it from its own thread.
 
     Suppose that a script makes a second optimizer at step 100, when it unfreezes layers. A group
     that joins at step 500 receives that optimizer's state before its own script has made the
@@ -368,7 +370,7 @@ class LiveState:
 
         Exception: a learner passes `may_lack_parts=True`, which allows missing parts. Its
         script may still make such a part in a later step. The part then gets its state from another
-        group, at a later vote (`CatchUp.check`).
+        group, at a later vote (`CatchUp.conclude`).
         """
         self.load_late()
         known = self._parts | self.registry.own_parts

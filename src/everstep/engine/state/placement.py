@@ -212,7 +212,8 @@ def _tensors_of(part: Part) -> Tensors:
     try:
         return _tensors_in(dict(part.save()))
     except Exception:
-        # The script's function may need what only the load sets. The origins decide then.
+        # The script's function may need what only the load sets. The devices from which the tensors
+        # were sent or saved decide then.
         log.debug("%r has no state to take the devices from", part.name, exc_info=True)
         return {}
 

@@ -28,7 +28,7 @@ _BLOCKS_MAX = 2000
 
 
 class RandomStreams:
-    """The generators of one rank."""
+    """Saves one rank's global random number generators, and restores or reseeds them at a load."""
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
@@ -46,6 +46,7 @@ class RandomStreams:
         return torch.stack([digests, -digests], dim=1)
 
     def note_extremes(self, extremes: torch.Tensor) -> None:
+        """Note which generators are equal on all ranks, given the minimum of their `digests()`."""
         rows = zip(_NAMES, extremes.tolist(), strict=True)
         self._shared = {name for name, (lowest, negated) in rows if lowest == -negated}
 
@@ -113,7 +114,10 @@ def _leads_to(earlier: Any, later: Any) -> bool:
 
 
 def _without_arrays(state: object) -> object:
-    """`torch.load` refuses NumPy's arrays, and users open converted checkpoints with it."""
+    """Return a generator's state with lists in place of NumPy's arrays.
+
+    `torch.load` refuses those arrays, and users open converted checkpoints with it.
+    """
     if not isinstance(state, tuple):
         return state
     return tuple(part.tolist() if hasattr(part, "tolist") else part for part in state)

@@ -87,6 +87,7 @@ class RankValues:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
+        # The tracked parts: those that the script has registered, except modules and optimizers.
         self._names: list[str] = []
         self._may_warn = False
         self._group = 0
@@ -116,11 +117,16 @@ class RankValues:
         self._differing: set[int] = set()
         self._own: set[int] = set()
         self._epoch: int | None = None
-        # This goes into the vote.
+        # A hash of the entries that are not yet known to differ. The members compare it in the
+        # vote.
         self.digest = 0
 
     def begin(self, group: int, sum_of: SumOfBytes, *, may_warn: bool) -> None:
-        """Note what the script has made in its setup."""
+        """Record the entries' digests after the script's setup, to detect later changes.
+
+        `group` is this group's number. `may_warn` is True on its rank 0, which logs the entries
+        that differ.
+        """
         self._group = group
         self._sum_of = sum_of
         self._may_warn = may_warn
@@ -310,6 +316,7 @@ class RankValues:
         return is_small and all(self._number(name, key) in self._latest for key in state)
 
     def _is_served(self, name: str, key: object) -> bool:
+        """Return whether joiners get this entry: it may have changed, and is not rank-specific."""
         number = self._number(name, key)
         return number in self._jobs and number not in self._own
 

@@ -32,7 +32,8 @@ class Part:
     name: str
     save: Save
     load: Load
-    # The object itself. This matters only for a module, an optimizer or a dict.
+    # The object itself, if known. Modules, optimizers and dicts get special treatment, and the
+    # search for unregistered state looks at every owner.
     owner: object = None
     # False if the owner's weights are meant to differ between the groups, as DiLoCo's local ones.
     is_compared: bool = True
@@ -100,6 +101,7 @@ class Registry:
         return numbered[-1]
 
     def leave_to_rank(self, name: str) -> None:
+        """Take a part that only some ranks have registered out of the job's state."""
         self.own_parts[name] = self.parts.pop(name)
         self._note_change()
 

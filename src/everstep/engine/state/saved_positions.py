@@ -18,6 +18,8 @@ class Position(NamedTuple):
 
 @dataclasses.dataclass
 class SavedPositions:
+    """The script's samplers and loaders, by name, and the loaded positions that wait for them."""
+
     sources: dict[str, Position] = dataclasses.field(default_factory=dict)
     # The packed positions of the sources that the script has yet to make. Joiners fetch them too.
     unclaimed: str = ""
@@ -27,6 +29,7 @@ class SavedPositions:
     step: int = 0
     # Whether any source has got a position: from here, from the script, or from another group.
     is_any_loaded: bool = False
+    # Whether the user was told that a position is missing from the checkpoint, or was not used.
     has_warned: bool = False
 
     def note_loaded(self) -> None:

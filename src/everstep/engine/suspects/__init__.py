@@ -3,5 +3,6 @@
 Begin with diagnosis.py, which holds the inquiries. Their rules and words are those of
 core/batches/.
 
-A *probe* is the sum of a bucket's gradients, or of a sample of them. It is finite if they all are.
+A *probe* is the sum of a bucket's gradients, or of a sample of them. It is finite only if all
+summed values are.
 """

@@ -42,9 +42,11 @@ class _Shared(msgspec.Struct):
     """What is the same on all ranks, and a part of the job's state."""
 
     suspect_batches: SuspectBatches = msgspec.field(default_factory=SuspectBatches, name="casebook")
+    # Whether the next attempt holds an inquiry.
     is_due: bool = False
     # The quorum that has made the last reduction of the latest step.
     quorum_id: QuorumId | None = None
+    # A sentence on each of the latest skipped batches (`ResolutionLog.skipped`).
     skipped: list[str] = []
 
 
@@ -58,7 +60,10 @@ class _Order(NamedTuple):
 
 
 class Diagnosis:
-    """Lives as long as the Engine. The training thread and autograd's use it, one at a time."""
+    """Collects this rank's evidence about failed steps, holds inquiries and applies their results.
+
+    It lives as long as the Engine. The training thread and autograd's use it, one at a time.
+    """
 
     def __init__(self, live_state: LiveState, max_skips: int, is_main: Callable[[], bool]) -> None:
         self._live_state = live_state
@@ -142,7 +147,11 @@ class Diagnosis:
     def script_ends(
         self, error: BaseException | None, runtime: MemberRuntime, blamed: tuple[int, ...]
     ) -> bool:
-        """If the script's own exception ends it, name this rank's batch. Return if it had one."""
+        """If the script's own exception ends it, report the samples that this rank was working on.
+
+        `blamed` has the indices of the suspected batches within the step. If it is empty, all are
+        suspected. Return whether there were such samples, or a read of the data has failed.
+        """
         self._log.script_ends(runtime)
         if (
             not isinstance(error, Exception)

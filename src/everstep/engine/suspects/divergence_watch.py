@@ -23,6 +23,8 @@ _DIVERGED = (
 
 
 class _Committed(NamedTuple):
+    """A committed step, and whether the probes of its averaged gradients are finite."""
+
     step: int
     probes: AttemptProbes
     is_finite_on_host: bool
@@ -30,6 +32,8 @@ class _Committed(NamedTuple):
 
 
 class DivergenceWatch:
+    """Checks each committed step for NaN and infinity a step later, and reports a divergence."""
+
     def __init__(
         self, runtime: MemberRuntime, comparison: Comparison, is_main: Callable[[], bool]
     ) -> None:
@@ -73,6 +77,7 @@ class DivergenceWatch:
             self._report(latest.step, is_origin=latest.probes.has_spoilt_average())
 
     def _report(self, step: int, *, is_origin: bool) -> None:
+        """Report the divergence. `is_origin` says that this group's gradients have caused it."""
         runtime = self._runtime
         runtime.status.note_anomalies(diverged_at=step, is_origin=is_origin)
         if is_origin and runtime.group_rank == 0:

@@ -29,7 +29,7 @@ class ExchangedReports(NamedTuple):
 def exchange_reports(
     own: RankReport, suspects: set[Sample], runtime: MemberRuntime, stepper: Stepper
 ) -> ExchangedReports | None:
-    """Exchange the reports. Return None if this group loses its place meanwhile."""
+    """Exchange the reports. Return None if the exchange is skipped, or the attempt ends."""
     ranks = [own]
     # A group of several ranks first gathers its own ranks' reports.
     if runtime.group_peers is not None:

@@ -72,6 +72,7 @@ class Probes:
         self._pass += 1
 
     def note_of_rank(self, gradients: Tensor) -> None:
+        """Probe this rank's own gradients, before the ranks of its group average them."""
         if self.are_exact:
             self._attempt.of_rank.append((self._pass, _sum(gradients)))
 
@@ -83,6 +84,7 @@ class Probes:
         self._attempt.averages.append((self._pass, _sum(gradients, is_sampled=True)))
 
     def note_accumulated(self, parameters: Iterable[Tensor]) -> None:
+        """Note if the gradients are finite after a pass without a reduction. It waits for a GPU."""
         gradients = [local_part(it.grad) for it in parameters if it.grad is not None]
         self._attempt.accumulated.append(are_finite(gradients))
 

@@ -20,7 +20,10 @@ SKIPS_SHOWN_MAX = 3
 
 
 class ResolutionLog:
-    """Only the main rank logs, since all ranks come to the same resolutions."""
+    """Writes the resolutions to the log and to the job's status.
+
+    Only the main rank logs, since all ranks come to the same resolutions.
+    """
 
     def __init__(self, trackers: Trackers, is_main: Callable[[], bool]) -> None:
         self._describe = trackers.describe
@@ -30,7 +33,7 @@ class ResolutionLog:
         self._set_aside: set[Sample] = set()
 
     def note(self, resolution: Resolution, step: int, runtime: MemberRuntime) -> None:
-        """`step` is the number of the step that is being attempted."""
+        """Report a resolution. `step` is the number of the step that is being attempted."""
         lines = []
         for fault in resolution.faults[:FAULTS_LOGGED_MAX]:
             # A death is examined in a later step than the one in which it has happened.
@@ -66,6 +69,7 @@ class ResolutionLog:
         runtime.status.note_anomalies(skipped=tuple(self.skipped), set_aside=set_aside)
 
     def _loss(self, report: Unreadable) -> str:
+        """Describe the unreadable data that is skipped or postponed."""
         what = report.piece or self._describe({report.sample})
         if report.remedy in (Remedy.POSTPONE, Remedy.SKIP_REST):
             what += " and the rest of that shard"

@@ -63,6 +63,7 @@ class Tracker(Protocol):
     def place_of(self, number: int, groups: int) -> int | None:
         """Return the index in that order of the group that will draw the sample, if any will."""
 
+    # This replaces the order that the method `order` returns.
     def reorder(self, order: list[str]) -> None: ...
 
 
@@ -74,8 +75,9 @@ class StreamTracker(Tracker, Protocol):
         """Whether this rank has a shard that is not ready."""
 
     def reports(self, source: str) -> list[Unreadable]:
-        """Return what this rank has found at fault. `source` is this source's name."""
+        """Report the data that this rank cannot read. `source` is this source's name."""
 
+    # This skips or postpones the unreadable data, as `report.remedy` says.
     def remedy(self, report: Unreadable, step: int) -> None: ...
 
 

@@ -15,7 +15,7 @@ from everstep.engine.suspects.divergence_watch import DivergenceWatch
 
 
 class Suspicion(Listener):
-    """Lives as long as the Engine."""
+    """The listener that feeds `Diagnosis` and `DivergenceWatch`. It lives as long as the Engine."""
 
     def __init__(
         self,
