@@ -86,6 +86,7 @@ class _Socket(NamedTuple):
     is_listening: bool = False
 
     def is_at_any(self, addresses: Container[object]) -> bool:
+        """Return whether one of these listening addresses covers this socket's local address."""
         if self.address is None:
             return False
         host, port = self.address
@@ -94,7 +95,7 @@ class _Socket(NamedTuple):
 
 
 def _inspect(fd: int) -> _Socket | None:
-    """Return None if the descriptor is not an open socket."""
+    """Return a socket's inode and address, or None if the descriptor is not an open socket."""
     try:
         inode = os.fstat(fd).st_ino
         # Without SOCK_NONBLOCK, Python would apply `setdefaulttimeout()` to the parent's socket.

@@ -3,8 +3,8 @@
 Its *gate* (gate.py) owns the listening socket, and passes on the connections that have
 completed the handshake.
 
-One thread runs the server. `send` never waits for a peer: it queues what the socket does not take.
-The server knows no protocol. Its handler gets each message, and decides what to send.
+One thread runs the server. `send` does not wait for its peer: it queues what the socket does not
+take. The server knows no protocol. Its handler gets each message, and decides what to send.
 """
 
 import contextlib
@@ -138,7 +138,8 @@ class FrameServer(Generic[_MessageT]):
         """Send what is queued, and then end the connection. A later `poll` calls `on_disconnect`.
 
         Unlike `send`, this waits for the peer. If sending one frame takes longer than `patience_s`,
-        the rest of the queue is dropped.
+        the rest of the queue is dropped. The send lock is held meanwhile, so a `send` on another
+        thread waits too.
         """
         with self._send_lock:
             if connection not in self.connections:

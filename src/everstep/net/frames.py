@@ -1,8 +1,9 @@
 """The message framing that a job's internal servers and their clients use.
 
-A frame is a length (4 bytes, big endian), followed by a MessagePack value of that length. Frames
-are sent after the handshake of peer_auth.py. They are used by a quorum's key-value store, between
-the ranks of a replica group, and between the ranks of an `es.restartable` function.
+A frame is a length (4 bytes, big endian), followed by a MessagePack value of that length. Over TCP,
+frames follow the handshake of peer_auth.py. They are used by a quorum's key-value store, between
+the ranks of a replica group or of an `es.restartable` function, for collectives before the loop,
+and for in-memory checkpoints. local_messages.py sends them over a Unix socket, with no handshake.
 """
 
 import socket

@@ -33,7 +33,10 @@ class LocalServer(Generic[T]):
         request_type: type[T],
         handle: Callable[[T, int | None], tuple[object, int | None]],
     ) -> None:
-        """`handle` owns the descriptor that it gets, and the server the one that it returns."""
+        """`handle` maps a request and its descriptor, if any, to the answer and its descriptor.
+
+        `handle` owns the descriptor that it gets. The server closes the one that `handle` returns.
+        """
         self.name = name
         self._decoder = msgspec.msgpack.Decoder(request_type)
         self._handle = handle

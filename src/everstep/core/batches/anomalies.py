@@ -11,7 +11,7 @@ class Troubles(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     # How often the job has skipped batches, and a sentence on each of the latest.
     skips: int = 0
     skipped: tuple[str, ...] = ()
-    # The samples that wait for a second group to rejoin.
+    # A description of the samples whose retry is postponed until another group rejoins.
     set_aside: str = ""
     # The step that has made the weights infinite or NaN, or 0.
     diverged_at: int = 0

@@ -16,6 +16,8 @@ DEATHS_KEPT_MAX = 4096
 
 @dataclasses.dataclass
 class DeathReports:
+    """The reported deaths that this worker has not yet passed on, at most one for each member."""
+
     _deaths: dict[MemberId, Death] = dataclasses.field(
         default_factory=lambda: BoundedDict(DEATHS_KEPT_MAX)
     )

@@ -84,6 +84,7 @@ class Unreadable(msgspec.Struct, frozen=True):
     sample: Sample
     why: str
     remedy: Remedy
+    # The name of the unreadable part of the shard, such as the rest of one file, or "".
     piece: str = ""
 
 
@@ -134,21 +135,27 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def blamed_samples(self) -> set[Sample]:
+        """The samples of the blamed batches, or all held samples if the rank blames none."""
         blamed = {sample for index in self.blamed for sample in samples_of(self.held[index])}
         return blamed or self.samples
 
     @property
     def has_overflowed(self) -> bool:
+        """Whether the script has skipped `step()` after this rank's gradients were not finite."""
         return self.objection is Objection.NO_STEP and self.bad_pass > 0
 
     @property
     def has_problem(self) -> bool:
-        """Whether something went wrong. A script may well make passes without a step."""
+        """Whether the rank objects. A skipped `step()` counts only after an overflow."""
         return self.objection > Objection.NO_STEP or self.has_overflowed
 
 
 def of_group(ranks: Sequence[RankReport], suspects: set[Sample]) -> list[RankReport]:
-    """Return those reports of a group's ranks that the other groups need to hear."""
+    """Return those reports of a group's ranks that the other groups need to hear.
+
+    `suspects` are the samples of the open cases. A rank that holds more batches than another gets
+    the objection DREW_MORE, unless it objects with BAD_AVERAGE or REPORTED.
+    """
     fewest = min((len(each.held) for each in ranks if each.held), default=0)
     relevant = []
     for each in ranks:
@@ -193,7 +200,7 @@ class Fault(NamedTuple):
     why: str
     samples: set[Sample]
     is_fatal: bool = False
-    # Everstep has seen wrong numbers. Otherwise there is only the script's word for the fault.
+    # Everstep itself has seen gradients that are not finite.
     is_measured: bool = False
     is_left_behind: bool = False
 
@@ -223,6 +230,7 @@ def faults_in(rank_reports: Sequence[RankReport]) -> list[Fault]:
 
 
 def _culprits(rank_reports: Sequence[RankReport]) -> list[RankReport]:
+    """Return the reports of the ranks that caused the abort, rather than merely noticed it."""
     objectors = [each for each in rank_reports if each.objection >= Objection.BAD_AVERAGE]
     origins = first_not_finite(rank_reports)
     if not objectors or not origins:

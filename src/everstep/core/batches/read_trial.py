@@ -8,7 +8,7 @@ proven failure, and *broken* after an unbroken run of them at the same place.
 
 from collections.abc import Hashable
 
-# Data is broken once its proven failures are this many, and span the patience for its error.
+# Data is broken once its proven failures are this many, and span PATIENCE_S or LONG_PATIENCE_S.
 PROOFS_NEEDED = 3
 PATIENCE_S = 5.0
 # PATIENCE_S is for a permanent error (core/error_kinds.py). Any other may be transient although
@@ -65,6 +65,9 @@ class ReadTrial:
         self.is_broken = has_lasted and self._proofs >= PROOFS_NEEDED
 
     def is_hopeless(self, now: float, others_train_since: float, outage_max_s: float) -> bool:
-        """Return whether the rank has waited so long that its script should get the error."""
+        """Return whether the rank has waited so long that its script should get the error.
+
+        `others_train_since` is when the job was last seen idle.
+        """
         alone_since = max(self._last_control_at, others_train_since)
         return now - alone_since > ALONE_IN_OUTAGE_MAX_S or now - self._began_at > outage_max_s

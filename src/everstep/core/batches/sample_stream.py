@@ -29,6 +29,7 @@ class SampleStream:
 
     @property
     def first_uncommitted(self) -> int:
+        """The next position to be drawn. Positions that are set aside do not count."""
         return self.holes[0] if self.holes else self.cursor
 
     def block(self, number: int, batch_size: int) -> list[int]:
@@ -61,6 +62,7 @@ class SampleStream:
         self._take_out(taken)
 
     def _take_out(self, taken: Collection[int]) -> None:
+        """Keep these positions from being drawn. Others that the cursor passes become holes."""
         new_cursor = max(self.cursor, max(taken, default=-1) + 1)
         candidates = [*self.holes, *range(self.cursor, new_cursor)]
         self.holes = [position for position in candidates if position not in taken]
@@ -88,7 +90,7 @@ class SampleStream:
         self._take_out(positions)
 
     def skip_to(self, position: int) -> None:
-        """Skip all uncommitted positions before `position`, so that they are never drawn."""
+        """Skip the uncommitted positions before `position`, except those that are set aside."""
         self.holes = [hole for hole in self.holes if hole >= position]
         self.cursor = max(self.cursor, position)
 

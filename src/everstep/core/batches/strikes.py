@@ -4,9 +4,9 @@ A group gets a *strike* when it has failed with a batch that then passes on anot
 machines get strikes too, as when a random mask now and then hides all targets. No fixed number of
 strikes can tell the two apart, since a long job reaches any number.
 
-But chance has no favourite: among N groups, each strike hits a given one with a probability of 1/N.
-That holds however common NaN is, and however that changes during the training. So a machine is
-suspect if it has a larger share of the job's latest strikes than chance would give it.
+But among N healthy groups, each strike hits a given one with a probability of 1/N. That holds
+however common NaN is, and however that changes during the training. So a machine is suspect if it
+has a larger share of the job's latest strikes than chance would give it.
 """
 
 import collections
@@ -28,7 +28,8 @@ CHANCE_MAX = 1e-8
 
 class Strike(msgspec.Struct, frozen=True):
     member: MemberId
-    # Everstep has seen wrong numbers. Otherwise there is only the script's word for the failure.
+    # Everstep itself has seen gradients that are not finite. Otherwise the script has reported the
+    # failure, or has skipped a batch.
     is_measured: bool
     # How many steps the job had committed, and how many groups it had. Release 0.4 stored neither.
     step: int = 0

@@ -61,6 +61,8 @@ class Case(msgspec.Struct):
 
 
 class Skip(NamedTuple):
+    """The decision not to train on these samples. `is_fatal` says that they have ended a group."""
+
     samples: set[Sample]
     why: str
     is_fatal: bool
@@ -91,6 +93,8 @@ class Resolution:
 
 
 class SuspectBatches(msgspec.Struct):
+    """A job's open cases and strikes, and its counts of skips and aborts."""
+
     cases: list[Case] = []
     # The oldest is first. Those of groups that have left stay, to show how common strikes are.
     strikes: list[Strike] = []
@@ -190,7 +194,10 @@ class SuspectBatches(msgspec.Struct):
         return of_machines
 
     def _has_passed_elsewhere(self, case: Case, groups: set[str | None]) -> bool:
-        """`groups` have passed with the case's samples. None stands for untried samples."""
+        """Return whether all samples of the case have passed on groups other than the failed one.
+
+        `groups` are those on which they have passed. None stands for untried samples.
+        """
         return groups.isdisjoint({None, case.member.replica_id})
 
     def _try_cases(
@@ -239,6 +246,7 @@ class SuspectBatches(msgspec.Struct):
         return fatal[groups // 2 :]
 
     def _skip_untried(self, resolution: Resolution, members: Sequence[MemberId]) -> None:
+        """Skip the fatal cases without a trial, if only one group is left."""
         if len(members) > 1:
             return
         for case in self._cases_to_set_aside(len(members)):
@@ -283,6 +291,7 @@ class SuspectBatches(msgspec.Struct):
     # ---- limits (B6)
 
     def _count_abort(self, resolution: Resolution, rank_reports: Sequence[RankReport]) -> None:
+        """Count an aborted attempt, and set the resolution's `abort` and, at the limit, `stop`."""
         with_problem = [each for each in rank_reports if each.has_problem]
         if not with_problem:
             return

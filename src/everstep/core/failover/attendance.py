@@ -20,8 +20,9 @@ from everstep.core.types import OrderedSet
 ANSWERING_S = 1.2
 # A silent agent counts as lost after this time. Until then a silent voter normally stays a voter.
 LOST_AFTER_S = 5.0
-# A check begins this long after a voter's notice, so that it sees what has come with that notice.
-# If the whole job is being stopped, the lighthouse thus stays where it is.
+# A check begins this long after a voter has said that it leaves, so that it also sees the nodes
+# that are preempted together with that voter. If the whole job is being stopped, the lighthouse
+# thus stays where it is.
 CHECK_AFTER_S = 0.2
 # A check waits this long for its answers.
 CHECK_S = 0.3
@@ -125,7 +126,7 @@ class Attendance:
         }
 
     def stand_ins(self, now: float) -> list[Peer]:
-        """Return the agents that answer, and have had their notice, but are not exiting yet."""
+        """Return the agents that answer, and have a preemption notice, but are not exiting yet."""
         answering = self.answering(now)
         return [p for p, last in self._contacts.items() if last.stands_in and p in answering]
 

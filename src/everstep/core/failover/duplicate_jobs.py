@@ -68,12 +68,14 @@ def with_decision(
 
 
 class _Sighting(msgspec.Struct):
+    """What this agent has heard from one duplicate cluster."""
+
     # When the duplicate was last heard, and since when it is known, or known to have yielded.
     at: float
     since: float
     # Where the duplicate is polled: first at its leader, if it has one.
     addresses: tuple[str, ...] = ()
-    # What its leader has said last, when it did, and since when it has done so.
+    # The latest course from its leader, when that came, and when HALT_AFTER_S began to run.
     duplicate: DuplicateJob | None = None
     told_at: float = 0.0
     told_since: float = 0.0
@@ -94,6 +96,7 @@ class DuplicateJobs:
         self._yields_since = 0.0
 
     def learn(self, ours: str, decisions: tuple[YieldDecision, ...], now: float) -> None:
+        """Adopt those committed decisions that concern our cluster and are newer than ours."""
         for decision in decisions:
             revised = with_decision(self.decisions, decision)
             if ours not in decision.pair or revised == self.decisions:
@@ -106,7 +109,7 @@ class DuplicateJobs:
                 sighting.since = now
 
     def learn_halts(self, ours: str, senders_cluster: str, view: View) -> None:
-        """Every agent remembers a halt, since any may be the next leader."""
+        """Note the halts in this View. Every agent does so, since any may be the next leader."""
         for cluster in view.halted_for:
             if senders_cluster == ours:
                 self.halted_for.add(cluster)
@@ -114,7 +117,7 @@ class DuplicateJobs:
                 self.halted_for.add(senders_cluster)
 
     def kept_instead_of(self, cluster: str) -> str | None:
-        """Return the cluster to which this one yields, if it does."""
+        """Return the cluster to which `cluster` has agreed to yield, or None."""
         accepted = (decision for decision in self.decisions if decision.is_accepted)
         return next((decision.kept for decision in accepted if decision.yields == cluster), None)
 

@@ -39,7 +39,7 @@ class Course(msgspec.Struct, frozen=True, kw_only=True):
     # How many groups hold its state, and the name of one of them.
     groups: int
     group: str
-    # These two are as in the JournalRecord.
+    # Its highest number of groups so far (0 if unknown), and whether it was rolled back.
     most_groups: int
     is_rolled_back: bool = False
     # The operator has chosen this job, with `everstep keep`.
@@ -69,6 +69,7 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def order(self) -> tuple[int, bool]:
+        """A sort key. Of two decisions on one pair of clusters, the greater is the newer."""
         return self.reversals, self.is_accepted
 
     def reverse(self) -> "YieldDecision":

@@ -81,7 +81,7 @@ class _Handover(msgspec.Struct, frozen=True):
 
 
 class Raft:
-    """One agent's term, vote and newest entry. Each method returns the messages to send."""
+    """One agent's term, vote and newest entry. The caller sends the `Outgoing` messages."""
 
     def __init__(self, me: Peer, now: float) -> None:
         self.me = me
@@ -325,7 +325,10 @@ class Raft:
 
     @property
     def may_change_voters(self) -> bool:
-        """Whether this agent leads, and its first entry and last change of voters are committed."""
+        """Whether this agent leads, and may add or remove a voter now.
+
+        Its first entry and its last change of voters must be committed, and no handover under way.
+        """
         return self.leads and self._handover is None and self.committed >= self._voters_change_index
 
     def change_voters(self, voters: tuple[Peer, ...], now: float) -> Outgoing:

@@ -114,6 +114,7 @@ class RaftCluster:
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
         self._voter_addresses: tuple[str, ...] = ()
+        # The addresses from the latest `Listed` event.
         self._listed: tuple[str, ...] = ()
         self._endpoints = JobEndpoints(config)
         # For each address at which another job has answered, the endpoints of that job.
@@ -131,7 +132,7 @@ class RaftCluster:
         self._enter("", config.me, now)
 
     def _enter(self, cluster: str, me: Peer, now: float) -> None:
-        """Reset all state, and enter the cluster with this id. "" means no cluster."""
+        """Forget the previous cluster, and enter the one with this id. "" means no cluster."""
         self.id = cluster
         self.raft = self._raft_type(me, now)
         # `voters` and `phase` are from the newest entry that this agent has heard of, through Raft
@@ -557,6 +558,7 @@ class RaftCluster:
         return self._posts(request)
 
     def _invited(self) -> list[str]:
+        """Return the addresses that the leader polls, so that an agent there finds the cluster."""
         lost = node_list.invited(self.nodes.lost, self._invitation_rounds)
         return [*self._endpoints, *self._attendance.never_seen, *lost, *self._listed]
 
@@ -585,8 +587,8 @@ class RaftCluster:
         volunteers = self._attendance.volunteers(self.voters, now, drop_silent=True)
         if volunteers or self._stands_in:
             return volunteers
-        # All nodes have had their notice, and this agent exits. The others' workers may still need
-        # a lighthouse to finish their step.
+        # No volunteer is left, as when all nodes are being preempted, and this agent exits. The
+        # others' workers may still need a lighthouse to finish their step.
         return self._attendance.stand_ins(now)
 
     def _change_voters(self, now: float, just_answered: Peer | None) -> list[Post]:

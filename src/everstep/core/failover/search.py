@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 
 
 class Search:
-    """The result of asking each address for a cluster. All addresses are those of other agents."""
+    """The result of asking each known address for a cluster."""
 
     def __init__(self, addresses: Sequence[str], remembered: Collection[str]) -> None:
         """`remembered` is the subset of `addresses` where this node has seen the job's voters."""

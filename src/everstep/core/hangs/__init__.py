@@ -10,7 +10,8 @@ only the steps are known.
   *mixed* if any code of the script may run in it.
 - A limit is *given* by the user, *calculated* by the script, or *learned* from past intervals.
 - A rank *waits* while it is in a section that is marked as waiting for other ranks, such as a
-  reduction. It is *busy* if its stack changes from one poll to the next, or if it does I/O.
+  reduction. It is *busy* if its stack changes from one poll to the next, or if it uses CPU time or
+  does I/O.
 - A *stall* is a time without a step that exceeds a limit. It is *overdue* once `--restart-on-hang`
   may act on it.
 """

@@ -101,6 +101,7 @@ class _Collective(NamedTuple):
     """The oldest pending collective of a process group, and where the group's ranks are."""
 
     pending: Pending
+    # The ranks that wait in it, have not entered it, do not answer their agent, and have no report.
     waiting: dict[int, Pending]
     missing: list[int]
     silent: list[int]

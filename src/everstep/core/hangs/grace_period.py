@@ -24,7 +24,10 @@ REMEDY = "wrap slow work in `with manager.section(NAME):`"
 
 
 def kill_limit_s(stuck_limit_s: float, given_s: float | None) -> float:
-    """Return the time after which a stuck group is killed. It includes `stuck_limit_s`."""
+    """Return the time after which a stuck group is killed. It includes `stuck_limit_s`.
+
+    `stuck_limit_s` is the time until its eviction, and `given_s` is `--stuck-kill-timeout`.
+    """
     wanted_s = given_s or max(KILL_FLOOR_S, KILL_FACTOR * stuck_limit_s)
     return min(max(stuck_limit_s, wanted_s), KILL_MAX_S)
 
@@ -58,11 +61,13 @@ class GracePeriod:
         return beat.activity_s < self._at_eviction.activity_s
 
     def is_over(self, beat: Heartbeat) -> bool:
+        """Return whether the group has made no progress for so long that it must be killed."""
         # A section, or a validation that the script has begun since, may take longer.
         is_timed = beat.activity in (Activity.COMPUTING, self._at_eviction.activity)
         return is_timed and not beat.section and beat.activity_s >= self._limit_s
 
     def check_later(self, beat: Heartbeat, now: float) -> None:
+        """Set `check_at`, the time at which to look at the group's heartbeat again."""
         # A pause of the whole process does not count in `activity_s`, and so puts the end off.
         remaining_s = self._limit_s - beat.activity_s
         # `has_moved` must see a new activity before that has lasted as long as the old one.

@@ -2,7 +2,7 @@
 
 A node whose rank has waited for long sends NodeRanks. The lighthouse then sends a HangNotice to all
 nodes of that group, and each answers with NodeRanks of its own. This repeats once a second, until
-no node reports a long wait any more. A healthy job sends neither message.
+no node reports a long wait any more. Without a long wait, neither message is sent.
 
 So every node knows the Diagnosis before the collective times out. Afterwards would be too late:
 NCCL's watchdog aborts the process, and Gloo records a failed collective as completed.

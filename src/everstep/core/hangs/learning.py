@@ -1,9 +1,9 @@
-"""Learns a time limit for hangs. Every hang detector uses such a limit.
+"""Learns a time limit for hangs from the durations seen so far.
 
 A process times some recurring interval, skips the first few, and remembers the longest recent one.
 The limit is a safety factor times the longest interval of any process, but at least a floor.
 
-There are four detectors, because each sees a different part of a script. The last is in
+Four detectors use such a limit, and each sees a different part of a script. The last is in
 core/lighthouse/.
 
     the detector            the interval                         factor

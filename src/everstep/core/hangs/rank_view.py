@@ -37,7 +37,7 @@ class Section(msgspec.Struct, frozen=True):
     @property
     def is_imposed(self) -> bool:
         """Whether this is one of Everstep's own waits or transfers, and no code of the script."""
-        # The placeholder for sections that did not fit into the page has this flag too.
+        # The placeholder for sections that did not fit into the page sets `has_own_timeout` too.
         return self.has_own_timeout and is_section(self.name)
 
 

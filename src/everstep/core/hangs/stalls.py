@@ -17,8 +17,8 @@ What is learned belongs to the job: each attempt begins with the StepTimes of th
 An attempt's *startup* lasts until its step number WARM_UP. Its first step would be too early an
 end, since torch's checkpoint functions step the optimizer before they load. In a startup, the limit
 is the safety factor times what earlier startups have taken. A resume loads more than a first
-startup, and may exceed that. So busy ranks get their time even under `timeout_s`, and the limits
-double with each startup that is ended.
+startup, and may exceed that. So `timeout_s` alone does not end a startup whose ranks are busy, and
+the limits double with each startup that is ended.
 """
 
 import collections
@@ -53,6 +53,7 @@ _LAUNCHER = f"{OURS}/launcher/script.py"
 class StallPolicy:
     """The limits of a stall, in seconds."""
 
+    # The minimum of the learned limit.
     floor_s: float = 10.0
     safety_factor: float = SAFETY_FACTOR
     # If set, a stall is overdue after exactly this time, in place of this file's own rules. A
@@ -198,6 +199,7 @@ class StallDetector:
 
     @property
     def _growth(self) -> int:
+        """The factor for a startup's limits. It doubles with each startup that was ended."""
         return 1 << min(self._timer.earlier.ended_startups, DOUBLINGS_MAX)
 
     @property
@@ -324,6 +326,7 @@ class StallDetector:
 
 
 def _has_moved(before: RankSample | None, after: RankSample) -> bool:
+    """Return whether both samples show the main thread's stack, and the two differ."""
     if before is None:
         return False
     frames_before = main_thread(before.stacks)

@@ -117,7 +117,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     action: ResumeAction = ResumeAction.START
     checkpoint: CheckpointId | None = None
-    # Why the training does not resume from memory. It is empty in the job's first attempt.
+    # Why the training does not resume from memory. It is empty at an ordinary first start.
     reason: str = ""
     # The previous attempt has completed this many steps.
     reached: int = 0
@@ -140,6 +140,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_stage_complete(self) -> bool:
+        """Whether the chosen checkpoint belongs to a training whose loop has already ended."""
         completed = self.history.completed_generation
         return self.checkpoint is not None and self.checkpoint.generation <= completed
 
@@ -238,6 +239,7 @@ def _previous_attempt(holdings: Sequence[Holdings]) -> TrainingAttempt:
 
 
 def _rejecting(choice: Choice, reason: str, *, in_all_stages: bool = False) -> Choice:
+    """Return the choice with all checkpoints of earlier generations rejected."""
     history = replace(choice.history, rejected_before=CheckpointId(choice.generation))
     return replace(choice, reason=reason, history=history, rejects_all=in_all_stages)
 

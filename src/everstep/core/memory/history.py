@@ -77,8 +77,9 @@ class Repeats(msgspec.Struct, frozen=True):
 
     place: ScriptLocation = ScriptLocation()
     count: int = 0
+    # When `count` reaches this, choice.py falls back to the script's own resume if it can.
     limit: int = SAME_FAILURES_MAX
-    # This is the rank of the latest failure, and the highest step of any in this stage.
+    # The rank of the latest failure, and the highest step at which this stage has failed.
     rank: int = 0
     furthest_step: int = 0
 
@@ -105,6 +106,7 @@ class TrainingAttempt(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_raised_after_resume(self) -> bool:
+        """Whether the script has raised between a resume and its next committed checkpoint."""
         has_raised = self.failure.kind is FailureKind.RAISED and self.is_failure_counted
         return has_raised and self.has_resumed and not self.has_committed
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 # Saves usually take this share of the time. The rest of 1 % is for what is not measured.
 USUAL_SHARE = 0.008
+# The user is told if saves take more than this share.
 REPORTED_SHARE = 0.01
 # Saves may take up to this share, if the interval would otherwise exceed INTERVAL_MAX_S.
 SHARE_MAX = 0.05
@@ -25,6 +26,7 @@ class SaveCost(NamedTuple):
 
     # How long the training has paused for the save.
     pause_s: float
+    # How long the replication to another node has taken.
     transfer_s: float = 0.0
     # A save that is due waits for the end of a step, which takes this long.
     step_s: float = 0.0

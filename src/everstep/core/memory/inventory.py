@@ -92,7 +92,10 @@ class StageInventory:
 
 
 class Inventory:
-    """The agent closes the file of each part that is no longer listed here."""
+    """One agent's checkpoints, by stage, and its record of the workers' latest attempt.
+
+    The agent closes the file of each part that is no longer listed here.
+    """
 
     def __init__(self) -> None:
         self.stages: dict[str, StageInventory] = collections.defaultdict(StageInventory)
@@ -114,6 +117,7 @@ class Inventory:
         return self._first_choice is not None and not self._has_attempt_ended
 
     def holdings(self, name: str, reached: int) -> Holdings:
+        """Return what this agent has for a stage. Its workers have completed `reached` steps."""
         stage = self.stages[name]
         first_choice = self._first_choice if self.has_begun else None
         return Holdings(

@@ -75,6 +75,7 @@ class UseDirectory(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     """Write this stage's checkpoints to the directory."""
 
     path: str
+    # The job's random id in its claim on the directory.
     job: str
     every_s: float
     # This node shows other jobs that the directory is in use.
@@ -147,6 +148,7 @@ class CommitCheckpoint(msgspec.Struct, frozen=True, tag="Commit"):
     """This checkpoint is complete on all ranks and replicated, so drop the older ones."""
 
     checkpoint: CheckpointId
+    # The seconds since its save began.
     age_s: float = 0.0
     # All nodes write it to the directory.
     is_written: bool = False

@@ -12,7 +12,7 @@ import msgspec
 
 
 class CheckpointKind(enum.IntEnum):
-    """A restart resumes from memory only if the checkpoint is REGULAR."""
+    """How a checkpoint came about. A restart resumes from memory only if it is REGULAR."""
 
     REGULAR = 0
     # The loop has ended. A loop that resumed here would not run, and so would not set the variables
@@ -63,6 +63,7 @@ def replicated_node(node: int, nodes: int) -> int | None:
 
 
 def is_complete(checkpoint: CheckpointId, parts: Collection[PartId]) -> bool:
+    """Return whether `parts` has each rank's own part, and a full set of slices."""
     has_all_ranks = all(PartId(checkpoint, rank) in parts for rank in range(checkpoint.world_size))
     return has_all_ranks and bool(shared_parts(checkpoint, parts))
 

@@ -1,7 +1,9 @@
 """The machines that may not join any rendezvous of a job until an operator admits them.
 
 A machine is excluded when its agent asks for that, or after too many *losses*. A loss is an agent
-on that machine that vanishes without leaving, as in a crash.
+on that machine that vanishes without leaving, as in a crash. A machine is also admitted without an
+operator if the failure for which it was excluded recurs on another node
+(`WorkersFailed.exonerated`).
 
 Nothing of this is written to the lighthouse's journal (docs/internals/protocol.md). Instead every
 node gets the list, and sends it back to a lighthouse that has restarted.

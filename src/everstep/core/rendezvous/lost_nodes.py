@@ -73,7 +73,10 @@ class LostNodes:
         self._losses.clear()
 
     def report(self, *, awaits_reconnects: bool) -> list[Effect]:
-        """Return an event for each loss that has become certain."""
+        """Return an event for each loss that has become certain.
+
+        `awaits_reconnects` says that the rendezvous still waits for nodes to come back.
+        """
         if self._rounds.is_closed:
             self.forget()
         # In the stage HOSTING, the nodes of the next round have just been chosen.

@@ -110,7 +110,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     # A round continues while at least this many of its nodes are healthy. The value 0 is special:
     # the round then ends as soon as it loses any node.
     min_healthy: int = 0
-    # The agent's maximum number of restarts after failures. It is used only for the status.
+    # The agent's maximum number of restarts after failures. The lighthouse only shows it in the
+    # status.
     max_restarts: int = 0
     # The node's workers have this role.
     role: str = ""
@@ -200,7 +201,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     is_member: bool = False
     # The node asks for the next round.
     is_joining: bool = False
-    # The node knows that this rendezvous is closed for good.
+    # The node has been told that this rendezvous is closed.
     is_closed: bool = False
     restarts: int = 0
     # The list from the last NodesExcluded. The lighthouse uses it only if it has restarted since.
@@ -240,7 +241,7 @@ class LeaveRendezvous(msgspec.Struct, frozen=True, tag="leave_rendezvous"):
 
 
 class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
-    """The node closes the rendezvous for all nodes, for good."""
+    """The node closes the rendezvous for all nodes. closure.py says when it opens again."""
 
     reason: str = ""
     # The world closes for a restart as groups: each node continues as a replica group by itself.
@@ -253,7 +254,7 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
-    """The node is alive. `report` is for the job's status."""
+    """The node is alive. `report` serves the job's status and the detection of hangs."""
 
     report: NodeNews | None = msgspec.field(default=None, name="news")
     # This is sent only while a collective is stuck.
@@ -261,7 +262,7 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     # What the node's workers import. A spare asks for that instead, and is sent JobImports.
     imports: ImportPlan | None = None
     wants_imports: bool = False
-    # As in WorkersFailed, from a node whose own workers have not failed.
+    # A machine to admit again, as in WorkersFailed, from a node whose own workers have not failed.
     exonerated: str = ""
 
 
@@ -306,6 +307,7 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     has_run_out: bool = False
     owes_code_after_loop: bool = msgspec.field(default=False, name="owes_last_lines")
     has_mistake: bool = False
+    # One of this node's workers is the job's main rank.
     is_main: bool = False
     # The script keeps torchrun's ranks, so no other group does the work of group 0.
     needs_group_zero: bool = False
@@ -313,8 +315,8 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     is_restart: bool = False
     # The node's options allow its workers to start once more for the code after the loop.
     may_rerun: bool = True
-    # Release 0.5 sends none of the rest. The first three and `is_main` change while the workers
-    # run. The script's loop has ended at this step.
+    # The script's loop has ended at this step. This field, the next two and `is_main` change while
+    # the workers run. Release 0.5 sends no field from here on.
     loop_ended_at: int | None = None
     # The script has not run the iteration of the job's latest step to its end.
     owes_iteration: bool | None = None
@@ -330,8 +332,8 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     is_idle: bool = False
     # This is `--no-progress-timeout`.
     no_progress_s: float | None = None
-    # Release 0.6 sends neither of these. A script has chosen to exit with an error after its loop,
-    # and this describes that exit.
+    # If the script has chosen to exit with an error after its loop, this describes that exit.
+    # Release 0.6 sends neither this field nor the next.
     deliberate_exit: str = ""
     # Rank 0 of a converted script has ended after its loop, and no drain or signal has made it.
     has_rank_zero_quit: bool = False
@@ -360,7 +362,8 @@ class EndOrder(msgspec.Struct, frozen=True, tag="end_order"):
 
     decision: EndDecision = msgspec.field(name="verdict")
     why: str = ""
-    # For a rerun, these two are as in EndReport. Those Managers must make no further step.
+    # For a rerun: how many of the script's Managers have ended, and the last one's step. Those
+    # Managers must make no further step.
     closed_managers: int = 0
     step: int = 0
 
@@ -412,6 +415,7 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     is_certain: bool = False
     # The error is a programming error, and no bad sample can have caused it.
     is_mistake: bool = False
+    # The failed worker was the main rank, or the script has no es.Manager.
     is_of_main: bool = False
     # The error does not strike every time: the script has run a whole epoch before it or, without
     # an es.Manager, more steps than in its recent attempts.
@@ -457,7 +461,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     # This is None if the node's options replace the no-progress check, or the agent is older than
     # 0.6.
     attempt: FailedAttempt | None = None
-    # This machine was excluded for the same failure, which has followed its rank to this node.
+    # A machine that was excluded for the same failure of the same rank, or "". The failure has
+    # recurred on this node, so the lighthouse admits that machine again.
     exonerated: str = ""
     # The script was past its loop, so no training is lost.
     is_after_loop: bool = False
@@ -576,7 +581,8 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     """The rendezvous is closed for all nodes."""
 
     reason: str
-    # This node was a spare: it waited while the round already had `max_nodes`.
+    # This node was a spare: it waited while the round already had `max_nodes`. When a job with
+    # group assignments ends, all its nodes get this flag.
     was_spare: bool = False
     # The world has closed for a restart as groups: each node continues as a replica group by
     # itself.
@@ -585,7 +591,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     exit_code: int | None = None
     # An operator has stopped the job, whose training is not complete. No more groups are assigned.
     is_stopped: bool = False
-    # This is what CloseRendezvous said.
+    # With `restarts_as_groups`: the script wants a RANK and a WORLD_SIZE that cover the whole job.
     wants_job_ranks: bool = False
 
 

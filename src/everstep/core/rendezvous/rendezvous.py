@@ -539,7 +539,7 @@ class RendezvousMachine:
             # No other node is here to be restarted, or to take the place. So a replacement need
             # not wait, and the node gets its place back unless one has come.
             return False
-        # A node that was silent for the whole timeout, while others were heard, has had its time.
+        # A node that was silent for the whole timeout, while others were heard, loses its place.
         may_be_outage = cause is Cause.SILENT and self._roster.were_all_silent(now)
         return cause is Cause.LINK_CLOSED or may_be_outage
 

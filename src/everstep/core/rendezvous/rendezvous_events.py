@@ -17,7 +17,7 @@ class NodeMessage(msgspec.Struct, frozen=True):
 
 
 class AdmitNode(msgspec.Struct, frozen=True):
-    """The operator lets an excluded node in again. Every group's rendezvous gets this event."""
+    """An excluded machine may join again. Every group's rendezvous gets this event."""
 
     node: str
 

@@ -58,8 +58,8 @@ class Rounds:
         # The rounds up to this number are over for certain.
         self.highest_ended_number = 0
         # The last round, if it has ended with all its nodes lost, so that none was told of its end.
-        # Its workers may still run. It can be restored until a node asks for the next round in its
-        # name, or until the nodes of the next round are chosen.
+        # Its workers may still run. It can be restored until one of its nodes asks for the next
+        # round, or until the nodes of the next round are chosen.
         self.deserted: RendezvousRound | None = None
 
     def note_round_number(self, round_: RendezvousRound) -> None:
@@ -133,7 +133,7 @@ class Rounds:
         return self.barrier.next_deadline() if self._round.stage is Stage.FORMING else None
 
     def fails_in_s(self, now: float) -> float | None:
-        """Return when the waiting nodes time out for lack of others, or None if they are enough."""
+        """Return the seconds left of the join timeout, or None unless too few nodes wait."""
         deadline = self.next_forming_deadline()
         if deadline is None or self.barrier.last_call_ends_at is not None:
             return None

@@ -1,7 +1,7 @@
 """Delays the restarts of a node's groups, and enforces the user's limits on their number.
 
-Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. Without them a node never stops
-restarting by itself: the lighthouse decides when the whole job ends
+Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. With `--max-restarts auto` and no
+such limit, the budget grants every restart: the lighthouse decides when the whole job ends
 (core/lighthouse/no_progress.py).
 """
 
@@ -26,7 +26,7 @@ DOUBLINGS_MAX = 30
 class BudgetPolicy:
     """The settings of a budget."""
 
-    # With 0 the workers never start again, even if they have made progress.
+    # With 0, and without `is_automatic`, the budget grants no restart, even after progress.
     max_restarts: int = 0
     # The user has passed `--max-restarts auto` instead of a number.
     is_automatic: bool = False
@@ -141,7 +141,7 @@ class RestartBudget:
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
     def note_incident(self, group: str | None, *, do_others_train: bool) -> None:
-        """Note how the job stands after this group's failure, which `ask` has counted already."""
+        """Note whether other groups train on after a failure that `ask` has counted already."""
         self._do_others_train = do_others_train
         if not do_others_train or not self._policy.is_automatic:
             return

@@ -105,8 +105,8 @@ class GroupState(msgspec.Struct):
     # A failure before this instant is put down to a loss of contact to one of the round's nodes.
     excused_until: float = 0.0
 
-    # An attempt has trained: it has committed a step or, if its script counts no steps, has run for
-    # at least the budget's `quick_s`.
+    # An attempt has trained: it has committed a step or, if its script has no es.Manager, has
+    # stepped an optimizer or run for at least the budget's `quick_s`.
     has_trained: bool = False
     # For a script without an es.Manager, the steps that the agent has counted in earlier attempts.
     earlier_counts: tuple[int, ...] = ()
@@ -249,6 +249,7 @@ class GroupState(msgspec.Struct):
         return self.end(outcome)
 
     def ask_to_stop(self, config: RestartConfig, now: float) -> list[RestartAction]:
+        """Enter STOPPING: signal the workers to end, and set the time of their SIGKILL."""
         timeout_s = config.shutdown_timeout_s
         self.is_kill_time_given = config.is_shutdown_timeout_given
         if self.code == CODE_DRAINED and config.drain_timeout_s is not None:

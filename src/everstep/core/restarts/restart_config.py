@@ -35,7 +35,8 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     shutdown_timeout_s: float = 30.0
     # The user has set that time, so it holds even while a worker writes a checkpoint.
     is_shutdown_timeout_given: bool = False
-    # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
+    # If this is set, it replaces `shutdown_timeout_s` when the node is drained, and when an
+    # operator orders a restart or a stop without a timeout.
     drain_timeout_s: float | None = None
     # If workers still live this long after SIGKILL, their group ends without waiting for them.
     abandon_after_s: float = 30.0

@@ -230,7 +230,10 @@ class EndRequested(msgspec.Struct, frozen=True):
 
 
 class IncidentAnnounced(msgspec.Struct, frozen=True, kw_only=True):
-    """How the job stands after a failure of `group`, on any node. The fields are as in Incident."""
+    """The lighthouse announces a failure of `group`, on any node.
+
+    `others_train` says that the job can train without that group. Release 0.4 names no group.
+    """
 
     group: str | None
     others_train: bool
@@ -370,6 +373,7 @@ class ReportFailure(msgspec.Struct, frozen=True):
     # This says what follows, such as "restart 2 of 10".
     then: str
     is_restarted: bool = False
+    # The failed attempt has committed no step.
     is_before_first_step: bool = False
     error: ScriptError | None = None
     # These three are as in WorkersFailed.

@@ -20,10 +20,12 @@ evicted. It is also free just after the lighthouse has lost contact to a node of
 the group could not enter in mid-epoch and now waits for the next epoch.
 A failure that a resume from an in-memory checkpoint may have caused is free too.
 
-Two kinds of failure are never followed by a restart:
+These failures are not followed by a restart, whatever the budget:
 
-- A script without a Manager cannot start, as when a module is missing.
-- A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
+- A script without a Manager cannot start, as when a module is missing, and has not trained before.
+- A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes. So does a
+  converted script that raises ConfigError before the job's first step. Neither applies in a rerun,
+  or after the loop on a rank other than the main one.
 
 The lighthouse ends a job that makes no progress (core/lighthouse/no_progress.py). And it says
 whether a group whose workers have exited with 0, or have failed after their loop, is done or starts
@@ -114,7 +116,10 @@ _RERUN_DONE_TEXT = (
 
 
 class RestartMachine:
-    """Takes events, and returns the actions to perform, in order. `Exit` is the last action."""
+    """The state machine that starts, stops and restarts the workers of one node.
+
+    It takes events, and returns the actions to perform, in order. `Exit` is the last action.
+    """
 
     def __init__(self, config: RestartConfig) -> None:
         if not config.groups or config.workers < 1:
@@ -175,6 +180,7 @@ class RestartMachine:
         return self._budget.used
 
     def tally(self, group: str) -> Tally:
+        """Return the group's restarts, their limit (0 if none applies to them), and its step."""
         restarts = self._budget.restarts(group)
         limit = self._config.budget.max_restarts if restarts == self.restarts_used else 0
         return Tally(restarts, limit, self._groups[group].reached)
@@ -620,7 +626,7 @@ class RestartMachine:
     def _restart_for_free(
         self, group: GroupState, why: str, now: float, *, is_logged_elsewhere: bool = False
     ) -> list[RestartAction]:
-        """Restart the workers without asking the budget, since nothing has failed on this node."""
+        """Restart the workers without asking the budget, or counting against it."""
         report = Report(
             f"all workers restart: {why}", group.name, is_debug_only=is_logged_elsewhere
         )

@@ -2,10 +2,11 @@
 
 A *receiver* is the URL or command that gets notifications. An *asker* is an agent that polls for
 the alarms that are due, and sends them (launcher/reports/notifier.py). The lighthouse records what
-it has handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that
-gets no answer raises the alarm LIGHTHOUSE_GONE by itself.
+it has handed out, so a receiver gets no duplicates, however many agents ask. An alarm about a
+lasting condition repeats every hour. An agent that gets no answer raises the alarm LIGHTHOUSE_GONE
+by itself.
 
-All alarms are derived from the job's summary (summary.py).
+All other alarms are derived from the job's summary (summary.py).
 """
 
 import collections
@@ -87,6 +88,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     # This identifies the URL or the command without revealing it.
     receiver: str
     asker: str = ""
+    # LOW_GOODPUT is raised below this goodput. 0 turns that alarm off.
     goodput_min: float = GOODPUT_MIN
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False

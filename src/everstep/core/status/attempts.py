@@ -60,6 +60,7 @@ class _Attempt:
         self.report = report
         self.first_step_at = self.launched_at
         self.last_step_at = self.launched_at
+        # The usual length of a step, or 0 until two reported steps can be compared.
         self.step_s = 0.0
         self.ended_at: float | None = None
         self.exited_at: float | None = None
@@ -114,6 +115,7 @@ class _Attempt:
         return max(self.last_step_at, until if self.ended_at is None else min(self.ended_at, until))
 
     def cost_of_start(self, until: float) -> Cost:
+        """Return the time from the launch to the first step's start, or else to the failure."""
         ready_at = self.time_after(0) if self.report.steps else self.noticed_at(until)
         restore_s = min(self.report.restore_s, ready_at - self.launched_at)
         return Cost(setup=ready_at - self.launched_at - restore_s, restore=restore_s)

@@ -15,7 +15,7 @@ UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 STRAGGLERS_SHOWN_MAX = 2
 UNHEALTHY_SHOWN_MAX = 5
 INCIDENTS_SHOWN_MAX = 3
-# A cause of lost time is shown if it took at least this part of the job's time.
+# A cause of lost time is shown if it took at least this share of the job's elapsed time.
 LOST_SHOWN_MIN = 0.001
 # The report of a step may take this long to reach the lighthouse, however long a step takes.
 REPORT_DELAY_S = 3.0
@@ -100,7 +100,7 @@ def _figures(summary: Summary) -> list[str]:
 
 
 def _goodput(summary: Summary) -> str:
-    """Format the *goodput*: the share of the job's time that went into training.
+    """Format the *goodput*: the share of the job's elapsed time that went into training.
 
     The lost time follows for each cause, as a duration, since a few seconds weigh much in a young
     job: `goodput 75.0% of 40 s (lost 6 s to missing groups, 4 s to failures and waits)`.
@@ -170,7 +170,7 @@ def of_unhealthy_groups(summary: Summary, lighthouse_options: str) -> list[str]:
 
 
 def of_job(summary: Summary, lighthouse_options: str) -> str:
-    """Explain the whole job: how it does, who is unhealthy, and what has happened lately."""
+    """Explain the whole job: its state, its unhealthy groups, and its latest incidents."""
     paragraphs = [f"{title(summary)}\n{headline(summary)}"]
     unhealthy = of_unhealthy_groups(summary, lighthouse_options)
     paragraphs += unhealthy

@@ -102,7 +102,7 @@ class GroupRecord(msgspec.Struct):
     is_newcomer: bool = False
     # When the last round of the group's rendezvous ended, as it does when a node is lost.
     dissolved_at: float = 0.0
-    # The latest round that this lighthouse has completed.
+    # The group's latest rendezvous round that this lighthouse has completed.
     round: str = ""
     restarts: int = 0
     restarts_max: int = 0
@@ -137,7 +137,9 @@ class Incident(msgspec.Struct):
     # What the group's agent does about the failure.
     agent_action: str = ""
     log: str = ""  # HOST:PATH
+    # The seconds from the failure until the group trained again, or None if that is not known yet.
     back_after_s: float | None = None
+    # This is an operator's restart, and no failure.
     is_ordered: bool = False
     # The failure round after which the others continued, and how long they paused.
     round: str = ""
@@ -150,6 +152,7 @@ class Incident(msgspec.Struct):
 
     @property
     def whole_cause(self) -> str:
+        """The cause, followed by the number of further lost nodes if there are any."""
         more = self.named_nodes - 1
         return f"{self.cause}, and {more} more" if more > 0 else self.cause
 
@@ -181,7 +184,7 @@ class Resumed(msgspec.Struct, frozen=True):
 class GroupTracker:
     """The records of a job's groups, and its latest incidents.
 
-    Pass every event of the job to `record_event`, in order. An event costs O(groups that it names).
+    Pass every event of the job to `record_event`, in order. Most events cost O(groups named).
     """
 
     def __init__(self) -> None:

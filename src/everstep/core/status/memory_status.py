@@ -13,7 +13,10 @@ TEXT_CHARS_MAX = 1000
 
 
 class MemoryStatus:
-    """Merges the nodes' reports, which differ only in timing. Times are on the monotonic clock."""
+    """The newest in-memory checkpoint, the resumes and the warnings, merged over all nodes.
+
+    Times are on the monotonic clock.
+    """
 
     def __init__(self) -> None:
         self._latest: MemoryNews | None = None

@@ -2,7 +2,8 @@
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
 each group has ended. NodeRegistry also tracks the links to each group's agents, to route an
-operator's orders. An agent has one link for each of its groups.
+operator's orders. An agent has one link for each of its groups. From the stalls, `link_of_hung`
+decides whether a group hangs, and on which node.
 
 A job may be started again under the same id after all its agents have gone. That begins a new
 *run*, and what was reported of the run before is forgotten.
@@ -65,7 +66,7 @@ class _Group:
 
 
 class NodeRegistry:
-    """Follows the agents of one job. A report costs O(1), and times are on the monotonic clock."""
+    """Follows the agents of one job. Most reports cost O(1). Times are on the monotonic clock."""
 
     def __init__(self) -> None:
         self._nodes: dict[int, _Node] = {}
@@ -338,6 +339,7 @@ class NodeRegistry:
         }
 
     def _shown_step(self, round_: str, steps: int) -> int:
+        """Return the script's step after this round's workers have made `steps` steps."""
         latest = self._attempts.latest
         if latest is not None and latest.round == round_:
             return latest.step

@@ -36,7 +36,10 @@ Job = Mapping[str, Any]
 
 
 def attempts_of(job: Job) -> Job | None:
-    """Return the result of `Attempts.status`. Agents before release 0.8 report no attempts."""
+    """Return the result of `Attempts.status`, or None with replica groups or before the first step.
+
+    Agents before release 0.8 report no attempts.
+    """
     attempts: Job | None = job.get("agents", {}).get("attempts")
     # A script may step an optimizer before it asks for replica groups.
     return None if job["members"] else attempts

@@ -75,7 +75,7 @@ class Saves:
 
     @property
     def _known_good_at(self) -> float:
-        """The latest time at which no checkpoint is known to have been missing."""
+        """When the newest checkpoint was begun, or the first heartbeat came if that is later."""
         return max(self._first_heartbeat_at or 0.0, self.saved_at or 0.0)
 
     def failure(self, now: float) -> str:

@@ -33,7 +33,7 @@ class _Window(msgspec.Struct):
     slowest_rank: int | None
     # The member's milliseconds of computing per step in the last complete window, by section.
     section_ms: dict[str, float] = {}
-    # The sum over all sections, or None if the window had too few steps.
+    # The sum over all sections, or None until the first window is complete.
     per_step_ms: float | None = None
     # The whole duration of a step in that window. `per_step_ms` is only the computing in it.
     step_ms: float = 0.0

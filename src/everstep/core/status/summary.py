@@ -1,7 +1,7 @@
 """Builds the summary of a job from its raw status and events, to answer an operator's questions.
 
 Does it train, how fast, who is missing, why, and what happens next? The dashboard and the commands
-`everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
+`everstep status`, `top` and `why` all show this summary, so they agree.
 
 The summary has two sources. The GroupTracker (group_tracker.py) has a record for each group, built
 from the events. The raw status, called `job` here, is what the lighthouse knows of the job right
