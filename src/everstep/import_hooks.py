@@ -39,7 +39,7 @@ class _Hooks:
 
 
 class _Finder:
-    """Stands in `sys.meta_path`. It lets the other finders find a module, and wraps its loader."""
+    """An entry of `sys.meta_path`. It lets other finders find a module, and wraps its loader."""
 
     def __init__(self) -> None:
         self.hooks: dict[str, _Hooks] = {}

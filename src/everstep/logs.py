@@ -58,7 +58,7 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
 
 
 def _place(group: str, rank: int) -> str:
-    """Name a worker. Rank 0 speaks for its group."""
+    """Name a worker. For rank 0, only the group is named."""
     return f"group {group}, rank {rank}" if rank else f"group {group}"
 
 
@@ -109,7 +109,7 @@ def write_line(level: int, text: str, fd: int = STDERR_FD) -> None:
 
 
 def announce(log: logging.Logger | JobLog, text: str, *values: object) -> None:
-    """Log good news that every user should see, such as that a group has rejoined.
+    """Log a message that every user should see, such as that a group has rejoined.
 
     The level is INFO, but Python's default level, WARNING, does not hide the line. A level that the
     script has given to the logger `everstep` does.

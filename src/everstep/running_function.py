@@ -9,7 +9,7 @@ from typing import Protocol
 
 
 class RunningFunction(Protocol):
-    """This is the `Interrupter` of inprocess/interrupt.py."""
+    """Ends the running restartable function early. inprocess/interrupt.py implements it."""
 
     early_end_callbacks: list[Callable[[BaseException], object]]
 

@@ -26,8 +26,10 @@ from everstep.core.memory.parts import CheckpointId, CheckpointKind, PartId
 from everstep.storage.files import read_record, sync_folder, write_record
 
 CHECKPOINTS_KEPT = 2
+# `bytes_being_written` opens at most this many files.
 FILES_WATCHED = 64
 RECORD = "checkpoint.jsonl"
+# This file records that the stage's training loop has ended.
 COMPLETION = "completion.jsonl"
 
 # A folder's name begins with one of these.
@@ -51,6 +53,7 @@ class CheckpointRecord(msgspec.Struct, frozen=True, kw_only=True):
     # The shared state is divided into this many files.
     slices: int = 0
     saved_at: float  # seconds since the epoch
+    # The script's command-line arguments, with secrets removed.
     arguments: tuple[str, ...] = ()
     # The number at which the script's loop began when nothing was restored.
     first_start: int = 0
@@ -109,7 +112,10 @@ class Directory:
         return list(filter(None, map(parse_folder_name, os.listdir(self.path))))
 
     def scan(self) -> Stored:
-        """Return what the directory has. Raises DamagedFile."""
+        """Return the published checkpoints, the completion record and the highest generation.
+
+        Raises DamagedFile if that record is damaged.
+        """
         completion = StageCompletion()
         if COMPLETION in os.listdir(self.path):
             completion = read_record(self.path / COMPLETION, StageCompletion)
@@ -146,6 +152,7 @@ class Directory:
         sync_folder(self.path)
 
     def set_aside(self, checkpoint: CheckpointId, prefix: str) -> None:
+        """Add `prefix` to the name of a published checkpoint's folder, if it still exists."""
         with contextlib.suppress(FileNotFoundError):
             self.folder(checkpoint).rename(self.folder(checkpoint, prefix))
         sync_folder(self.path)
@@ -160,6 +167,10 @@ class Directory:
         return self.apply_rejections(job)
 
     def apply_rejections(self, job: str) -> list[Path]:
+        """Set aside the checkpoints that the marker files of `reject` cover for this job.
+
+        Return their new folders.
+        """
         marker = re.compile(rf"\.rejected-{job}-(\d+)-(\d+)")
         markers = filter(None, map(marker.fullmatch, os.listdir(self.path)))
         limits = [CheckpointId(int(it[1]), int(it[2])) for it in markers]

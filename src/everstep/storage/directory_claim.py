@@ -28,6 +28,8 @@ _CLAIM = re.compile(r"\.claim-(?P<job>[0-9a-f]+)-[0-9a-f]+")
 
 
 class _Renewal(msgspec.Struct, frozen=True):
+    """The content of a claim. `count` rises with each rewrite, and `holder` names the agent."""
+
     count: int
     holder: str
     # The agent exits as soon as it has written its checkpoint.

@@ -1,7 +1,8 @@
 """Writes an agent's in-memory checkpoints to `es.MemoryCheckpointer(directory=...)`, on a thread.
 
 A write is due periodically and when the agent exits, so that the next job can resume. The storage
-may block a call for hours, so no other thread of the agent touches it.
+may block a call for hours, so the agent touches it only on this thread, and on the one that renews
+its claim (directory_claim.py).
 
 Each node writes its own files of a checkpoint into an "incomplete-" folder. The node that finds all
 files there *publishes* the checkpoint, by renaming that folder. After `memory.discard()`, the
@@ -60,6 +61,7 @@ class DirectoryWriter:
         self._due_at = time.monotonic() + settings.every_s
         self._began_at = 0.0
         self._is_leaving = False
+        # The latest error was a full disk or quota, so the next write first makes room.
         self._is_full = False
         # The latest task has failed.
         self.has_failed = False
@@ -73,6 +75,7 @@ class DirectoryWriter:
             self.claim.start()
 
     def note_leaving(self) -> None:
+        """Note that the agent is exiting. A failing write is then retried for RETRY_S."""
         self._is_leaving = True
         if self.claim is not None:
             self.claim.is_leaving = True
@@ -95,7 +98,7 @@ class DirectoryWriter:
         return WriterState(is_write_due=is_due, writing=writing)
 
     def is_advancing(self) -> bool:
-        """Return whether it is worth waiting for the remaining tasks."""
+        """Return whether a task is running, and has begun or made progress within STALLED_S."""
         advanced_at = max([self._began_at, *(it.advanced_at for it in self._writes()[:1])])
         return bool(self._tasks) and time.monotonic() < advanced_at + STALLED_S
 
@@ -132,7 +135,7 @@ class DirectoryWriter:
                     return
 
     def _keep_trying(self, task: Task) -> bool:
-        """Return whether the task has succeeded."""
+        """Run the task with retries. Return True if it succeeds or raises WriteCanceled."""
         failed_at = math.inf
         while True:
             try:
@@ -166,7 +169,8 @@ class DirectoryWriter:
 
     def _write(self, write: NodeWrite) -> bool:
         checkpoint = write.checkpoint
-        # Two nodes hold rank 0's part. Only they delete old files, to limit the storage's load.
+        # Up to two nodes hold rank 0's part. To limit the storage's load, other nodes delete old
+        # files only after they have found the disk full.
         cleans_up = PartId(checkpoint, 0) in write.files
         if self._is_full:
             self._is_full = False

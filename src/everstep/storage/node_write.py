@@ -47,20 +47,26 @@ class WriteCanceled(Exception):
 
 @dataclasses.dataclass(kw_only=True)
 class NodeWrite:
-    """One thread calls the methods. Any thread may set `is_canceled`."""
+    """The task of writing one node's files of one checkpoint.
+
+    One thread calls the methods. Any thread may set `is_canceled`.
+    """
 
     directory: Directory
     checkpoint: CheckpointId
     record: CheckpointRecord
     # The parts that this node holds, each with a descriptor that belongs to this object.
     files: dict[PartId, tuple[int, Contents]]
+    # The ranks that run on this node. `files` may also have replicas of other ranks' parts.
     ranks: Collection[int]
     is_canceled: bool = False
     # When the write last made progress, on the monotonic clock.
     advanced_at: float = dataclasses.field(default_factory=time.monotonic)
 
     def run(self, may_wait: Callable[[], bool]) -> bool:
-        """Return whether the checkpoint is published. Raises OSError and WriteCanceled.
+        """Write this node's parts, and wait for the rest. Raises OSError and WriteCanceled.
+
+        Return True if the checkpoint is now published or rejected, or a newer one is published.
 
         `may_wait` returns False once another write is queued. This node then finishes its own and
         its partner's parts, but does not wait for those of other nodes.
@@ -151,6 +157,7 @@ class NodeWrite:
                     (self.directory.folder(self.checkpoint) / path.name).unlink()
 
     def _advance(self) -> None:
+        """Record progress, and raise WriteCanceled if the write was canceled."""
         self.advanced_at = time.monotonic()
         if self.is_canceled:
             raise WriteCanceled

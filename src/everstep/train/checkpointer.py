@@ -60,6 +60,7 @@ FAILURE_CHARS_MAX = 400
 
 # The name of the history in any script that trains without a lighthouse.
 _ALONE = "alone"
+# What `_all_gather` waits for the other ranks to do, as text for messages.
 _TO_READ = "to create their Checkpointer, or to read their part of a checkpoint"
 # The user and password in a URL. They must not reach the status, or a notification.
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
@@ -149,6 +150,7 @@ class Checkpointer(Checkpoints):
         self._emergency_saves_begun = 0
         # The data of this many steps are skipped once the checkpoint that was read is loaded.
         self._skip_steps = 0
+        # The `job-HISTORY` subfolder from which the job has resumed, or "" for the folder itself.
         self._resumed_subfolder = ""
         # This object also writes the emergency saves, which the released API calls rescues.
         self.rescuer = self
@@ -310,6 +312,7 @@ class Checkpointer(Checkpoints):
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
             agent_notes.note_history(history_digest)
+            # This lets jobs that share the folder ask each other's lighthouse who still trains.
             whereabouts = self._engine.checkpoint_tools().whereabouts(history)
             ownership = Ownership(
                 self._storage,
@@ -451,6 +454,7 @@ class Checkpointer(Checkpoints):
         return self._step_to_save is not None and self._step_to_save != self._last_save_begun_step
 
     def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
+        """Begin a periodic save, or with `is_last` the job's final one."""
         assert self._step_to_save is not None
         assert self._writer is not None
         exchange = self._exchange_for(self._writer, self._step_to_save, is_last=is_last)

@@ -38,7 +38,7 @@ log = logging.getLogger("everstep")
 
 
 class FiniteWeights:
-    """Watches one group's own weights. All its ranks make the same calls."""
+    """Checks one group's weights for NaN and infinity. All its ranks make the same calls."""
 
     def __init__(
         self,
@@ -53,6 +53,7 @@ class FiniteWeights:
         self._weights = weights
         # Copies of the module's buffers, from the latest time at which the weights were finite.
         self._buffers: dict[str, Tensor] = {}
+        # Whether this group fell back before the current average, and is excluded from it.
         self._has_lost_work = False
         # How many averages in a row have dropped this group's work but not all others', and how
         # many have dropped every group's work.

@@ -58,6 +58,7 @@ class Weight(NamedTuple):
 
     @property
     def has_one_layout(self) -> bool:
+        """Whether the local and the agreed weight have the same dtype and strides."""
         local, agreed = (local_part(each.detach()) for each in self)
         return local.dtype == agreed.dtype and local.stride() == agreed.stride()
 
@@ -104,6 +105,8 @@ class _Row:
 
 
 class _Segment(NamedTuple):
+    """A range of a row from `start` on, with one slice of `slice_length` numbers per rank."""
+
     row: _Row
     start: int
     slice_length: int
@@ -112,6 +115,7 @@ class _Segment(NamedTuple):
         return self.start + rank * self.slice_length
 
     def changes_of(self, rank: int, what: str | None) -> Changes:
+        """Return the changes in a rank's slice. `what` labels a fragment's first reduction."""
         return Changes(
             count=self.slice_length,
             dtype=self.row.dtype,

@@ -75,6 +75,7 @@ class _WholeCall:
 
     # The headers of the rows in the call's first gather.
     senders: Tensor | None = None
+    # A sender has failed or changed, so the call was interrupted.
     is_broken: bool = False
 
 

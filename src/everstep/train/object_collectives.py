@@ -33,6 +33,7 @@ _FROM_ONE_SOURCE: dict[Callable[..., Any], Callable[..., None]] = {
 
 
 def keep_object_collectives_whole() -> Undo:
+    """Patch the object collectives, and return a function that undoes the patches."""
     undo = contextlib.ExitStack()
     for function in (*_GATHERS, *_FROM_ONE_SOURCE):
         undo.callback(replace_body(function, functools.partial(_run, function)))

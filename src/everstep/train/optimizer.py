@@ -273,6 +273,7 @@ class Optimizer(torch.optim.Optimizer):
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
+        """Return the optimizer's and its schedulers' state, for a joiner or a checkpoint."""
         self._script_schedulers.undo_aborted_step()
         state: dict[str, Any] = {
             "kind": self._kind,

@@ -1,6 +1,6 @@
 """Puts the positions of all samplers and loaders into `manager.state_dict()`, and resumes there.
 
-The script calls `manager.load_state_dict()` before it creates these *sources* of data. So a
+The script usually calls `manager.load_state_dict()` before it creates these *sources* of data. So a
 position stays *unclaimed* until a source with its name is created.
 
 The positions are stored as one string. `torch.distributed.checkpoint.load` fills only the keys that

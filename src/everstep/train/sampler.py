@@ -1,7 +1,7 @@
-"""A batch sampler with which each sample is trained on once, even as replica groups join or die.
+"""A batch sampler that trains on each sample once per epoch, even as replica groups join or die.
 
 This file has what the script calls, and follows the script's loop over epochs. The sampler's parts
-are in other files:
+are in data/:
 
 - sampler_progress.py: how far the job has come, which is equal on all members.
 - rank_blocks.py: which batches this rank draws.

@@ -4,12 +4,13 @@ shard_queue.py says who reads which shard, shard_readers.py gets this group's sh
 loader_states.py shares what is needed to read on in another group's shard. This file hands the
 batches to the script, and tells the other groups what this group has read.
 
-A group never keeps the others waiting for a seek, or for a read that fails. It gets *stand-ins*
-instead: repeated batches whose gradients are ignored. All its ranks must do that in the same steps.
-A rank learns of a failure alone, though. So it continues with as many stand-ins as it would have
-had batches, and the step aborts if the group's other ranks had real batches. After a step that
-aborted, or in which the group waited or was catching up, the ranks tell each other which shards are
-ready.
+A group normally keeps the others waiting at most SEEK_GRACE_S for a seek, and not for the retries
+of a failed read. It waits longer at a resume, in or just after an outage, or if the step has at
+most `min_replicas` readers. Until its shard is ready, it gets *stand-ins*: repeated batches whose
+gradients are ignored. All its ranks must do that in the same steps. A rank learns of a failure
+alone, though. So it continues with as many stand-ins as it would have had batches, and the step
+aborts if the group's other ranks had real batches. After a step that aborted, or in which the group
+waited or was catching up, the ranks tell each other which shards are ready.
 
 A group's *slot* is its number among a step's readers, and its *path* is the shards that it may read
 in that step. A *batch set* is one batch for each reading rank of a group.
@@ -127,6 +128,7 @@ class ShardedLoader(Generic[Shard]):
         self._history = ""
         self._loader_states = LoaderStates(engine)
 
+        # The member of each slot in the current step.
         self._readers: list[str] = []
         self._slot = 0
         self._slots = 1
@@ -173,6 +175,7 @@ class ShardedLoader(Generic[Shard]):
         tracker = ShardTracker(
             self._queue, self._shard_readers, self._reading, self._plan_again, self._drop_stand_in
         )
+        # Calling this makes the groups exchange their reports of unreadable data.
         self._compare_notes = engine.track_stream(self._name, tracker)
         engine.while_running(lambda: self._shard_readers.stop_threads)
 

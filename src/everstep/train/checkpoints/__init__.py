@@ -15,7 +15,7 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | saving.py | how the ranks of a group write one checkpoint |
 | background.py, time_limit.py | the threads that run a save, and its timeout |
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
-| finite.py, bad_marks.py | what speaks against a checkpoint: NaN, or weights that have differed |
+| finite.py, bad_marks.py | why a resume skips a checkpoint: NaN, or weights that have differed |
 | rollback.py | what `everstep rollback` does in the folder |
 | election.py | which of several groups saves a step in an emergency |
 | pruning.py | what is deleted |

@@ -64,6 +64,7 @@ class BackgroundSave:
 
     @property
     def is_over(self) -> bool:
+        """Whether the save has completed, failed, timed out or been cancelled."""
         return self._work.is_over.is_set()
 
     def wait(self, timeout_s: float) -> bool:
@@ -113,6 +114,7 @@ class BackgroundSave:
             self._copy.release()
 
     def _lead(self) -> None:
+        """Do rank 0's work: write and complete the checkpoint, and delete old ones."""
         self._saving.lead(self._wait_for_previous)
         # Free the copied tensors now, before `clean_up` deletes old checkpoints.
         self._copy.release()

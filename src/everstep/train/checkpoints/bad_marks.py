@@ -17,7 +17,8 @@ from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.storage import Storage
 from everstep.train.checkpoints.time_limit import call_with_timeout
 
-# The other groups wait meanwhile. The time is for a few empty files, whatever the job's size.
+# The other groups wait while the marks are written. The limit does not scale with the job, since
+# only a few empty files are written.
 TIMEOUT_S = 30.0
 
 log = logging.getLogger("everstep")

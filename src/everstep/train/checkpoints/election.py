@@ -116,6 +116,7 @@ class Elections:
         return proof is not None and proof.history == self._ownership.history
 
     def _note_abandoned(self, checkpoint: Checkpoint) -> None:
+        """Count the applicants as dead if the folder has not changed for ABANDONED_S."""
         seen = (checkpoint.folder, dict(checkpoint.size_by_file))
         if seen != self._seen:
             self._seen = seen

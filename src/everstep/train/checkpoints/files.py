@@ -4,8 +4,8 @@
         __0_0.distcp                the data of rank 0, in torch's format; a file for each rank
         .metadata                   torch's index; written last, it completes the checkpoint
         everstep-WRITER.json        the Proof: the job's name, and digests (checksums) of the above
-        everstep-WRITER.begun.json  the Intent: announces a save; exists only during the save
-        everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; exists only during the save
+        everstep-WRITER.begun.json  the Intent: announces a save; deleted once that is complete
+        everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; deleted with the Intent
         everstep-WRITER.replaced-metadata
                                     the index of an earlier save of this step; no code reads it
         everstep-HISTORY.rescue-3   a group applies to save this step in an emergency (election.py)
@@ -88,7 +88,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """Rank 0 announces a checkpoint, to other writers and to the other ranks of its group.
+    """The file in which rank 0 announces a save, to other writers and to its group's ranks.
 
     `tensors` has a digest of each of rank 0's tensors that is not sharded. Another rank that holds
     an equal tensor does not write it again. `history` is as in a Proof. Release 0.3.0 wrote none.
@@ -98,18 +98,20 @@ class Intent(msgspec.Struct, frozen=True):
     job: str
     tensors: dict[str, str]
     history: str = ""
-    # These two are rank 0's Division (slices.py). A tensor with a checksum is not among `tensors`.
+    # By path: the checksums of rank 0's tensors, and the rank that writes each (slices.py). A
+    # tensor with a checksum is not among `tensors`.
     checksums: dict[str, bytes] = {}
     writers: dict[str, int] = {}
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """A rank tells rank 0 what it has written, or why it could not."""
+    """The file in which a rank tells rank 0 what it has written, or why it could not."""
 
     version: int
     file: str = ""
     entries: tuple[Entry, ...] = ()
     error: str = ""
+    # The paths of the weights in `file` that are not finite (finite.py).
     nonfinite: tuple[str, ...] = ()
 
 
@@ -138,7 +140,10 @@ class Proof(msgspec.Struct, frozen=True):
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """An operator has taken the job back to the checkpoint whose `.metadata` has this digest."""
+    """The record of an `everstep rollback` to a checkpoint.
+
+    `metadata` is the digest of that checkpoint's `.metadata`.
+    """
 
     version: int
     metadata: str

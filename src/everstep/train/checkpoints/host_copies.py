@@ -34,7 +34,10 @@ def copy_later(tensors: Mapping[str, torch.Tensor]) -> dict[str, HostValues]:
 
 
 def copy_now(tensors: Mapping[str, torch.Tensor], *, may_pin: bool) -> dict[str, HostValues]:
-    """Copy the tensors. They may change as soon as this returns."""
+    """Copy the tensors. They may change as soon as this returns.
+
+    With `may_pin`, tensors on a GPU are copied into pinned memory, if that can be allocated.
+    """
     on_gpus = {path: tensor for path, tensor in tensors.items() if tensor.is_cuda}
     blocks = _allocate(sum(tensor.nbytes for tensor in on_gpus.values()), may_pin=may_pin)
     copies: dict[str, HostValues] = {

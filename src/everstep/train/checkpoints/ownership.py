@@ -46,6 +46,8 @@ log = logging.getLogger("everstep")
 
 @dataclasses.dataclass(frozen=True, order=True)
 class _Claim:
+    """The fields in the name of a file `.owner-NUMBER-HISTORY-TIME`."""
+
     number: int
     history: str
     # A Unix time, only for display.
@@ -95,7 +97,10 @@ def subfolders_among(names: Iterable[str]) -> list[str]:
 
 
 def has_lost_to_another_job(history: str, names: Collection[str]) -> bool:
-    """Return whether this history saves into its subfolder, or will, and not for a rollback."""
+    """Return whether another job has displaced this history into its subfolder.
+
+    The history need not have noticed that yet. A takeover by a rollback alone does not count.
+    """
     claims = _claims_among(names)
     own = max((claim for claim in claims if claim.history == history), default=None)
     later = [claim for claim in claims if own is not None and claim > own]
@@ -132,7 +137,11 @@ class Ownership:
         is_first_rank: bool,
         whereabouts: Whereabouts | None = None,
     ) -> None:
-        """`whereabouts` asks if the owner still trains. Without it, the folder is always taken."""
+        """Prepare to claim the folder for `history`.
+
+        `whereabouts` provides the addresses of this job's lighthouse, and asks the owner's
+        lighthouse whether the owner still trains. Without it, `claim` does not ask.
+        """
         self._whereabouts = whereabouts
         # What this process has last written into its history's claim.
         self._published = b""
@@ -204,6 +213,7 @@ class Ownership:
             self._storage.write(f"{self.fallback_subfolder}/{claim.name}", lambda _: None)
 
     def _note(self) -> bytes:
+        """Return the content for this history's claim: its lighthouse's addresses, or b""."""
         return self._whereabouts.note() if self._whereabouts is not None else b""
 
     def publish_whereabouts(self) -> None:

@@ -128,6 +128,7 @@ class Pruner:
         return {step for step in (best(steps), best(proven), next_to_be_proven) if step is not None}
 
     def _is_kept_for_good(self, step: int, checkpoint: Checkpoint) -> bool:
+        """Return whether the checkpoint is kept permanently, or has no readable Standing."""
         is_multiple = self._keep_every is not None and step % self._keep_every == 0
         standing = _standing_of(checkpoint)
         if is_multiple or standing is None or standing.is_kept:

@@ -41,7 +41,7 @@ class _Index(NamedTuple):
 class Standing(NamedTuple):
     """What decides whether a job resumes from a checkpoint, and keeps it."""
 
-    # The names of the weights with a NaN or an infinity, or None if that is not known.
+    # The names of the weights with a NaN or plus infinity, or None if that is not known.
     nonfinite: tuple[str, ...] | None = None
     # Its weights may be wrong, since the replicas were later found to differ. A rollback also marks
     # the later saves that are still under way.
@@ -134,7 +134,7 @@ class Checkpoint:
 
     @functools.cached_property
     def intents(self) -> list[Intent]:
-        """The announcements of the saves that were begun here, and have not ended."""
+        """The Intents in this folder. Saves that failed or were killed may have left some."""
         names = files.intents_among(self.size_by_file)
         return [files.decode(self._read(name), Intent, f"{self.url}/{name}") for name in names]
 

@@ -41,6 +41,8 @@ log = logging.getLogger("everstep")
 
 @dataclasses.dataclass(frozen=True)
 class Resumed:
+    """The checkpoint from which the job resumes, and this rank's state as read from it."""
+
     step: int
     subfolder: str
     checkpoint: Checkpoint
@@ -48,7 +50,10 @@ class Resumed:
 
 
 class _Proposal(msgspec.Struct, frozen=True):
-    """Rank 0 names the step to read. Without one, `error` says why the job cannot begin, if so."""
+    """Rank 0's message that names the next checkpoint for all ranks to read.
+
+    If `step` is None, the job begins without a checkpoint, unless `error` says why it cannot.
+    """
 
     step: int | None = None
     subfolder: str = ""
@@ -120,7 +125,7 @@ def resume(
 
 
 class _Choice:
-    """What rank 0 has learned about the checkpoints so far."""
+    """Chooses the checkpoint to try next, on rank 0, and remembers what the ranks found."""
 
     def __init__(
         self, storage: Storage, places: Mapping[int, str], expected_step: int | None

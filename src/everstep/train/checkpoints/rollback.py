@@ -74,6 +74,7 @@ class CheckpointFolder:
 
     @property
     def is_subfolder(self) -> bool:
+        """Whether this is a `job-HISTORY` subfolder of another job's folder (ownership.py)."""
         return bool(subfolders_among([self.url.rpartition("/")[2]]))
 
     def subfolder_used_by(self, history: str) -> str | None:
@@ -86,6 +87,7 @@ class CheckpointFolder:
         return None
 
     def subfolders_of_jobs(self) -> list[str]:
+        """Return the URLs of the subfolders from which a starting job might resume."""
         return [self._storage.url_of(name) for name in possible_successors(self._storage)]
 
     def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None:
@@ -120,7 +122,7 @@ class CheckpointFolder:
             raise ConfigError(f"{self.url} has no checkpoint of step {step}. {self._others(step)}")
         try:
             checkpoint.check_sizes()
-            # Reading terabytes takes too long, unless there is a reason.
+            # Reading terabytes is slow, so verify the data only if a job has found it damaged.
             if checkpoint.is_noted_as_damaged:
                 checkpoint.check(on_progress=lambda: None)
         except Damaged as damage:

@@ -1,4 +1,4 @@
-"""How the ranks of a replica group write one checkpoint. They communicate only through files.
+"""How the ranks of a replica group write one checkpoint. They coordinate that through files.
 
 1. Rank 0 checks who owns the folder, and writes an Intent, which announces the checkpoint.
 2. Each rank writes its data file. A rank other than 0 waits for the Intent first, and afterwards
@@ -6,7 +6,8 @@
 3. Rank 0 waits for the Receipts, and writes the Proof (the checksums) and then `.metadata`.
 
 So no process group is needed, and a rank may be killed at any moment: a folder without `.metadata`
-does not count as a checkpoint.
+does not count as a checkpoint. Before these steps, ranks that hold copies of the model may exchange
+checksums, to divide the tensors among themselves (slices.py).
 """
 
 import contextlib
@@ -42,7 +43,7 @@ log = logging.getLogger("everstep")
 
 
 class NotWritten(EverstepError):
-    """Another rank has failed, or files have disappeared."""
+    """The save cannot be completed: another rank has failed, or a file is missing or truncated."""
 
 
 class NotReadable(EverstepError):

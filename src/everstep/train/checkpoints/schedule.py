@@ -13,7 +13,11 @@ WARN_OVERDUE_S = 10.0
 
 
 class Schedule:
-    """A checkpoint is due every `every_steps` steps and every `every_s` seconds, where given."""
+    """Decides after which steps a checkpoint is due.
+
+    One is due at each multiple of `every_steps` or `keep_every`, and `every_s` seconds after the
+    previous one. Any of the three may be None.
+    """
 
     def __init__(
         self, *, every_steps: int | None, every_s: float | None, keep_every: int | None

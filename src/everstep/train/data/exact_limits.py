@@ -31,12 +31,16 @@ _HARDWARE = "different hardware: the job started on {job}, and this rank has {ow
 
 
 class ExactLimits:
-    """Looks at the first step of one process. Only the first rank of the job warns of its model."""
+    """Checks a process's first committed step for what `exact=True` does not cover.
+
+    Any rank warns of different hardware. Only the first rank that is present logs other warnings.
+    """
 
     def __init__(self, engine: EngineApi) -> None:
         self._engine = engine
         # The digest of each buffer before the first batch, or None if that has yet to come.
         self._buffers: dict[str, int] | None = None
+        # Whether a forward pass had run by the time that a batch's seeding ended.
         self._has_seeded_forward = False
         self.is_done = False
         # The kind of device on which the job has begun, or "" before its first step.

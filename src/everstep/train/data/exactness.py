@@ -92,6 +92,7 @@ class Exactness:
         return _FOLLOWS_ABORT if self._outcome in (_Outcome.ABORTED, _Outcome.REPLAYED) else ""
 
     def step_decided(self, *, is_committed: bool, has_blocks: bool) -> None:
+        """Record a step's outcome. `has_blocks` says that it trained on this sampler's data."""
         iteration = self._engine.iteration
         if iteration.has_left_course:
             self.lose(
@@ -127,7 +128,11 @@ class Exactness:
                 log.warning("the job is no longer exact: %s %s", why, _HELP)
 
     def load(self, saved: Record | None, *, has_trained: bool) -> None:
-        """Take the record of a state over. `saved` is None if that had no `exact=True`."""
+        """Adopt the record of a loaded state. `saved` is None if that had no `exact=True`.
+
+        `has_trained` says that the loaded sampler is past its first sample. Raises ConfigError if
+        the state is from a running job with other settings.
+        """
         self._outcome = _Outcome.UNKNOWN
         if saved is not None and not saved.differs_from(self.record):
             self.record = saved

@@ -46,7 +46,7 @@ class Start(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """The loader has raised on its way to this batch."""
+    """An exception that the loader has raised while it read, or moved to, batch `batch`."""
 
     batch: int
     error: Exception
@@ -57,6 +57,7 @@ class Failure(NamedTuple):
 
     @property
     def piece(self) -> str:
+        """The unreadable part of the shard, such as a file, if the loader has named it, or ""."""
         return self.error.piece if isinstance(self.error, UnreadablePiece) else ""
 
 
@@ -77,6 +78,7 @@ class OpenShard:
         ranks: int,
         state_every: int,
     ) -> None:
+        # The position of the first batch set that is not committed.
         self.committed = start.batch
         self._start = start
         self._is_cancelled = is_cancelled
@@ -119,6 +121,7 @@ class OpenShard:
 
     @contextlib.contextmanager
     def _keeping_errors(self) -> Iterator[None]:
+        """Store an exception from the block as `failure`, unless it is an EverstepError."""
         try:
             yield
         except EverstepError:

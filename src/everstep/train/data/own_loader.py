@@ -115,6 +115,7 @@ class OwnLoader:
             self._is_state_complete = True
 
     def _has_begun_alike(self, bookmark: Bookmark) -> bool:
+        """Return whether this pass is known to begin with the same batch as the bookmark's."""
         return bookmark.first_checksum != UNKNOWN and self._seeker.repeats(bookmark.first_checksum)
 
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
@@ -175,6 +176,7 @@ class OwnLoader:
                 self._bar.iterable = self._loader
 
     def latest_state(self, call: int) -> LoaderState | None:
+        """Return the newest bookmark, or None. `call` numbers the `manager.enumerate()` call."""
         if (bookmark := self._seeker.bookmark) is None:
             return None
         position, state, *checksums = bookmark

@@ -10,7 +10,8 @@ to the shares of all groups, and a share's index in that order is its *slot*: 3 
 have 12 slots. When the members change, so do the slots, and a prefetched block may now be another
 rank's. The loader will still deliver its batch, which is then *stale*, and is dropped.
 
-Only sampler.py calls this. An argument `epoch` is the epoch that the script's loop is in.
+sampler.py moves the blocks along. sample_tracker.py also inspects and drops them, to retry or skip
+a suspect batch. An argument `epoch` is the epoch that the script's loop is in.
 """
 
 import collections
@@ -55,6 +56,7 @@ class RankBlocks:
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
+        # The groups to which the current step deals, in the order of their slots.
         self._groups: list[str] = []
         # How many of the step's blocks this rank takes. With the sampler's `global_batch_size`, a
         # step may have only 2 blocks for 3 slots. The rank in the third slot then takes 0 blocks.
@@ -66,7 +68,7 @@ class RankBlocks:
         # How many of the loader's next batches are stale. Their blocks have left `_prefetched`.
         self._stale_batches = 0
         # After a read has raised an exception, and until the script begins another loop, these are
-        # the positions to blame. There are none if the failure says nothing against its block.
+        # the positions to blame. The list is empty if the block was not the cause.
         self.unreadable: list[int] | None = None
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
@@ -242,6 +244,7 @@ class RankBlocks:
 
     @property
     def reduced(self) -> list[list[int]]:
+        """The blocks in `used` whose gradients have been reduced."""
         return self.used[: self._reduced_blocks]
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:

@@ -27,12 +27,13 @@ class SampleOrder:
         self._seed = seed
         self._shuffle = shuffle
         self.is_large = shuffle and length > TABLE_LENGTH_MAX
+        # Whether the order is computed, and not a table. A loaded state may `switch` this.
         self.is_computed = self.is_large
         # The shuffled order of the indices, for the newest epochs.
         self._orders: dict[int, torch.Tensor | ComputedPermutation] = {}
 
     def switch(self, *, is_computed: bool) -> None:
-        """Take the other kind of order, because the job has begun with that."""
+        """Use a computed order or a table, whichever the loaded state was saved with."""
         self.is_computed = is_computed
         self._orders.clear()
 

@@ -20,6 +20,8 @@ from everstep.train.data.skipped import SkippedSamples
 
 
 class SampleTracker:
+    """The engine's interface to the uncommitted samples of one DistributedSampler."""
+
     # Samples that are set aside never block the loop: a later epoch makes up for them.
     is_blocked = False
 

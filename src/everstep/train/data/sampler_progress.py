@@ -4,7 +4,8 @@ sampler.py commits each step here, and rank_blocks.py asks what this rank draws 
 commits the same steps, so the progress is equal on all of them.
 
 A *block* is the samples of one batch. A step deals its blocks out to *slots*, usually one for each
-rank of the job. Without `global_batch_size` a step has one block for each slot.
+rank of the job. Without `global_batch_size` a step has one block for each slot, or several if the
+script accumulates gradients.
 
 With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
 blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are owed.
@@ -167,6 +168,7 @@ class SamplerProgress:
         self.skipped.append(record)
 
     def set_aside(self, positions: set[int], share: Share) -> None:
+        """Postpone exactly these positions. Others that were set aside are drawn again."""
         self._floor = self._position
         self._owe(len(self.stream.aside) - len(positions), share)
         self.stream.set_aside(positions)
@@ -249,7 +251,7 @@ class SamplerProgress:
     def is_whole(self, contributions: Contributions, share: Share) -> bool:
         """Return whether every average of this step has all of the step's blocks.
 
-        After an update that the script has skipped, the step has the blocks of both.
+        If the script has skipped an update, that update's blocks count for this step too.
         """
         assert self.global_batch_size is not None
         numbers = sorted(self.blocks_of(contributions, share))

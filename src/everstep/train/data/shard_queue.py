@@ -1,8 +1,9 @@
 """Assigns a ShardedLoader's shards to replica groups, and tracks how far each is trained on.
 
-Shards are read in order, and a member (a replica group that trains) keeps its shard to the end. If
-a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
-alone, so every member computes the same queue without communication.
+Shards are read in order, and a member (a replica group that trains) normally keeps its shard to the
+end. It may lose the shard if that is suspect or unreadable, or if a shard of an earlier epoch lacks
+a reader. If a member dies, its shard is the next one to be handed out. Every member computes the
+same queue, from the outcomes of the steps and the job's decisions about bad data.
 
 A member's *slot* is its index among the readers of a step. Its *path* is the shards that it may
 read in that step: its current one, and the one that follows if that ends.

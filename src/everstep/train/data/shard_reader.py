@@ -1,4 +1,4 @@
-"""Opens one shard of an `es.ShardedLoader`, so that the training thread need not wait for it.
+"""Opens one shard of an `es.ShardedLoader`, and seeks and retries in the background.
 
 A seek may take long, and a read that has failed is tried again until it works. Both happen on a
 thread of their own. It hands the training thread an OpenShard, and then ends. Retries first read
@@ -88,7 +88,7 @@ class ShardReader:
         self.open_in_background()
 
     def commit(self, batches: int) -> None:
-        """Move on past this many batches. They may have been read before a failure."""
+        """Count this many batches as committed. Do nothing while the shard is being reopened."""
         if self.opened is not None:
             self.opened.commit(batches)
 
@@ -111,6 +111,7 @@ class ShardReader:
             self._ends_pause.set()
 
     def close(self, *, waits: bool = False) -> None:
+        """Tell the thread to stop. With `waits`, wait up to _JOIN_TIMEOUT_S for it to end."""
         self._is_closed.set()
         self._ends_pause.set()
         if waits and self._thread is not None:
@@ -162,6 +163,7 @@ class ShardReader:
         return True
 
     def _note(self, failure: Failure, *, has_control_passed: bool) -> None:
+        """Record a failed read. `has_control_passed` says that other data was just readable."""
         now = time.monotonic()
         # `piece` is set if the loader has named the unreadable part of its shard, such as one of
         # several files.

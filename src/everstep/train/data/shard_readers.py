@@ -135,6 +135,7 @@ class ShardReaders:
                 self.by_shard.pop(shard).close()
 
     def stop_threads(self) -> None:
+        """Close the shards that are still being opened, and wait briefly for their threads."""
         for shard, reader in [*self.by_shard.items()]:
             if reader.opened is None:
                 self.by_shard.pop(shard).close(waits=True)
@@ -207,7 +208,10 @@ class ShardReaders:
         return Remedy.SKIP_REST if self.may_skip_rest else None
 
     def raise_if_hopeless(self, outage_max_s: float, *, is_job_idle: bool) -> None:
-        """Give the script the error of a read that neither waiting nor skipping will fix."""
+        """Give the script the error of a read that neither waiting nor skipping will fix.
+
+        `is_job_idle` says that no group had a batch in the latest attempt at a step.
+        """
         now = time.monotonic()
         if is_job_idle:
             self._job_was_idle_at = now

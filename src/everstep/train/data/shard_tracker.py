@@ -34,6 +34,7 @@ class Reading(NamedTuple):
 
     # The member of each slot.
     readers: Sequence[str]
+    # How many ranks of this group take a shard's batches in turn.
     ranks: int
     # How many batches it has drawn from each shard of its path, and how many of those are reduced.
     drawn: Mapping[int, int]
@@ -43,6 +44,8 @@ class Reading(NamedTuple):
 
 
 class ShardTracker:
+    """The engine's interface to the uncommitted batches of one ShardedLoader."""
+
     keeps_order = False
 
     def __init__(
@@ -66,6 +69,7 @@ class ShardTracker:
 
     @property
     def is_blocked(self) -> bool:
+        """Whether shards remain, but all of them are set aside."""
         queue = self._queue
         return (
             bool(queue.aside)

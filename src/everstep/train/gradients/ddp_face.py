@@ -60,7 +60,7 @@ def _index_of(device: Any, of_module: torch.device) -> Any:
 
 
 class _NoReducer:
-    """torch's pipelines and accelerate announce a backward pass here. Ours needs no such call."""
+    """A no-op in place of DDP's `reducer`, which torch's pipelines and accelerate call."""
 
     def prepare_for_backward(self, _outputs: object) -> None:
         pass

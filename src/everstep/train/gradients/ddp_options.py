@@ -57,6 +57,7 @@ class DdpOptions:
     shares_initial_buffers: bool
     # The tensors among the arguments of a forward pass are moved to this device.
     input_device: torch.device | None
+    # `gradient_as_bucket_view`: whether a `.grad` may be replaced by a view of a bucket.
     may_replace_gradients: bool
     bucket_bytes: int | None
 

@@ -3,6 +3,7 @@
 To undo an abort, shared_buffers.py copies a module's buffers in each step. For frozen weights that
 would triple their memory. So large buffers are *on trial* in the first step, with a copy in the
 host's memory. Those that the step leaves unchanged are *frozen*, and only their digest is kept.
+This applies only if the buffers are not broadcast, as with `broadcast_buffers=False`.
 
 A buffer that is written later is copied again from then on. torch's version counter reveals the
 write in the next step. It misses writes by way of `.data`, so an abort also compares the digests.
@@ -105,6 +106,7 @@ class FrozenBuffers:
                 known.on_host = None
 
     def _thaw(self, places: list[Place]) -> None:
+        """Move these buffers to the `others`, which are copied in each step."""
         for place in places:
             del self._frozen[place]
         if places:

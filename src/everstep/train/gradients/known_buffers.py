@@ -33,7 +33,10 @@ log = logging.getLogger("everstep")
 
 
 class KnownBuffers:
-    """All ranks of all groups call `agree` before the first training pass of each step."""
+    """Tracks whether all ranks already hold the first group's buffers.
+
+    If the buffers are on GPUs, all ranks call `agree` before a step's first broadcast.
+    """
 
     def __init__(self, engine: EngineApi, buffers: ModuleBuffers, sent: ModuleBuffers) -> None:
         """`sent` are those of the `buffers` that the end of each step sends."""

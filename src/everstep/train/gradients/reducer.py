@@ -141,6 +141,7 @@ class Reducer:
         self._pass_ends = PassEndWatcher()
         # torch's DDP averages only the backward pass that follows a call of the wrapper.
         self.was_wrapper_called = False
+        # Whether the step's latest averaged pass has bypassed the wrapper.
         self.has_averaged_unlike_ddp = False
 
         # torch's DDP or FSDP1 within the module keeps the gradients in buffers of its own.
@@ -378,7 +379,10 @@ class Reducer:
         self._wait_for_averages()
 
     def _note_if_cut_short(self) -> None:
-        """Call this outside of `backward()`. A pass that is still open then has raised."""
+        """If an exception has interrupted a backward pass, have its early gathers repeated.
+
+        Call this outside of `backward()`, where an open pass can only be one that has raised.
+        """
         if self._pass is not None and self._copied_gradients is not None:
             self._copied_gradients.distrust_early_gathers()
 

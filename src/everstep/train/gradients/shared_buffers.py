@@ -1,7 +1,8 @@
 """Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
-As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. The first group's buffers reach the others in two ways:
+As under torch's DDP, each group has buffers of its own from one forward pass to the next, and a
+committed `step()` normally leaves them alone. An abort rolls them back. The first group's buffers
+reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers, which are
              written into the module at once.
@@ -222,6 +223,7 @@ class SharedBuffers:
         return self._step.rollback
 
     def _saved_in(self, step: _Step) -> ModuleBuffers:
+        """Return the buffers that the snapshot `step.rollback` covers."""
         return self._frozen.others if step.spares_frozen else self.all
 
     def _spares_broadcast(self, copies: Copies | None) -> bool:

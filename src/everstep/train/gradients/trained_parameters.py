@@ -77,7 +77,7 @@ class TrainedParameters:
         self._hooks.append(hook)
 
     def follow_scripts_hooks(self) -> None:
-        """See each gradient only when the script's hooks are done with it, as torch's DDP does."""
+        """Move our hooks behind the script's, which also run first under torch's DDP."""
         put_last(self._hooks)
 
     def remove_hooks(self) -> None:

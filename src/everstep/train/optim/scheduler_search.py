@@ -19,7 +19,7 @@ from everstep.collectives.torch_private.schedulers import inner_schedulers
 
 
 class SchedulerSearch:
-    """Reports each scheduler of one optimizer once."""
+    """Finds the schedulers of one optimizer: first the `existing` ones, and later `new` ones."""
 
     def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
         """Take the optimizer and its wrapper, if any, since a scheduler may be given either."""

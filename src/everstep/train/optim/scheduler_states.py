@@ -100,6 +100,7 @@ class FollowedScheduler:
 
     @property
     def count(self) -> int:
+        """How often the scheduler has been stepped."""
         return _count_in(self.state())
 
     def state(self) -> dict[str, Any]:

@@ -26,6 +26,7 @@ _KEYS_DIFFER = (
 
 
 def keep_checkpoints_whole() -> Undo:
+    """Patch torch's `save` and `load`, and return a function that undoes the patches."""
     return intercept_dcp(save=_save, load=_load)
 
 

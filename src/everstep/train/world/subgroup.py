@@ -19,7 +19,7 @@ from everstep.train.members_group import MembersGroup, Work
 
 
 class Subgroup(MembersGroup):
-    """Has the ranks of this replica group. `job_ranks` are their numbers in the whole job."""
+    """A process group of this replica group's ranks. `job_ranks` are their ranks in the job."""
 
     def __init__(
         self, engine: EngineApi, world: World, backend: str, job_ranks: Sequence[int]

@@ -38,7 +38,7 @@ _NO_SCATTER = "dist.scatter() from rank %d, which is down, changes nothing, and 
 
 
 class WorldGroup(MembersGroup):
-    """Has all ranks of the job, including those that are down."""
+    """A process group of all ranks of the job, including those that are down."""
 
     def __init__(self, engine: EngineApi, world: World, backend: str) -> None:
         self._ranks = engine.job_ranks
@@ -125,6 +125,7 @@ class WorldGroup(MembersGroup):
         return tensor.tolist()
 
     def miss_scatter(self, source: int) -> None:
+        """Warn and abort the step, because the source of a scatter is down."""
         self._break_off_whole_call()
         self._engine.warn_once(_NO_SCATTER, source, by=Voice.FIRST_RANK_PRESENT)
         self._engine.report_error(
