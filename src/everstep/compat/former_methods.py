@@ -1,7 +1,7 @@
 """Former methods of the Manager, which now live in its Engine. Each one forwards the call.
 
 Releases 0.1.0 and 0.2.0 had them as public methods, so they keep working. `help(es.Manager)` omits
-them, and Everstep itself does not call them.
+them, and new code should use engine/api.py instead.
 """
 
 from collections.abc import Callable, Iterable
@@ -51,6 +51,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.loop.zero_grad(place)
 
     def ends_loop(self, is_over: bool) -> bool:
+        """Return whether the loop ends here: it `is_over`, and its last step has committed."""
         ends = is_over and self._engine.participant.did_last_step_commit
         if ends:
             self._engine.loop.loop_runs_out(DRAWS)

@@ -1,8 +1,8 @@
 """Offers the API of torchft 0.2.0. A script imports `everstep.compat.torchft` instead of `torchft`.
 
-The classes are Everstep's own, with torchft's arguments. Timeouts, stores and ports are accepted
-and ignored. An argument that would change the training, and that Everstep lacks, raises
-ConfigError.
+The classes are Everstep's own, with torchft's arguments. Stores, ports and all timeouts but
+`connect_timeout` are accepted and ignored. An argument that would change the training, and that
+Everstep lacks, raises ConfigError.
 """
 
 import enum

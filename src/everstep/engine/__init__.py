@@ -1,8 +1,8 @@
 """The engine that runs a training step. Scripts import nothing from here: train/ calls it for them.
 
-api.py has all that they may call. Behind it, begin with engine.py, which starts and ends one
-Manager, and decides its steps. script_loop.py begins them. Each folder says its job in its
-`__init__.py`. docs/internals/architecture.md has the map, and what each may import.
+api.py is the interface for train/ and integrations/. Behind it, begin with engine.py, which starts
+and ends one Manager, and decides its steps. script_loop.py begins them. Each folder says its job in
+its `__init__.py`. docs/internals/architecture.md has the map, and what each may import.
 
 - A step *begins* at the first sign of it, such as an iteration's start or a forward pass. That is
   where state is sent to joiners, or fetched.

@@ -23,7 +23,10 @@ _UNSAVED = (
 
 
 class Absence:
-    """Follows which groups are in the quorum. Every rank has one, and the main rank logs."""
+    """Tracks which groups are in the quorum, and warns when some are lost.
+
+    Every rank has one. Rank 0 of the quorum's first group logs the warnings.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -28,8 +28,9 @@ class Voice(enum.Enum):
     """Which ranks log a warning whose cause all ranks detect."""
 
     MAIN_RANK = enum.auto()
-    # Unlike the main rank, this follows a failure at once.
+    # Rank 0 of the quorum's first group. Unlike the main rank, this follows a failure at once.
     FIRST_RANK_PRESENT = enum.auto()
+    # Rank 0 of each group.
     EACH_GROUP = enum.auto()
 
 
@@ -74,6 +75,7 @@ class Advice:
         self._participant = participant
         self._live_state = live_state
         self._is_main = participant.is_main
+        # The texts that `warn_once` has been called with.
         self._given: set[str] = set()
         self._last_abort_reason = ""
         self._has_last_step_committed = False

@@ -12,7 +12,8 @@ same then.
 The end of a loop does not prove that of the training, since another loop may follow. The end of the
 Manager does, and after that proof a rerun makes no step.
 
-`_note` writes fields of the ScriptNote (core/restarts/script_note.py), a file that the agent reads:
+`_note` writes fields of the ScriptNote (core/restarts/script_note.py), a file that the agent reads.
+The main ones are:
 
     ended_at          the step at which a loop or the Manager has ended
     closed_managers   how many of the script's Managers have ended regularly
@@ -67,7 +68,11 @@ _managers_started = itertools.count(1)
 
 
 class AfterLoop(Listener):
-    """Lives as long as the Engine. Only the training thread calls it."""
+    """Detects the end of the training, keeps the final state, and reports both to the agent.
+
+    It lives as long as the Engine, and runs on the training thread. The emergency save thread may
+    also call `note_signal` and `state_dict`.
+    """
 
     def __init__(
         self,
@@ -82,6 +87,7 @@ class AfterLoop(Listener):
         self._live_state = live_state
         self._comparison = comparison
         self.final_state = final_state
+        # Whether this process was started for a rerun, and where it then gets the state.
         self.rerun = Rerun.NO
         # This counts the process's Managers from 1. A new process meets the first one first, so
         # only that one's state fits a rerun.
@@ -99,7 +105,7 @@ class AfterLoop(Listener):
         self.begins_job = False
         # A trainer resumes by itself, and its Manager ends when its loop does.
         self.is_of_trainer = False
-        # A signal handler sets this.
+        # Everstep's handler has asked the group to leave, after SIGTERM or SIGUSR1.
         self.was_signalled = False
         # What the agent knows of the latest step: is this the main rank, and is it within a loop?
         self._role: tuple[bool, bool] | None = None
@@ -165,6 +171,7 @@ class AfterLoop(Listener):
         return is_main
 
     def world_begins(self) -> None:
+        """Note that the script has called `es.init_process_group()`."""
         self._has_world = True
         # Only automatic and numbered groups have a name that says their ranks.
         name = self._participant.settings().replica_group_id
@@ -260,6 +267,7 @@ class AfterLoop(Listener):
             self._loop_ends()
 
     def _loop_is_left(self, name: str, *, is_on_purpose: bool) -> None:
+        """Handle a loop that ends early. `is_on_purpose` means by `break` or `return`."""
         if not self._participant.is_running:
             return
         position = self._machine.position
@@ -296,7 +304,11 @@ class AfterLoop(Listener):
     def manager_ends(
         self, error: BaseException | None, *, had_batch: bool, was_within_step: bool
     ) -> None:
-        """Tell the agent how the training has ended. `error` is the script's exception, if any."""
+        """Tell the agent how the training has ended. `error` is the script's exception, if any.
+
+        `had_batch` says that the script was reading or holding a batch at that moment, and
+        `was_within_step` that its forward pass had begun.
+        """
         participant = self._participant
         view = participant.session.runtime.view()
         is_refused = self.begins_job and not participant.commits and isinstance(error, ConfigError)
@@ -328,6 +340,7 @@ class AfterLoop(Listener):
         self._weights_after_loop = None
 
     def _is_rank_zero_by_itself(self) -> bool:
+        """Return whether this is a converted script's rank 0, and no signal or drain ends it."""
         if not self._has_world or self._participant.numbers.rank() != 0:
             return False
         # The script's own handler may have got a signal that Everstep has not seen.
@@ -346,7 +359,10 @@ class AfterLoop(Listener):
         return is_first and has_trained and not view.others_stay
 
     def _copy_final_state_if_needed(self, *, has_all_loops: bool) -> None:
-        """`has_all_loops` says that a rerun cannot mistake another loop for one left early."""
+        """Copy the state to the agent, if that is this group's task and is not done yet.
+
+        `has_all_loops` says that a rerun cannot mistake another loop for one left early.
+        """
         if self._source is StateSource.KEPT or not self._should_hold_final_state():
             return
         # If the script has left its loop early, edit the copy so that a rerun skips that loop.

@@ -1,8 +1,8 @@
-"""All that train/ and integrations/ may ask of the engine, or tell it.
+"""The interface through which train/ and integrations/ use the engine.
 
-They hold an EngineApi, and never the Engine or one of its parts. What a call returns is a value, or
-an object that was made to be handed out. All calls belong to the training thread, except `drain`,
-`report_error` and `metrics`.
+The Manager creates the Engine, and hands the other classes an EngineApi. That also exposes a few of
+the engine's parts, such as `registry` and `modules`. All calls belong to the training thread,
+except `drain`, `report_error`, `metrics`, and `note_forward` in eval mode.
 """
 
 import dataclasses
@@ -89,7 +89,7 @@ class Iteration(NamedTuple):
     discards_step: bool
     # The script is on its way to the position of a state that it has loaded.
     is_replay: bool
-    # Such a replay has ended elsewhere.
+    # Such a replay has ended without reaching that position.
     has_left_course: bool
     # The script has yet to reach a position in the epochs of the sampler of this name, or "".
     sampler_ahead: str
@@ -113,6 +113,8 @@ class CheckpointTools:
     exchange: RankExchange | None
     # Some ranks of this group hold copies of a module.
     has_copies: bool
+    # Given this job's history, this returns an object that tells whether another live job uses the
+    # checkpoint folder (member/whereabouts.py).
     whereabouts: Callable[[str], Whereabouts]
     # This has the weights of a step's checkpoint compared among the groups, and among ranks that
     # hold copies. It returns the steps of the checkpoints that have not passed that check yet, and
@@ -123,7 +125,7 @@ class CheckpointTools:
 
 
 class EngineApi:
-    """One Manager's engine."""
+    """The calls that wrappers, samplers and integrations make on one Manager's engine."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -213,14 +215,15 @@ class EngineApi:
 
     @property
     def has_joined(self) -> bool:
-        """Whether this group has begun its first step, and so has fetched the job's state."""
+        """Whether this group has asked to join the job, which it does as its first step begins."""
         return self._participant.has_ever_begun
 
     def leave_with_script(self) -> None:
+        """End the Manager when this process exits (script_exit.py)."""
         leave_at_exit(self._engine)
 
     def finish(self) -> None:
-        """End the Manager, as the script's last call does."""
+        """End the Manager. The training counts as complete, unless it was asked to stop."""
         self._engine.end(None, has_finished=not was_asked_to_end(self._engine))
 
     def begin_world(self, timeout_s: float) -> World:
@@ -232,6 +235,7 @@ class EngineApi:
 
     @property
     def has_world(self) -> bool:
+        """Whether the script has called `es.init_process_group()`."""
         return self._engine.ranges.world is not None
 
     def set_trainer_timeout(self, seconds: float | None, default_s: float) -> None:
@@ -244,6 +248,7 @@ class EngineApi:
         self._engine.trainer_timeout_s = max(chosen, default=None)
 
     def declare(self, *traits: Trait) -> None:
+        """Pass each of these facts about the script to the part of the engine that uses it."""
         engine = self._engine
         for trait in traits:
             match trait:
@@ -278,7 +283,10 @@ class EngineApi:
         return Counts(it.known_step(), it.batches_committed, it.commits, it.did_last_step_commit)
 
     def current_step(self, *, is_asked_by_script: bool = False) -> int:
-        """Return the job's step. If the script has an optimizer, join the job to learn it."""
+        """Return the job's step. If the script has wrapped an optimizer, join the job to learn it.
+
+        `is_asked_by_script` marks the script's own call, which may be the condition of its loop.
+        """
         participant = self._participant
         if is_asked_by_script:
             self.declare(Trait.READS_COUNT)
@@ -373,6 +381,7 @@ class EngineApi:
         self.registry.rollbacks[name] = rollback
 
     def keep_late_entries(self, name: str, module: torch.nn.Module) -> LateEntries:
+        """Return a store for received `state_dict()` entries that the module lacks so far."""
         return self._live_state.keep_late_entries(name, module)
 
     def load_late(self) -> None:
@@ -410,6 +419,7 @@ class EngineApi:
         }
 
     def resume_from_own_checkpoint(self, state: Mapping[str, Any]) -> None:
+        """Load the counts that `own_checkpoint` has returned."""
         self.positions.step = state["step"]
         self._participant.resume_at(state["step"])
         self._participant.load_counts(state, is_from_checkpoint=True)
@@ -619,6 +629,7 @@ class EngineApi:
         return cast(Sequence[float], first)
 
     def _with_others(self, evaluate: Callable[[Any, Any], object], runs_modules: bool) -> object:
+        """Call `evaluate(evaluation, buffers)` together with the other groups (evaluation/)."""
         participant = self._participant
         runtime = participant.session.runtime
         if self._evaluator is None:

@@ -81,6 +81,7 @@ class Reader(Protocol):
     length: int
     # The batches' indices are known, so `seek` reaches any batch without reading a sample.
     has_indices: bool
+    # The loader has `state_dict()` and `load_state_dict()`.
     is_stateful: bool
 
     @property

@@ -1,15 +1,15 @@
 """The engine behind one Manager: it starts and ends its part in the job, reduces, and decides.
 
     start, end     connect to the lighthouse, and leave the job
-    reduce         add a reduction to the step: a bucket of gradients, or a tensor of the script's
+    reduce         add a wrapper's reduction to the step (`allreduce` adds a script's tensor)
     decide         vote, and tell the listeners what has become of the step
 
 Steps begin in `engine.loop` (script_loop.py), and `engine.participant` answers questions
 (participant.py). What exists only between `start` and `end` is the Session (session.py). Features
 follow the steps as listeners (loop/listeners.py).
 
-train/ and integrations/ call all this by way of api.py. All calls belong to the training thread,
-except `drain` and `report_error`.
+train/ and integrations/ call the Engine through api.py. Its public methods belong to the training
+thread, except `drain`.
 
 `_machine` (core/loop/machine.py) tracks the script's loop, and decides what its calls do:
 
@@ -462,7 +462,10 @@ class Engine:
         return {member: value for member, value in values.items() if value}
 
     def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
-        """Tell the other members of a backward pass (uneven_passes.py)."""
+        """Tell the other members of a backward pass (uneven_passes.py).
+
+        With `waits`, block until this announcement has its result.
+        """
         self.loop.before_reduction()
         if not self._machine.takes_part:
             return

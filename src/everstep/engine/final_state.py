@@ -182,7 +182,10 @@ class FinalState:
         *,
         is_first: bool,
     ) -> None:
-        """`is_first` says that no other rank of this node writes what all ranks have alike."""
+        """Write this rank's state to `file`. `check_size` gets the bytes needed, and may raise.
+
+        `is_first` says that no other rank of this node writes what all ranks have alike.
+        """
         participant = self._participant
         with participant.session.runtime.timekeeper.section("checkpoint"), saves.not_a_hang():
             state = self._live_state.save()

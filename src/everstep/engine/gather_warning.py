@@ -72,7 +72,10 @@ class GatherWarning(Listener):
         return exchange if exchange.offset == self._offset() else None
 
     def _is_of_batch_norm(self, tensor: torch.Tensor) -> bool:
-        """SyncBatchNorm gathers a mean, a deviation and a count, for which any rank's will do."""
+        """Return whether the tensor has the size of a SyncBatchNorm's statistics.
+
+        SyncBatchNorm gathers a mean, a deviation and a count, for which any rank's will do.
+        """
         return tensor.dim() == 1 and len(tensor) in self._batch_norm_sizes
 
     @functools.cached_property

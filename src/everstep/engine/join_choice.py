@@ -12,7 +12,11 @@ from everstep.settings.config import JoinMode
 
 
 class JoinChoice(Listener):
-    """The choice may change until the group joins. Only then is the code for catching up loaded."""
+    """Holds the join mode, and sets up catching up just before this group's first step.
+
+    The code for catching up is imported then, unless it is forbidden or impossible. A mode that is
+    still unchosen may later change to catching up (`prefer_catch_up`).
+    """
 
     def __init__(
         self,

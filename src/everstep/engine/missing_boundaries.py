@@ -23,6 +23,8 @@ _HAS_NO_BOUNDARIES = (
 
 
 class MissingBoundaries(Listener):
+    """Checks after each vote whether the loop has gone too long without a boundary."""
+
     order = Order.LOOP
 
     def __init__(self, loop: LoopMachine, participant: Participant, samples: SampleSources) -> None:

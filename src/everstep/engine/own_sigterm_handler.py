@@ -62,7 +62,7 @@ class OwnSigtermHandler(Listener):
         return view.is_preemption_known_to_all and self._participant.has_member_got_notice(view)
 
     def script_ends_early(self) -> None:
-        """Leave as a drained group does, if the script may have ended for a member's notice."""
+        """Leave as a drained group does, if a member's SIGTERM may have ended the script."""
         runtime = self._participant.session.runtime
         # `view.preempted` is the member whose notice the lighthouse has passed on last. That notice
         # explains the script's end only if the member is still in the quorum, or took part in the

@@ -1,7 +1,7 @@
 """Answers questions about this process's place in the job, and about how far the job is.
 
-A script may ask some of them before its Manager starts, or after it has ended. So this is the one
-place that knows whether there is a Session.
+A script may ask some of them before its Manager starts, or after it has ended. So this file also
+tracks whether the Manager is running, and holds its Session (session.py).
 """
 
 import functools
@@ -30,12 +30,23 @@ _HAS_ENDED = "the Manager has been shut down: move this into its `with` block, o
 
 @functools.lru_cache(maxsize=1)
 def _names_of(members: tuple[MemberId, ...]) -> tuple[str, ...]:
-    """Cached, since each batch needs the names, and a job may have a thousand members."""
+    """Return the members' names.
+
+    They are cached, since each batch needs them, and a job may have a thousand members.
+    """
     return tuple(map(str, members))
 
 
 class Participant:
-    """Lives as long as the Manager. No question joins the job, and only `numbers` may wait."""
+    """This process's view of the job: its ranks, the quorum's members, and the step counts.
+
+    It lives as long as the Manager. Methods that use `session` raise ConfigError unless the Manager
+    is running.
+
+    No method joins the job, but some block. `finds_job_running`, `ask_for_job`,
+    `is_main(may_wait=True)` and the methods of `numbers` may wait for the lighthouse.
+    `gather_in_group` waits for the group's other ranks, and `pause` sleeps.
+    """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         """`arguments` are those of `manager_settings`."""
@@ -44,12 +55,14 @@ class Participant:
         self._latest: Session | None = None
         self.is_running = False
         self.main_rank = MainRank()
+        # This provides `manager.rank` and `manager.world_size`.
         self.numbers = OwnNumbers(
             self.settings,
             runtime=lambda: self._latest.runtime if self._latest else None,
             is_running=lambda: self.is_running,
         )
         self.times = JobTimes()
+        # Each committed step of the job adds the number of groups that contributed to it.
         self.batches_committed = 0
         # The steps that this process has seen commit.
         self.commits = 0
@@ -88,7 +101,7 @@ class Participant:
             self.resume_at(step)
 
     def saved_time(self) -> list[float]:
-        """Return the job's time, for a checkpoint or for another group."""
+        """Return the totals behind the goodput (`times`), for a checkpoint or for a joiner."""
         is_stopping = False
         if self.is_running:
             view = self.session.runtime.view()
@@ -96,7 +109,7 @@ class Participant:
         return self.times.state_dict(is_stopping=is_stopping)
 
     def load_counts(self, state: Mapping[str, Any], *, is_from_checkpoint: bool) -> None:
-        """Take the job's counts from a checkpoint, or from the state of another group."""
+        """Load `batches_committed` and `times` from a checkpoint or another group's state."""
         self.batches_committed = state["batches_committed"]
         if state["time"] is not None:
             self.times.load_state_dict(state["time"], is_from_checkpoint=is_from_checkpoint)
@@ -124,11 +137,18 @@ class Participant:
 
     @property
     def has_ever_begun(self) -> bool:
-        """Whether this group has begun its first step, and so has fetched the job's state."""
+        """Whether this group has asked to join the job since the Manager last started.
+
+        That happens as its first step begins, just before it waits for the job's state.
+        """
         return self._latest is not None and self._latest.stepper.has_ever_begun
 
     @property
     def finds_itself_evicted(self) -> bool:
+        """Whether this group is between two steps, and has lost its state by an eviction.
+
+        This is always False in a group of several ranks (`Session.finds_itself_evicted`).
+        """
         return self.has_ever_begun and self.session.finds_itself_evicted
 
     @property
@@ -181,21 +201,32 @@ class Participant:
         self.session.runtime.wait_until(lambda view: view.has_left, seconds)
 
     def whereabouts(self, history: str) -> Whereabouts:
+        """Return an object that tells whether another live job uses our checkpoint folder.
+
+        `history` is the name of this job's history.
+        """
         return Whereabouts(history, self.session.runtime.lighthouse_target)
 
     # ---- the job, and this group's place in it
 
     def member(self) -> MemberId:
+        """Return this group's id: its name and its incarnation."""
         return self.session.runtime.view().member
 
     def num_participants(self) -> int:
+        """Return how many groups the quorum has, without those that are catching up."""
         return len(self.session.runtime.full_members())
 
     def participating_rank(self) -> int | None:
+        """Return this group's index among the members that made the latest step, or None."""
         return self.main_rank.participating_rank(self.session.runtime)
 
     def is_main(self, *, may_wait: bool = False) -> bool:
-        """`may_wait` allows a wait for the group's number, before the first step."""
+        """Return whether this is the job's main rank (member/main_rank.py).
+
+        Before the first step, that is rank 0 of group 0. With `may_wait`, the call then waits until
+        the lighthouse has given this group its number.
+        """
         is_main = self.main_rank.is_main
         return self.numbers.is_rank_zero(may_wait=may_wait) if is_main is None else is_main
 
@@ -216,7 +247,12 @@ class Participant:
         return session.runtime.has_lighthouse and session.recovery.first_weights.is_job_running()
 
     def ask_for_job(self, *, of_all_ranks: bool = False) -> Donor:
-        """Ask the lighthouse how a running job stands, before this group joins."""
+        """Ask the lighthouse whether other groups hold the state, and where their loop is.
+
+        Call this before the group joins. With `of_all_ranks`, all ranks of the group must call it
+        together, and all get rank 0's answer. The result is empty if there is no lighthouse, or if
+        it does not answer in time.
+        """
         session = self.session
         if not session.runtime.has_lighthouse:
             return Donor()
@@ -268,7 +304,11 @@ class Participant:
         return "" if lineage is None else lineage.history
 
     def has_member_got_notice(self, view: MemberView) -> bool:
-        """Return whether a preempted group is still in the quorum, or has made the latest step."""
+        """Return whether `view.preempted` is still in the quorum, or has made the latest step.
+
+        That is a group which has got SIGTERM, and whose script handles the signal itself
+        (own_sigterm_handler.py).
+        """
         members = view.quorum.member_ids if view.quorum is not None else ()
         return view.preempted in (*members, *self.main_rank.last_members)
 
@@ -278,7 +318,7 @@ class Participant:
 
     @property
     def announced_groups(self) -> int:
-        """How many replica groups the job has when all are there."""
+        """How many replica groups the job was configured with, or 1 if that is not set."""
         return self.settings().announced_groups
 
     @property

@@ -24,7 +24,10 @@ _AVERAGED_INNER_STEP = (
 
 
 class PlainSteps:
-    """The Engine has torch call `before_step` while the Manager runs."""
+    """A global optimizer hook that refuses an update of wrapped weights before the vote.
+
+    The Engine has torch call `before_step` while the Manager runs.
+    """
 
     def __init__(
         self,

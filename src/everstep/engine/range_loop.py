@@ -164,7 +164,9 @@ class RangeLoop(Listener):
         self.slow_call = 0
         # The latest loop has ended in its last iteration or after it, and so in all groups.
         self.has_run_out = False
+        # The job's status shows that steps remain to be replayed.
         self._shows_replay = False
+        # How many groups made the latest committed step.
         self._groups = 0
         self._warned: set[str] = set()
 
@@ -176,6 +178,7 @@ class RangeLoop(Listener):
 
     @property
     def has_begun(self) -> bool:
+        """Whether the script has entered its first range loop."""
         return self._loops_begun > 0
 
     @property
@@ -217,9 +220,11 @@ class RangeLoop(Listener):
 
     @property
     def _stop(self) -> int:
+        """The `stop` of the latest loop that the job has begun."""
         return self._machine.position.ranges[-1].stop
 
     def _start(self, *, is_first: bool = False) -> Start:
+        """Describe the start of the current iteration for the loop's state machine."""
         kind = RANGE_EPOCHS if self.unit is Unit.EPOCH else RANGE_STEPS
         return Start(kind, self.number, is_first=is_first)
 

@@ -35,6 +35,8 @@ _OWN_STATE_IS_LOST = (
 
 
 class RankState(Listener):
+    """Finds the objects that only some ranks register, and checks that a rerun has rank 0's."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._values = engine.live_state.rank_values
@@ -56,7 +58,10 @@ class RankState(Listener):
         return torch.stack([is_marked, ranks.to(torch.int32)])
 
     def setup_ends(self, names: torch.Tensor, *, is_rerun: bool) -> None:
-        """`names` is the reduced filter. A group that rejoins gets that of the job's start."""
+        """Take the objects that only some ranks have registered out of the job's state.
+
+        `names` is the reduced filter. A group that rejoins gets that of the job's start.
+        """
         participant = self._engine.participant
         for name in self._names():
             is_marked, ranks = names[:, _slots_of(name)]

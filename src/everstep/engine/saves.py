@@ -18,7 +18,10 @@ CHECK_AFTER_STEPS = 2
 
 
 class Saves(Listener):
-    """Without a Checkpointer it only checks the state, and reports the script's own checkpoints."""
+    """Connects the loop's events to the script's Checkpointer.
+
+    Without a Checkpointer it only checks the state, and reports the script's own checkpoints.
+    """
 
     def __init__(
         self,
@@ -102,7 +105,10 @@ class Saves(Listener):
         )
 
     def last_checkpoint(self, *, must_leave: bool) -> LastCheckpoint:
-        """Call this while the session runs. A group that must leave may be within its next step."""
+        """Return the object that writes the checkpoint at the Manager's end.
+
+        Call this while the session runs. A group that must leave may be within its next step.
+        """
         participant = self._participant
         return LastCheckpoint(
             participant.known_step(),

@@ -58,6 +58,7 @@ _OTHER_COURSE = (
     "(`everstep help replays`)"
 )
 
+# A line of the script: its function's code object, and its line number.
 Line = tuple[CodeType, int]
 
 
@@ -265,11 +266,15 @@ class ScriptLoop:
             self._participant.session.stepper.get_ready()
 
     def current_step(self) -> None:
+        """Note a call of `manager.current_step()`, which may be the condition of the loop."""
         if self.machine.kind is NO_LOOP and self._participant.is_running:
             self._guess(Call.CURRENT_STEP, None)
 
     def zero_grad(self, line: Line) -> None:
-        """Gradients that are dropped before `step()` mean that the script skips that step."""
+        """Note that the script calls `zero_grad()` at `line`.
+
+        Gradients that are dropped before `step()` mean that the script skips that step.
+        """
         if self.machine.since_vote.has_gradients:
             self.end_open_step()
         if self.machine.kind is NO_LOOP:
@@ -298,6 +303,10 @@ class ScriptLoop:
             self.begin_step(is_for_reduction=True)
 
     def before_vote(self, step_kind: str, *, may_commit: bool) -> None:
+        """Begin the step if needed, and write a checkpoint that cannot wait.
+
+        `may_commit` is False if the caller of `Engine.decide` has given an objection.
+        """
         machine = self.machine
         self.before_reduction()
         machine.vote_begins(step_kind)

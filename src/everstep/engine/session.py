@@ -16,7 +16,10 @@ from everstep.settings.config import ManagerSettings
 
 @dataclasses.dataclass(frozen=True)
 class Session:
-    """Lives from `Engine.start` to `Engine.end`. A Manager that starts again gets a new one."""
+    """The settings, connection and Stepper of a running Manager.
+
+    It is in use from `Engine.start` to `Engine.end`. A Manager that starts again gets a new one.
+    """
 
     settings: ManagerSettings
     runtime: MemberRuntime
@@ -32,7 +35,7 @@ class Session:
 
     @property
     def finds_itself_evicted(self) -> bool:
-        """Whether this group has lost its place, even if no vote has said so yet.
+        """Whether this group is between two steps and evicted, even if no vote has said so yet.
 
         In a group of several ranks this is always False. The ranks would notice the eviction at
         different times, so they all learn of it from `decide` instead.
@@ -48,7 +51,10 @@ def connect(
     start_step: int,
     held_number: int | None,
 ) -> MemberRuntime:
-    """Open this process's servers and its link to the lighthouse. The group joins only later."""
+    """Open this process's servers and its link to the lighthouse. The group joins only later.
+
+    `held_number` is the group's number in the job, if the script has been given one already.
+    """
     # This is what the others lose if a group that is catching up leaves and enters again. With
     # NCCL, each of the two makes them build a new communicator.
     reentry_s = NCCL_REENTRY_S if settings.backend == "nccl" else 0.0

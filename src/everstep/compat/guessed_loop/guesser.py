@@ -30,7 +30,7 @@ _LET_IN_MID_ITERATION = "it was admitted before the end of an iteration"
 
 
 class Guesser(Listener):
-    """Follows one script's calls. Only the training thread uses it."""
+    """Infers the iteration boundaries from one script's calls, on the training thread."""
 
     order = Order.LOOP
 
@@ -65,6 +65,7 @@ class Guesser(Listener):
         }
 
     def take_over(self, state: dict[str, Any]) -> None:
+        """Load what earlier processes have learned of the script's loop."""
         if "turns" not in state:
             return
         self.optimizer_order.load_state_dict(state["turns"])
@@ -81,6 +82,7 @@ class Guesser(Listener):
 
     @property
     def _is_in_charge(self) -> bool:
+        """Whether the boundaries must be guessed, since none of our loops reports them."""
         return self._machine.kind is NO_LOOP
 
     def _tell_machine(self) -> None:
@@ -137,7 +139,7 @@ class Guesser(Listener):
                 self._stop_awaiting_start()
 
     def _at_current_step(self) -> None:
-        """This is an iteration start in a loop's condition, as in `while current_step() < 1000`."""
+        """Start an iteration if the call is a loop's condition: `while current_step() < n`."""
         participant = self._participant
         is_top_ahead = self.top.is_ahead
         may_be_start = is_top_ahead or not participant.has_open_step

@@ -14,7 +14,10 @@ _DROPS_ITERATOR = ("POP_TOP", "POP_ITER")
 
 
 def is_left_on_purpose() -> bool:
-    """Call this from a generator that is being closed. False means that there is no proof."""
+    """Return whether the script has left its loop by `break` or `return`.
+
+    Call this from a generator that is being closed. False means that there is no proof.
+    """
     frame: FrameType | None = sys._getframe(1)
     # Other generators may lie between the script and ours, as that of tqdm does.
     while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:

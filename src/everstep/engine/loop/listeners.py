@@ -1,7 +1,8 @@
 """Lets features follow a script's steps, so that the code of a step names none of them.
 
-A feature is a Listener. It joins the engine's one list when the script first uses it, and overrides
-the events that it needs. All events come on the training thread.
+A feature is a Listener. It overrides the events that it needs, and is added to the engine's list
+when the Engine is made, or when the script first uses it. Events come on the training thread. The
+emergency save thread may also call `state_dict`.
 """
 
 import enum
@@ -22,7 +23,7 @@ class Order(enum.IntEnum):
     LOOP = enum.auto()
     # These keep, save or check the job's state.
     STATE = enum.auto()
-    # These only report to the user.
+    # These warn the user, or report to the agent or the lighthouse.
     REPORTS = enum.auto()
 
 
@@ -42,7 +43,10 @@ class DecidedStep(NamedTuple):
 
 
 class Listener:
-    """The events, in the order in which a script meets them."""
+    """A feature's base class. Its methods are the events, in the order that a script meets them.
+
+    They do nothing by default.
+    """
 
     order = Order.STATE
 

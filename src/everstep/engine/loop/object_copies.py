@@ -6,8 +6,8 @@ says when to copy and restore (core/loop/phases.py). What only a committed step 
 copy: the wrapped modules, the trained parameters, the optimizers' moments and the samplers. The
 other tensors are copied into host memory, since the GPU may have no room for them.
 
-That can take longer than many steps, so it is not timed: a group that was evicted for it would only
-have to fetch the state again. The script's own functions may hang, and stay timed.
+That can take longer than many steps, so no hang timeout applies to it: a group that was evicted for
+it would only have to fetch the state again. The script's own functions may hang, and stay timed.
 """
 
 import copy
@@ -38,7 +38,7 @@ class _Copy(NamedTuple):
 
 
 class ObjectCopies:
-    """Lives as long as the Engine, and holds copies only during a replay."""
+    """Copies the registered objects before a replay, and restores them after it."""
 
     def __init__(self, live_state: LiveState, modules: WrappedModules) -> None:
         self._live_state = live_state
@@ -47,6 +47,7 @@ class ObjectCopies:
         self._copies: dict[str, _Copy] = {}
 
     def take(self, runtime: MemberRuntime) -> None:
+        """Copy the state of each object that the script's own code may change."""
         parts = self._registry.parts
         trained = {
             parameter.untyped_storage()
@@ -122,6 +123,7 @@ def _is_among(tensor: torch.Tensor, storages: set[torch.UntypedStorage]) -> bool
 
 
 def _with_same_tensors(state: object) -> object:
+    """Return a deep copy of the state that shares its tensors with the original."""
     tensors: dict[int, Any] = {id(tensor): tensor for tensor in _tensors_in(state)}
     return copy.deepcopy(state, tensors)
 

@@ -31,7 +31,7 @@ _WARNING = (
 
 
 class OwnCount:
-    """Watches the first steps of this process."""
+    """Decides in this process's first steps whether its loop may run past the job's end."""
 
     def __init__(self) -> None:
         # While this is False, `step_made` must be called.

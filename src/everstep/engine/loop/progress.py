@@ -1,6 +1,7 @@
 """Computes the progress that `everstep status` shows for a loop over `manager.epochs()`.
 
-That includes the epoch, the batch, and an estimate of the job's final step.
+That includes the epoch, the batch, and an estimate of the job's final step. A rejoining group also
+reads the epoch and the batch, to fast-forward its loader (batch_loop.py).
 """
 
 from typing import Any

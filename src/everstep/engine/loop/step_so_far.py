@@ -18,7 +18,7 @@ NO_COMPLAINT = Complaint(Objection.NONE, "")
 
 
 class StepSoFar:
-    """Lives as long as the Engine, and is cleared at each vote."""
+    """The current step's first error, and its count of batches. It is cleared after each vote."""
 
     def __init__(self) -> None:
         self.clear()
@@ -42,7 +42,7 @@ class StepSoFar:
         self.is_weightless = True
 
     def report_error(self, error: Exception, objection: Objection) -> None:
-        """Any thread may call this, and the first error counts."""
+        """Make this group vote no. Any thread may call this, and the first error counts."""
         if self.error is None:
             self.error = error
             why = f"{type(error).__name__}: {error}"

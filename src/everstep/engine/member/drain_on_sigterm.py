@@ -46,7 +46,10 @@ class DrainOnSigterm:
 
     @staticmethod
     def _has_default_action(signum: int) -> bool:
-        """That also holds if a library has put back the handler of a Manager that has ended."""
+        """Return whether the signal has no handler.
+
+        That also holds if a library has put back the handler of a Manager that has ended.
+        """
         handler = signal.getsignal(signum)
         owner = getattr(handler, "__self__", None)
         is_stale = isinstance(owner, DrainOnSigterm) and signum not in owner._installed

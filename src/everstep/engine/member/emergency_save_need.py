@@ -30,7 +30,7 @@ FAILING_S = 2.0
 
 
 class EmergencySaveNeed:
-    """Answers the emergency save thread of a group's leader."""
+    """Tells the emergency save thread of a group's leader whether a save is needed now."""
 
     def __init__(self, runtime: MemberRuntime, main_rank: MainRank) -> None:
         self._runtime = runtime

@@ -62,7 +62,10 @@ class JobRanks:
 
 
 class OwnNumbers:
-    """Finds out each number when the script first asks for it, and keeps it from then on."""
+    """Provides this process's rank, its group's number and the world size.
+
+    It finds out each number when it is first asked for, and keeps it from then on.
+    """
 
     def __init__(
         self,
@@ -74,7 +77,8 @@ class OwnNumbers:
         self._settings = settings
         self._runtime = runtime
         self._is_running = is_running
-        # These are None until the script has asked.
+        # These are None until they are first needed. `held_number` is this group's number in the
+        # job.
         self.held_number: int | None = None
         self._num_groups: int | None = None
         self._is_group_zero: bool | None = None

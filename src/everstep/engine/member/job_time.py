@@ -27,7 +27,7 @@ CLOCK_DRIFT_MAX_S = 0.1
 
 
 class JobTimes:
-    """The job's time as this member knows it. It outlives each start of the Manager.
+    """The job's totals of training time and lost time. They outlive each start of the Manager.
 
     Any thread may call `goodput` and `steps_per_s`. The rest belongs to the training thread.
     """
@@ -111,7 +111,7 @@ class JobTimes:
         self._publish()
 
     def _publish(self) -> None:
-        """Have the heartbeats carry the job's time as it is now."""
+        """Have the heartbeats carry the current totals."""
         if self._stopwatch is not None:
             self._stopwatch.job_time = self._time
 

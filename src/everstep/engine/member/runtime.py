@@ -1,13 +1,13 @@
 """Keeps this process in the job: owns the member's state machine, its link, and its servers.
 
 The state machine (core/member/replica.py) decides, and the MemberRuntime performs the effects that
-it returns: it sends messages to the lighthouse, aborts collectives, and logs. Two threads share the
-machine under the lock `changed`. The thread of the link, the connection to the lighthouse, feeds it
-the lighthouse's messages. The training thread asks it for the next move, such as to reduce or to
-vote, and reports the result (stepper.py).
+it returns: it sends messages to the lighthouse, aborts collectives, and logs. Mainly two threads
+use the machine, under the lock `changed`. The thread of the link, the connection to the lighthouse,
+feeds it the lighthouse's messages. The training thread asks it for the next move, such as to reduce
+or to vote, and reports the result (stepper.py).
 
-Only this folder and the Stepper touch the machine and its lock. All others call `view`,
-`wait_until` and `feed`.
+Only this folder and the Stepper touch the machine and its lock. Other code uses the methods here,
+such as `view`, `wait_until` and `feed`.
 
 A group of several ranks uses the subclasses in group_runtime.py.
 The sentences for the log are in member_log.py, and the end of a stuck process is in stuck_exit.py.
@@ -133,7 +133,7 @@ _ENDS_ON_PURPOSE = (KeyboardInterrupt, ReplicasDiffer, CannotTrain)
 class MemberRuntime:
     """A context manager that keeps this process in the job.
 
-    Without a lighthouse the process trains alone, and opens no socket.
+    Without a lighthouse the group trains alone. A group of one rank then opens no socket.
     """
 
     # `__enter__` sets these. `replica` is the state machine: read it under `changed`.
@@ -402,6 +402,7 @@ class MemberRuntime:
         self.on_message(Probe())
 
     def full_members(self) -> tuple[MemberId, ...]:
+        """Return the quorum's members that are not catching up, in rank order."""
         with self.changed:
             return self.replica.full_members
 
@@ -410,7 +411,7 @@ class MemberRuntime:
         self._run(lambda now: self.replica.show_recovery(report, now))
 
     def show_pause(self, pause: Pause) -> None:
-        """Tell people how long a failure has held this group up."""
+        """Report in the log and in the status how long a failure has held this group up."""
         if self.group_rank == 0:
             with self.changed:
                 self._member_log.write_pause(pause)
@@ -440,7 +441,7 @@ class MemberRuntime:
         self._driver.run(call)
 
     def _perform(self, effects: list[Effect]) -> None:
-        """Do what the machine has returned. This runs under the lock, and never blocks."""
+        """Do what the machine has returned. This runs under the lock, so it must not block."""
         for effect in effects:
             match effect:
                 case Send(message, _):
@@ -512,7 +513,7 @@ class MemberRuntime:
 
     @contextlib.contextmanager
     def copying(self, section: str) -> Iterator[None]:
-        """Run a block that copies the script's tensors, and is not timed.
+        """Run a block that copies the script's tensors, and to which no hang timeout applies.
 
         The copy would first wait for the script's kernels. They may hang, so that wait is timed.
         """
@@ -582,6 +583,10 @@ class MemberRuntime:
             self._death = death
 
     def take_deaths(self, absent: Collection[str]) -> list[Death]:
+        """Return the reports of groups whose script has raised on a known batch, each once.
+
+        `absent` names the lost members whose batch the caller knows, even if their report does not.
+        """
         with self.changed:
             return self.replica.deaths.take(absent)
 
@@ -627,7 +632,7 @@ class MemberRuntime:
     def check(self) -> None:
         """Raise the error that has ended this member's part in the job, if there is one.
 
-        The training thread calls this, with or without the lock.
+        The training thread and the emergency save thread call this, with or without the lock.
         """
         if self._error is not None:
             raise self._error

@@ -1,6 +1,8 @@
 """Adds the script's progress, loss and checkpoints to the heartbeats that go to the lighthouse.
 
-`everstep status` and the dashboard show them. No rule of the protocol depends on them.
+Most fields are for `everstep status` and the dashboard. But the lighthouse also acts on four: it
+passes `loop` on to rejoining groups, names the setup's host from `setup_at`, tells all members of
+`is_preempted`, and uses `is_rolled_back` in the choice between duplicate jobs.
 """
 
 import threading
@@ -14,13 +16,17 @@ from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.monitor import saves
 from everstep.monitor.script_line import script_line
 
-# The line is only looked up once the script has been in one activity for this long, so that
-# ordinary steps pay nothing.
+# The script's current line is only looked up once the script has been in one activity for this
+# long, so that ordinary steps pay nothing.
 PLACE_AFTER_S = 2.0
 
 
 class ScriptStatus:
-    """Any thread may call this. It needs no lock, since no field depends on another."""
+    """The latest values that the engine has reported for this process's heartbeats.
+
+    Any thread may call its methods, except `note_anomalies`. It needs no lock, since no field
+    depends on another.
+    """
 
     def __init__(self) -> None:
         self._final_step = 0
@@ -63,12 +69,15 @@ class ScriptStatus:
         self._expects_save_since = expects_save_since
 
     def note_folder(self, saves_to: str) -> None:
+        """Note the folder of the script's Checkpointer."""
         self._saves_to = saves_to
 
     def note_setup_address(self, address: str) -> None:
+        """Note the address of this group's SetupServer (engine/setup/host.py)."""
         self._setup_at = address
 
     def note_rollback(self) -> None:
+        """Note that this process has resumed from a checkpoint chosen by `everstep rollback`."""
         self._is_rolled_back = True
 
     def note_saved(self, saved_at: float) -> None:
@@ -79,7 +88,7 @@ class ScriptStatus:
         self._anomalies = msgspec.structs.replace(self._anomalies, **fields)
 
     def added_to(self, beat: Heartbeat, now: float) -> Heartbeat:
-        """Return the machine's heartbeat with all this, and with the script's current line."""
+        """Return a copy of `beat` with the noted values and the script's current line."""
         failed_save = None
         if (failure := self._failed_save) is not None:
             failed_at, reason = failure

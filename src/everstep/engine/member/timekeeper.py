@@ -1,6 +1,6 @@
 """Passes each change of the training thread's activity on to the two parts that track time:
 
-    Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
+    Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the goodput
                --> Phases (phases.py) --> the rank monitor
 
 The Stopwatch adds up the time in its accounts, and everything in this process reads the times from
@@ -110,7 +110,10 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """Keep the lighthouse and the rank monitor from timing the block, which moves the state."""
+        """Suspend the hang timeouts of the lighthouse and the rank monitor during the block.
+
+        This is for blocks that copy, send or save the state.
+        """
         with saves.not_a_hang(), self._not_stuck(name):
             yield
 

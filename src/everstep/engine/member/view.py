@@ -1,6 +1,6 @@
 """An immutable snapshot of this group's membership in the job: its quorum, step and departure.
 
-Two threads share the member's state machine under a lock. Other code in the worker calls
+Several threads share the member's state machine under a lock. Other code in the worker calls
 `MemberRuntime.view()`, and reads the snapshot without that lock.
 """
 
@@ -14,7 +14,10 @@ from everstep.core.types import FailureRound, Lineage, MemberId, Quorum
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """The machine's fields at one moment. core/member/replica_state.py says what each means."""
+    """The machine's fields at one moment.
+
+    replica_state.py, joining.py and departure.py in core/member/ say what they mean.
+    """
 
     config: ReplicaConfig
     member: MemberId

@@ -38,7 +38,10 @@ TAKE_IN_BYTES = 64 << 10
 
 
 class RankWatch(GradientWatch, Protocol):
-    """Is also shown this rank's own gradients, before the group has averaged them."""
+    """A GradientWatch that also sees this rank's own gradients, before the group averages them.
+
+    They arrive in `note_of_rank`.
+    """
 
     def note_of_rank(self, gradients: torch.Tensor) -> None: ...
 

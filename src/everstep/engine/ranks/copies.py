@@ -39,7 +39,10 @@ log = logging.getLogger("everstep")
 
 
 class Copies:
-    """All copied modules of one rank. Every rank of the group makes the same calls."""
+    """The collectives among a group's ranks, and the comparison of the modules that they copy.
+
+    Every rank of the group makes the same calls.
+    """
 
     def __init__(self, group_peers: GroupPeers, comparison: Comparison) -> None:
         """The ranks compare their copies with the settings of the groups' `comparison`."""

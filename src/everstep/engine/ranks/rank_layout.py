@@ -91,7 +91,10 @@ class _Held:
 
 
 class RankLayout:
-    """The modules that this rank trains. All ranks of the group make the same calls."""
+    """Records for each trained module whether the group's ranks hold copies or parts of it.
+
+    All ranks of the group make the same calls.
+    """
 
     def __init__(
         self, registry: Registry, comparison: Comparison, is_catching_up: Callable[[], bool]

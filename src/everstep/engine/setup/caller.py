@@ -4,7 +4,8 @@ There is no quorum yet, so each group's rank 0 sends its value to the *host*, a 
 lighthouse names. The results go into this group's `Record`, which rejoining groups can read later.
 
 A collective waits for every group that the lighthouse hears from, however long its script takes. It
-waits ABSENT_S for an expected group that is absent. Most wait for rank 0 without a limit.
+waits ABSENT_S for an expected group that is absent. With `needs_rank_zero`, which the script's own
+collectives have, it waits for rank 0 without a limit.
 """
 
 import select
@@ -75,7 +76,10 @@ class Attendance:
         self._changes.clear()
 
     def needed(self, here: int, expected: int, now: float) -> int:
-        """`here` is how many groups the lighthouse hears from, or 0 if it has not said."""
+        """Return how many groups the collective must wait for now.
+
+        `here` is how many groups the lighthouse hears from, or 0 if it has not said.
+        """
         change = (self._here, here)
         if here != self._here and change not in self._changes:
             self._changes.add(change)
@@ -86,7 +90,10 @@ class Attendance:
 
 
 class Caller:
-    """Extends a leader's record. Only the training thread calls it."""
+    """Gets each collective's result from the host, and adds it to this group's record.
+
+    It exists on the group's rank 0. Only the training thread calls it.
+    """
 
     def __init__(self, runtime: MemberRuntime, record: Record, group: int, expected: int) -> None:
         """`group` is this group's number, and `expected` how many groups the job starts with."""

@@ -62,7 +62,10 @@ class Mismatch(msgspec.Struct, frozen=True, tag="mismatch"):
 
 
 class SetupServer:
-    """Listens on a free port. The `on_` methods run on the server's own thread."""
+    """Serves the recorded results, and reduces the groups' values if this group is the host.
+
+    Listens on a free port. The `on_` methods run on the server's own thread.
+    """
 
     def __init__(self, record: Record, bind_host: str, token: bytes) -> None:
         self._record = record
@@ -138,6 +141,7 @@ class SetupServer:
         self._answer_all(self._known(request.index))
 
     def _answer_if_below(self, known: int) -> None:
+        """Answer the waiting requests if their result is among the record's first `known`."""
         if self._requests:
             _, request = next(iter(self._requests.values()))
             if request.index < known:

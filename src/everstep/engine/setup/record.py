@@ -91,7 +91,7 @@ def combine(operation: Operation, values: Sequence[Value]) -> Result:
 
 
 class Record:
-    """The results that this group has, in their order. Two threads share it."""
+    """The results that this group has, in their order. The SetupServer's thread shares it."""
 
     def __init__(self) -> None:
         self.results: list[Result] = []
@@ -115,5 +115,5 @@ class Record:
 
     @property
     def digest(self) -> str:
-        """This is equal in groups whose scripts have been given the same values."""
+        """A hash of the results, equal in groups whose scripts have got the same values."""
         return self._digest.hexdigest()

@@ -43,7 +43,7 @@ _SKIPPED = (
 
 
 class SetupCollectives:
-    """The setup of one rank. Only the training thread calls it.
+    """Runs one rank's collectives before the loop. Only the training thread calls it.
 
     There is no quorum yet. So each leader runs a SetupServer, and the lighthouse names one of them
     to reduce the groups' values. The Caller is its client, and appends the results to the Record.
@@ -85,7 +85,8 @@ class SetupCollectives:
         if self._ranks.num_groups == 1:
             return 1
         self._reduced_bytes += tensor.nbytes
-        # In the other collectives each byte has one sender.
+        # A tensor of bytes is taken to have one sender for each byte, as in a broadcast or a
+        # gather.
         senders = 1 if tensor.dtype is torch.uint8 else self._ranks.num_groups
         if self._reduced_bytes > RECORD_BYTES_MAX or senders * tensor.nbytes > VALUES_BYTES_MAX:
             raise ConfigError(_TOO_LARGE)

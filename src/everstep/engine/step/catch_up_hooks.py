@@ -40,7 +40,7 @@ _ELSEWHERE = (
 
 
 class CatchUpHooks(NoLearners):
-    """Replaces the base class's hooks, which assume no learners. Runs on the training thread."""
+    """The Stepper's hooks in a job that may have learners. They run on the training thread."""
 
     def __init__(
         self, runtime: MemberRuntime, recovery: Recovery, catch_up: CatchUp, mode: JoinMode

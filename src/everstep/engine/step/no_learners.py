@@ -17,7 +17,7 @@ from everstep.settings.config import JoinMode
 
 
 class NoLearners:
-    """The training thread calls these hooks as it joins, and around each step.
+    """The hooks that the training thread calls as it joins, and around each step.
 
     Even without learners, they tell the server that sends this rank's state to other groups when a
     step begins and ends.

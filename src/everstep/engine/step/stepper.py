@@ -91,7 +91,10 @@ class Inquiry(Protocol):
 
 
 class Stepper:
-    """`begin` begins a step, `append` reduces something in it, and `decide` ends it."""
+    """Runs this rank's steps, and handles the failures and joins that interrupt them.
+
+    `begin` begins a step, `append` reduces something in it, and `decide` ends it.
+    """
 
     def __init__(
         self,
@@ -124,6 +127,7 @@ class Stepper:
         self._deferred: list[Reduction] = []
         self._attempt = AttemptRecord()
 
+        # This is set when the first `begin` asks to join, before the group has entered a quorum.
         self.has_ever_begun = False
         # Whether the quorum has a group that has rejoined after a failure. This is updated at the
         # end of each attempt, to the same value on all ranks of this group.
@@ -167,6 +171,7 @@ class Stepper:
 
     @property
     def has_no_lineage(self) -> bool:
+        """Whether this group lacks the job's state, as after an eviction."""
         with self._runtime.changed:
             return self._replica.lineage is None
 
@@ -583,7 +588,7 @@ class Stepper:
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _issue_among_full_members(self, quorum: Quorum) -> None:
-        """Issue the pending reductions among all members except the learners."""
+        """Issue the pending reductions. Learners take part, but their inputs do not count."""
         group, full_members = self.catch_up_hooks.without_learners(quorum)
         self._reduction_log.issue_pending(group, full_members)
 

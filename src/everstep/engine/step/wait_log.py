@@ -8,6 +8,8 @@ WARN_AFTER_S = 300.0
 
 
 class WaitLog:
+    """Logs a wait's reason after SAY_AFTER_S, and as a warning after WARN_AFTER_S."""
+
     def __init__(self, log: JobLog) -> None:
         self._log = log
         # Ranks of uneven speed wait for the same thing in every step, and say so once.
