@@ -1,7 +1,8 @@
 """Builds and quotes the commands that are printed for people to copy into a shell.
 
-Every such command is made here. Names of jobs, groups, nodes and files may contain blanks, quotes
-and semicolons, or begin with a dash, and a command must mean the same after it was pasted.
+Use this module for any command that contains a name. Names of jobs, groups, nodes and files may
+contain blanks, quotes and semicolons, or begin with a dash, and a command must mean the same after
+it was pasted.
 """
 
 import shlex

@@ -7,7 +7,8 @@ An exception proves no more than the least conclusive of its causes. fsspec, for
 server's 503 as a FileNotFoundError, and only that error's cause tells the difference.
 
 Some exceptions are known only as a traceback's text. A DataLoader passes on those of its workers
-in that way, and so do the error files of torch's `@record`. This file alone reads such text.
+in that way, and so do the error files of torch's `@record`. They are classified by parsing that
+text.
 """
 
 import enum
@@ -19,6 +20,7 @@ from typing import Any, NamedTuple
 class ErrorKind(enum.IntEnum):
     """What an exception says about its cause. The kinds are ordered by how much they prove."""
 
+    # The error may be transient, so another try may succeed. Unknown errors get this kind.
     MAY_PASS = 0
     # A decoder's input has ended early. The file may be truncated, but a download that fails or
     # breaks off looks the same, for example if it is read through a pipe.
@@ -120,7 +122,7 @@ _SIGNS = (
     # The module json raises its error while it handles a StopIteration.
     _Sign(ErrorKind.WRONG_VALUE, r"(Value|Key|Index|Assertion|ZeroDivision)Error|StopIteration"),
 )
-# Only this class itself counts. Its subclass StorageFailed speaks of an outage.
+# Only this class itself counts. Its subclass StorageFailed means a storage outage.
 _CONFIG_ERROR = "everstep.errors.ConfigError"
 
 # Gloo, NCCL and the store report these failures with general classes, so only the text tells.

@@ -90,6 +90,7 @@ class FailureDetector(Generic[MemberT]):
         return member in self._overdue
 
     def link_closed(self, member: MemberT, detail: str, now: float) -> None:
+        """Give a watched member `link_grace_s` to reconnect. `detail` says why its link closed."""
         if member in self._deadlines:
             self._close_reasons[member] = detail
             self._set_deadline(member, now + self._link_grace_s)
@@ -150,6 +151,7 @@ class FailureDetector(Generic[MemberT]):
         return expired
 
     def next_deadline(self) -> float | None:
+        """Return when to call `expire`. The time is remembered, to detect a late call."""
         self._wake_at = None
         while self._heap:
             earliest, _, member = self._heap[0]

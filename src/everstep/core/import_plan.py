@@ -10,8 +10,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 # This takes as long to import as the rest of torch.
 COMPILER = "torch._dynamo"
-# Importing one of these starts no process, opens no device and reads no rank. Lightning, for one,
-# does. A standby checks that again, since these import others that are installed.
+# Importing one of these starts no process, opens no device and reads no rank. That rules out
+# Lightning, for example. A standby checks this again, since these libraries import other installed
+# packages.
 SAFE_LIBRARIES = frozenset(
     [
         *("accelerate", "datasets", "diffusers", "huggingface_hub", "numpy", "pandas", "peft"),
@@ -40,7 +41,7 @@ ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH
 # This is not a msgspec struct, since a worker must import no library before its script.
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ImportPlan:
-    """What a script has imported so far, and what it had done before."""
+    """The modules that a script has imported, and the variables that it set before that."""
 
     # These are False if the script first sets a variable that the import may read.
     allows_torch: bool = True

@@ -6,7 +6,7 @@ Each of these five is an `Account`. Three classes hold totals:
     Spent     A snapshot of a Ledger.
     JobTime   The totals of the whole job. After each committed step, a member adds to them what its
               Ledger has gained. They are part of the live state and of checkpoints, so they survive
-              all restarts.
+              when a group rejoins or the job resumes.
 
 Heartbeats carry a Spent and a JobTime to the lighthouse.
 """
@@ -125,7 +125,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     missing_s: Seconds = 0.0
     # In this time the groups handled a failure, or waited for something.
     disturbed_s: Seconds = 0.0
-    # The job has ended on purpose at `until`. Its time is paused until its next step.
+    # The job has ended on purpose at `until`. The time until it resumes is not counted.
     is_stopped: bool = False
 
     @property

@@ -1,4 +1,4 @@
-"""Every message between members and the lighthouse, and the effects that state machines return.
+"""The messages between members and the lighthouse, and the effects that state machines return.
 
 The file also has JournalRecord, which the lighthouse stores so that it survives a restart.
 
@@ -96,7 +96,7 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """The first message on every new link. It has the member's whole protocol state and settings.
+    """Introduces the member on each new link, with its whole protocol state and its settings.
 
     `report.member.incarnation` is 0 in a new process, and Welcome assigns one.
     """
@@ -229,7 +229,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     is_unreachable: bool = False
     # True marks a second use of this message, in which no collective has failed. The sender is a
     # joiner that was let into the quorum, but has not fetched the state. The joiner asks for a
-    # round that evicts it (member/learners.py).
+    # round that removes it from the quorum (member/learners.py).
     drops_out: bool = msgspec.field(default=False, name="steps_aside")
     # The quorum's process group could not be built.
     is_of_build: bool = False
@@ -312,12 +312,13 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     failed_save: tuple[Seconds, str] | None = None
     # The job's speed at full size. Only steps with the highest number of groups so far count.
     full_speed: FullPace = msgspec.field(default=FullPace(), name="full_pace")
-    # By its schedule, the job should have a checkpoint that is at most this old. 0 says nothing.
+    # By its schedule, the job should have a checkpoint that is at most this old. 0 means unknown.
     save_expected_s_ago: Seconds = 0.0
     # As `Hello.serves_at`, from a member that has allowed catching up only after its first Hello.
     serves_at: tuple[str, ...] = msgspec.field(default=(), name="lends_at")
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
+    # Irregularities in the training, such as skipped steps (core/batches/anomalies.py).
     anomalies: Troubles = msgspec.field(default=Troubles(), name="troubles")
     # How long the latest failure of another group has held this member up.
     pause: Pause | None = None
@@ -327,7 +328,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     why_nobody_saves: str = ""
     # Where the member serves the results of its script's setup (engine/setup/), or "".
     setup_at: str = ""
-    # The script's own timeout: it may keep the others waiting for this long. 0 says nothing.
+    # The script's own timeout, or 0 if it has none. It may keep the others waiting for this long.
     patience_s: Seconds = 0.0
     # The script lets joiners in only at places that it names, which may be hours apart.
     may_hold_joiners: bool = False
@@ -406,7 +407,11 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
-    """A failure round is open, so the member must freeze. The other fields are for the log."""
+    """A failure round is open, so the member must freeze.
+
+    `victims` are the members that seem to have failed. The receiver repeats them in
+    `Hello.suspected_dead` if it reconnects. `cause` and `detail` are for the log.
+    """
 
     round: FailureRound
     victims: tuple[MemberId, ...] = ()
@@ -472,7 +477,7 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
 
 
 class Preempted(msgspec.Struct, frozen=True, tag="preempted"):
-    """This member's heartbeat has said `is_preempted`.
+    """Announces that `member` is being preempted, as its `Heartbeat.is_preempted` has shown.
 
     It goes only to the members of its quorum, which have its release, and so know this message.
     """
@@ -495,7 +500,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
     code: RefusalCode
     detail: str
-    # The member that is refused. A newer incarnation on the same link ignores the refusal.
+    # The member that is refused. An EVICTED that names an earlier incarnation is ignored.
     member: MemberId | None = None
     # If `code` is EVICTED, the process continues under this incarnation, without state.
     incarnation: int = 0

@@ -1,7 +1,9 @@
-"""What an agent reports to the lighthouse for the status, and an operator's orders to an agent.
+"""What an agent reports to the lighthouse about its workers, and the orders that it gets back.
 
-Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. No protocol rule
-depends on them.
+Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. Most of their content
+is only displayed. But an overdue Stall can make the lighthouse send END_HUNG
+(lighthouse/orders.py), and the rendezvous passes StepTimes on to all nodes for their hang timeouts.
+Launched also shows which messages an agent understands.
 """
 
 import enum
@@ -143,7 +145,7 @@ class OrderKind(str, enum.Enum):
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
-    """The lighthouse passes an operator's request on to an agent."""
+    """The lighthouse's order to an agent: an operator's request, or END_HUNG after a hang."""
 
     kind: OrderKind
     # The group that the order is for. The order may arrive on another group's link, because an

@@ -27,7 +27,7 @@ from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, 
 
 # A *receiver* is a joiner that fetches the state. It uses at most this many donors.
 DONORS_MAX = 8
-# A member is the source of at most this many joiners, whatever the size of the job. They share its
+# If all members can relay, each is the source of at most this many joiners. They share its
 # network, so a tree takes about as long as this many transfers.
 FAN_OUT = 2
 # One donor serves at most this many receivers, unless a receiver would then have no donor.

@@ -308,8 +308,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
-    # The group has left the quorum after a failed try to join (member/learners.py). It must not be
-    # let in again until a heartbeat clears this flag.
+    # The group has left the quorum as stuck, or after a failed try to join (member/learners.py). It
+    # must not be let in again until a heartbeat clears this flag.
     defers_join: bool = msgspec.field(default=False, name="is_away")
     # The member has begun no step since it planned a tree of transfers (member/tree_wait.py).
     waits_for_tree: bool = False
@@ -336,7 +336,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class RefusalCode(str, enum.Enum):
     """Why the lighthouse refuses a process.
 
-    After EVICTED, BUSY and STRANGER the process continues.
+    After EVICTED, BUSY and STRANGER the process continues. After BAD_VERSION it waits for an
+    upgrade, and tries again.
     """
 
     # A Grant evicted the member. The process continues under a new incarnation, without state.

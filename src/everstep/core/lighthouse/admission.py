@@ -1,6 +1,6 @@
 """Decides whether a process that connects to the lighthouse may join, rejoin, or must start over.
 
-Hello is a replica group's first message on a link (a connection), and comes from its rank 0. A
+Hello introduces a replica group on a link (a connection), and comes from its rank 0. A
 process without state becomes a joiner, which waits to enter the quorum. A member that reconnects
 keeps its place, unless it was evicted meanwhile. This is rule G6 of docs/internals/protocol.md.
 
@@ -362,6 +362,7 @@ class Admission:
         return out
 
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
+        """Evict the process if it is a suspect or was evicted. Else it is a member or a joiner."""
         state = self._state
         member = peer.member
         if member in state.suspicions.suspects or state.is_evicted(member):

@@ -7,7 +7,7 @@ docs/internals/protocol.md:
 
 1. A report shows that the training is over, and no group is left that could train on. All agents
    are told so, and stop the workers that have come too late.
-2. When no agent is busy any more, the main rank alone decides the outcome:
+2. When no agent is busy any more, the main rank decides the outcome:
 
        it has not run its last iteration to the end    the job fails
        it has finished                                 the job is complete
@@ -15,6 +15,7 @@ docs/internals/protocol.md:
 
    A rerun needs such a state, and the no-progress check may refuse it (no_progress.py). There is
    none if any rank has exited with an error on purpose: a new process would not know why.
+   The job is also complete if a member has finished and no agent reports on its script.
 3. If all agents are idle for `--no-progress-timeout`, nobody is waited for any longer.
 
 An agent is *busy* while its workers run or are about to start. It is *idle* if they do nothing that
@@ -81,7 +82,10 @@ _IDLE = f"{_UNFINISHED}, and all workers have been idle for {{:.0f}} s (--no-pro
 
 
 class Completion:
-    """Keeps the latest EndReport of each link. An agent has one link for each of its groups."""
+    """Decides the job's outcome from the agents' EndReports, and sends it to them as an EndOrder.
+
+    It keeps the latest report of each link. An agent has one link for each of its groups.
+    """
 
     def __init__(
         self,
@@ -275,6 +279,7 @@ class Completion:
         return out if self._busy or self._patient_until else out + self._decide_code_after_loop(now)
 
     def _can_nobody_train_on(self) -> bool:
+        """Return whether no group is left that could make another step."""
         if self._state.has_holder():
             return False
         # A member may be silent, as after a loss of power. If another group has finished its
@@ -283,6 +288,7 @@ class Completion:
         return Ending.FINISHED in endings or self._history_start.is_state_lost
 
     def _decide_code_after_loop(self, now: float) -> list[Effect]:
+        """Complete the job, fail it, or rerun the code after the loop, once no agent is busy."""
         # A node that has stopped restarting or was drained has left, and its last report still
         # counts.
         reports = [*(self._reports | self._after_training).values()]
@@ -376,6 +382,7 @@ class Completion:
         return out + self._state.note_main_rank(None)
 
     def _forget(self, decision: EndDecision | None) -> None:
+        """Reset what was noted about the job's end, and keep `decision` as the latest one."""
         self._decision = decision
         self._after_training.clear()
         self._at_end.clear()

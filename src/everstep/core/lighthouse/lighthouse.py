@@ -7,7 +7,7 @@ lighthouse is returned as a Persist effect, ahead of the messages that depend on
 
 This file receives every event, and hands most of the work on:
 
-    admission.py           a Hello, the first message of a process
+    admission.py           a Hello, by which a process asks to be admitted
     history_start.py       the first quorum
     failure_rounds.py      evidence of a failure, and the members' answers to a round
     proposals.py           the next quorum, with joiners or without leavers
@@ -88,8 +88,8 @@ from everstep.core.status.stragglers import Stragglers
 from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import Cause, MemberId, QuorumId
 
-# A disconnected process stays in the roster for at least this long after its last message, since
-# its agent's report of the death may still come. The time does not depend on the job.
+# `_forget_disconnected` keeps a former member in the roster for this long after its last message,
+# since its agent's report of the death may still come. The time does not depend on the job.
 DISCONNECTED_KEPT_S = 60.0
 
 
@@ -339,6 +339,7 @@ class LighthouseMachine:
         return self._history_start.is_advice_withheld
 
     def next_deadline(self) -> float | None:
+        """Return when to call `tick`. A much later call counts as a pause (own_pauses.py)."""
         round_ = self._state.suspicions.round
         deadlines = [
             self._detector.next_deadline(),
@@ -509,7 +510,7 @@ class LighthouseMachine:
         if not state.quorums.is_current(peer.member):
             return []
         # With `drops_out`, no collective has failed: a learner wants to leave the quorum.
-        # In the round it will answer that it holds no training state, so the Grant evicts it.
+        # In the round it will answer that it holds no training state, and so become a joiner again.
         # The cause WARMING_UP says that the member has not failed.
         if message.drops_out and state.suspicions.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
@@ -632,7 +633,7 @@ class LighthouseMachine:
         is_last_agent = self._workers.workers_of.keys() == {link}
         if is_last_agent:
             self._no_progress.begin_anew()
-        # The link may have been an agent's. For any other link, these three calls do nothing.
+        # The link may have been an agent's. For any other link, the next three calls do nothing.
         self._workers.on_agent_disconnected(link)
         self._incidents.link_closed(link)
         self._completion.link_closed(link, now)
@@ -700,11 +701,11 @@ class LighthouseMachine:
         return self._duplicate_halt.can_keep(group) or self._conflicts.can_keep(group, now)
 
     def course(self) -> Course | None:
-        """Return how far the job has come, or None unless a connected group is to train on."""
+        """Return the job's progress, or None. See `DuplicateHalt.course`."""
         return self._duplicate_halt.course()
 
     def trains(self, history: str) -> bool:
-        """Return whether a connected group holds the state of this history, and is to train on."""
+        """Return whether this history has made a step, and has a connected holder that stays."""
         return history == self._state.quorums.history and self.course() is not None
 
     def forget_groups(self, groups: Collection[str]) -> None:

@@ -11,6 +11,9 @@ counts the failures since the job last made progress, and alone decides for the 
     is stalled for any other reason                      after --no-progress-timeout    1
     has never made a step                                at the third attempt           93
 
+In the last row, the code is 1 if the agent reports that the script may have made uncounted steps
+(`FailedAttempt.code_without_step`).
+
 The job is *stalled* if the groups that do not fail cannot train by themselves. So one broken node
 ends nothing, not even while the others load their data or validate for an hour.
 
@@ -41,6 +44,7 @@ from everstep.core.restarts.frontier import Frontier, Position
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
 from everstep.core.types import BoundedDict
 
+# The number of failed attempts in a row that the rules above require.
 ATTEMPTS = 3
 GROUPS_MAX = 10_000
 
@@ -92,6 +96,7 @@ class _Series:
 
     @property
     def is_full(self) -> bool:
+        """Whether at least ATTEMPTS attempts have failed."""
         return len(self._attempts) == ATTEMPTS
 
     @property
@@ -195,6 +200,7 @@ class NoProgressCheck:
         self._note_progress()
 
     def _advances(self, frontier: Frontier, position: Position) -> bool:
+        """Record the position in `frontier`, and return whether it counts as progress."""
         # Between two histories the name is "", and any report still belongs to the old history.
         history = self._state.quorums.history
         if history and history != self._history:
@@ -229,7 +235,10 @@ class NoProgressCheck:
         return self._check_no_longer_restarted() or self._check_failing(now)
 
     def check_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
-        """Count a rerun of the code after the loop, which the main rank has not finished."""
+        """Count a rerun of the code after the loop, and return why the job must fail, or None.
+
+        `mains` are the groups whose agents report that they have run the main rank.
+        """
         if self._stalled_since is None:
             self._stalled_since = now
         of_mains = [self._failures[group] for group in mains if group in self._failures]
@@ -279,6 +288,7 @@ class NoProgressCheck:
         return JobFailure(why, failed.exit_code)
 
     def _check_failing(self, now: float) -> JobFailure | None:
+        """Return why a stalled job must end, by the table at the top of this file, or None."""
         failures = self._failures
         if not self._state.has_stepped:
             failing = {group: it for group, it in failures.items() if it.cannot_begin}

@@ -213,5 +213,5 @@ def _peer_state(peer: Peer, state: JobState, joiners: Collection[MemberId]) -> s
     if state.quorums.is_current(peer.member):
         return "leaving" if peer.member in state.leaving else "member"
     # The process is outside the quorum. A "joiner" is in line to enter it. "waiting" stands for any
-    # other process, such as one that has left or was evicted, and is still connected.
+    # other process, such as one that has left or was evicted, and is still in the roster.
     return "joiner" if peer.member in joiners else "waiting"

@@ -15,7 +15,11 @@ from everstep.core.types import MemberId
 
 
 class Successor(LighthouseMachine):
-    """Waits only one heartbeat timeout for a member, unless agents report its workers running."""
+    """The LighthouseMachine of a job with failover.
+
+    It waits one heartbeat timeout for a member that agents have started, unless they report its
+    workers as running.
+    """
 
     def start(self, now: float) -> list[Effect]:
         out = super().start(now)

@@ -27,7 +27,7 @@ def waits(
     choice_of_job: str,
     now: float,
 ) -> dict[str, object]:
-    """Return the entries as plain JSON values."""
+    """Return the entries as plain JSON values. `choice_of_job` is `DuplicateHalt.choice()`."""
     config = state.config
     has_just_begun = operator_advice.has_just_begun(state, now)
 

@@ -73,7 +73,8 @@ class Belief(NamedTuple):
 
     # A new process would begin with the step that comes next.
     ends_iteration: bool = True
-    # These two matter only without a loop of ours.
+    # The next two fields matter only without a loop of ours. They say whether joiners need an entry
+    # vote, and whether an evicted group may rejoin at the script's current place.
     needs_entry_vote: bool = False
     may_rejoin: bool = True
 
@@ -91,7 +92,11 @@ class SinceVote:
 
 
 class LoopMachine:
-    """The engine reports events, and then performs `take_actions()`. It only reads the fields."""
+    """The state machine that follows one worker's script through its training loop.
+
+    The engine reports the script's calls to it, and then performs the actions that `take_actions()`
+    returns. The engine may read the fields, but must not assign to them.
+    """
 
     def __init__(self) -> None:
         self.phase = Phase.RUNNING
@@ -175,6 +180,7 @@ class LoopMachine:
         return self.needs_entry_vote or self._belief.ends_iteration
 
     def vote_terms(self, *, has_checkpoints: bool) -> VoteTerms:
+        """Return what a vote cast now allows. `has_checkpoints` means there is a Checkpointer."""
         if self.kind is NO_LOOP:
             return VoteTerms(self._belief.ends_iteration, holds_joiners=False)
         if self.phase is Phase.AT_BOUNDARY and self._belief.ends_iteration:
@@ -182,7 +188,7 @@ class LoopMachine:
                 ends_iteration=True, holds_joiners=False, is_mid_epoch=self.is_mid_epoch
             )
         # A stop waits for the next boundary, so that the resume need not replay a step (T4e). It
-        # does not wait in a validation's votes, which may take longer than its notice.
+        # does not wait in a validation's votes, which may outlast the group's time to leave.
         is_boundary_near = self._is_step_at_vote and not self.kind.is_epoch
         holds_end = has_checkpoints and self._has_work_after_step and is_boundary_near
         return VoteTerms(ends_iteration=False, holds_joiners=True, holds_end=holds_end)
@@ -207,6 +213,7 @@ class LoopMachine:
         return actions
 
     def _fire(self, event: Event) -> None:
+        """Make the current phase's transition for this event, if any, and queue its actions."""
         transition = TRANSITIONS[self.phase].get(event)
         if transition is None:
             return
@@ -236,6 +243,7 @@ class LoopMachine:
         self._choose_loop()
 
     def _choose_loop(self) -> None:
+        """Set `kind` to the open loop whose iterations count as boundaries, or to NO_LOOP."""
         kind = max(self._open_loops, key=lambda it: it.precedence, default=NO_LOOP)
         if kind.family in self._families_without_boundaries:
             kind = NO_LOOP
@@ -262,6 +270,7 @@ class LoopMachine:
         self._fire(Event.PREPARES)
 
     def joins(self) -> None:
+        """Note that the group is about to join the job, which ends SETUP or PREPARING."""
         self._fire(Event.JOINS)
 
     def range_begins(self, own: Range, index: int, *, may_be_edited: bool) -> None:
@@ -324,7 +333,7 @@ class LoopMachine:
         return True
 
     def is_boundary(self, start: Start) -> bool:
-        """Return whether this start of the loop in charge is a boundary."""
+        """Return whether this start of an iteration of the loop `self.kind` is a boundary."""
         if self.is_before_position:
             return False
         if start.kind is RANGE_EPOCHS:
@@ -386,12 +395,13 @@ class LoopMachine:
         self.position.values_at_boundary = values
 
     def keep_loader_states(self, states: dict[str, LoaderState]) -> None:
+        """Store the states of the groups' loaders with the position, by `replica_id`."""
         self.position.loader_states.update(states)
 
     # ---- within an iteration
 
     def step_begins(self, *, is_within_backward: bool) -> None:
-        """Note a place where a step may begin."""
+        """Note a place where a step may begin. A replay does not end here within `backward()`."""
         self._fire(Event.STEP_BEGINS)
         if not self.position.is_amid_step and not is_within_backward:
             self.may_restore()
@@ -497,10 +507,12 @@ class LoopMachine:
         self._fire(Event.EVICTED)
 
     def note_evicted_between_steps(self) -> None:
+        """Like `note_evicted`, unless a script without a loop of ours may rejoin right here."""
         if self.kind is not NO_LOOP or not self._belief.may_rejoin:
             self.note_evicted()
 
     def may_rejoin(self) -> None:
+        """Let an evicted group rejoin at its next step, without waiting for a boundary."""
         self._fire(Event.MAY_REJOIN)
 
     def state_loaded(self, position: Position, *, is_within_step: bool) -> None:
@@ -526,6 +538,7 @@ class LoopMachine:
     # ---- what a guesser reports
 
     def believe(self, belief: Belief) -> None:
+        """Store the heuristics' latest guess about the script's loop."""
         self._belief = belief
 
     def defer(self) -> None:
@@ -566,12 +579,13 @@ class LoopMachine:
         self.kind = RANGE_EPOCHS
 
     def script_ends(self, *, is_interrupted: bool) -> None:
-        """Settle the position of the last checkpoint."""
+        """Set the last checkpoint's position. `is_interrupted` means that the script has raised."""
         if self.phase in OFF_POSITION:
             self._fire(Event.ARRIVED)
         elif not is_interrupted and not self.kind.is_range:
             self.loop_ends(self.kind)
 
     def _leave_boundaries(self) -> None:
+        """Clear the position, unless the script has yet to reach it."""
         if self.phase not in OFF_POSITION:
             self._move_to(Position())

@@ -55,6 +55,7 @@ class Event(enum.Enum):
     # The call that reports a boundary begins, and ends.
     BOUNDARY = enum.auto()
     BOUNDARY_PASSED = enum.auto()
+    # No step should begin before the call that compat/guessed_loop/ expects next.
     DEFERS = enum.auto()
     STEP_BEGINS = enum.auto()
     EVICTED = enum.auto()
@@ -69,6 +70,7 @@ class Event(enum.Enum):
     BEHIND_OTHERS = enum.auto()
     # The script is at that boundary, and the position is further on in the iteration.
     AT_START_OF_REPLAY = enum.auto()
+    # The script has reached the position.
     ARRIVED = enum.auto()
     # The script has taken another course than the one that led to that position.
     OFF_COURSE = enum.auto()
@@ -89,6 +91,8 @@ class Action(enum.Enum):
 
 
 class Transition(NamedTuple):
+    """The phase that an event leads to, and the actions to perform."""
+
     to: Phase
     actions: tuple[Action, ...] = ()
 

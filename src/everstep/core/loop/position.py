@@ -15,6 +15,7 @@ from everstep.core.loop.kinds import RANGE_EPOCHS
 class Range(msgspec.Struct, frozen=True, array_like=True):
     """The arguments of a range loop. Release 0.4 has stored none, which gives an empty `unit`."""
 
+    # What the loop counts: "epoch" or "step".
     unit: str = ""
     name: str = ""
     start: int = 0
@@ -87,6 +88,7 @@ class Position(msgspec.Struct, rename=_STORED_NAMES):
         return Position(RANGE_EPOCHS.family, number, ranges=self.ranges)
 
     def state(self) -> dict[str, Any]:
+        """Return the position as plain values, for a checkpoint or a joiner."""
         state: dict[str, Any] = msgspec.to_builtins(self, builtin_types=(bytes,))
         # `torch.load` refuses empty bytes, and users open converted checkpoints with it.
         return {name: value for name, value in state.items() if value != b""}

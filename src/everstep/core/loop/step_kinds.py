@@ -11,5 +11,5 @@ ONLY_REDUCTIONS = "-"
 # The script has asked for the vote directly, as with `Manager.should_commit`. It steps an optimizer
 # that the Manager does not know.
 BY_SCRIPT = "!"
-# A GradScaler has skipped the step, so its optimizer is unknown. This matches any letter.
+# The step was skipped, as by a GradScaler, so its optimizer is unknown. This matches any letter.
 ANY_OPTIMIZER = "?"

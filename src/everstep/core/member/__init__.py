@@ -10,8 +10,8 @@ thread, L rules on the link thread, and P rules concern learners.
 - A *rank* is a process of one group. A *quorum rank* is a group's position in the quorum.
 - A *ballot* is one rank's yes or no to an attempt, with a record of how it has computed the step.
   The ballots of a group's ranks make up the group's *vote*.
-- A member is *frozen* from the lighthouse's Notice until its Grant. It has aborted its collectives,
-  and accepts no result.
+- A member is *frozen* from the lighthouse's Notice until its Grant. It accepts no result of a
+  collective, and aborts the running ones unless `proactive_recovery` is off.
 - A failure that it has reported itself is *pending* until the lighthouse decides.
 - The *barrier* is the first collective of a new quorum, in which the members compare their states.
 - A member is *settled* once it has passed the barrier and has a `lineage`, so that it can reduce

@@ -14,18 +14,21 @@ from everstep.core.types import MemberId
 
 @dataclasses.dataclass
 class Departure:
+    """Whether a member is asked to leave the job or has left it, and why."""
+
     wants_to_leave: bool = False
     # A member that is asked to leave does so at this time, even if no step boundary has come.
     deadline: float | None = None
     has_left: bool = False
     # This member has left, and other groups either train on or have already finished the job.
     others_stay: bool = False
-    # This process has come when the others had finished the job.
+    # This process has connected after the other groups had finished the job.
     is_too_late: bool = False
     # A group that has rejoined after a failure may still be in its loop when the others finish the
     # job. The lighthouse then relieves the group, which leaves instead of voting (T6).
     is_relieved: bool = False
-    # The script may count its steps by itself, and so have such a loop (engine/loop/own_count.py).
+    # The script may count its steps by itself, and so run past the job's end
+    # (engine/loop/own_count.py).
     counts_by_itself: bool = False
     # In a group of several ranks: the script has ended on one of them.
     has_some_script_ended: bool = False

@@ -10,6 +10,8 @@ from everstep.core.recovery import REPORT_REPEAT_S, RecoveryReport
 
 @dataclasses.dataclass
 class FetchReports:
+    """The latest RecoveryReport of this process, and until when heartbeats repeat it."""
+
     _latest: RecoveryReport | None = None
     _repeat_until: float = 0.0
 

@@ -67,7 +67,7 @@ BEAT_S = 0.125
 
 
 class Follower(ReplicaState):
-    """The machine of any rank but the leader. Only events change it. Read it under the lock."""
+    """The state machine of any rank but the leader. Use it under the runtime's lock."""
 
     def __init__(self, config: ReplicaConfig) -> None:
         super().__init__(config)
@@ -142,6 +142,7 @@ class Follower(ReplicaState):
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
+        """Store the progress of this rank's fetch. Tell the leader at once if it begins or ends."""
         return [Tell(self.beat(now))] if self._fetch_reports.store(report) else []
 
     @property

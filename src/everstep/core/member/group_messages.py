@@ -83,7 +83,8 @@ ToLeader = RankBeat | RankFroze | RankDid | RankDies
 class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=True):
     """The leader's state, as far as the followers need it. The leader sends it on every change.
 
-    A field without a comment is the attribute of that name in ReplicaState (replica_state.py).
+    A field without a comment is the attribute of that name in ReplicaState (replica_state.py), or
+    in its `departure`.
     """
 
     member: MemberId
@@ -163,7 +164,7 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided"):
 
 
 class AllLeft(msgspec.Struct, frozen=True, array_like=True, tag="all-left"):
-    """Every rank has left, so the processes may end."""
+    """The script has ended on every rank, so the processes may end."""
 
 
 class GroupEnds(msgspec.Struct, frozen=True, array_like=True, tag="group-ends"):

@@ -5,7 +5,7 @@ then look silent to the lighthouse, as a single process would. So the leader sen
 Hello only while it hears from every rank. And it sends Ready, its answer in a failure round, only
 when every rank has aborted its collectives.
 
-Hello is the first message on each new connection to the lighthouse, and Welcome is the answer.
+Hello introduces the group on each new connection to the lighthouse, and Welcome is the answer.
 """
 
 import math

@@ -12,6 +12,8 @@ from everstep.core.messages import Donor, SetupHost
 
 @dataclasses.dataclass
 class Joining:
+    """What a group tracks in order to fetch the live state, and to serve it to other groups."""
+
     # The addresses at which this group's ranks serve their state while they train.
     serves_at: tuple[str, ...]
     # Whether this process supports catching up, both as a joiner and as a full member.
@@ -45,6 +47,7 @@ class Joining:
         self.donors_named += 1
 
     def drop_out(self, reason: DropOutReason, detail: str) -> None:
+        """Count a failed try to join, and defer the next one."""
         self.drop_outs.note(reason, detail)
         self.needs_all_at_once = self.drop_outs.needs_all_at_once
         self.defers_join = True

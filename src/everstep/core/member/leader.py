@@ -11,8 +11,8 @@ rules of replica.py for the whole group:
     heartbeat, Hello                    is sent only while no rank is silent (group_reporter.py)
     Goodbye                             is sent when the script has ended on all ranks
 
-The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
-late report changes nothing.
+The ranks' messages are in group_messages.py. A report about a quorum or an attempt names it, so
+that a late report changes nothing.
 
 The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
 lighthouse, Tell goes to the followers, and AbortCollectives goes to the process group.
@@ -95,7 +95,7 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # The inherited `serves_at` has the address at which each rank serves its state to joiners.
+        # `joining.serves_at` has the address at which each rank serves its state to joiners.
         # A follower's address is "" until all ranks have reported ReadyToJoin.
         self.joining.serves_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
@@ -140,13 +140,13 @@ class Leader(Replica):
         of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
         return max([super()._computing_s(now), *of_followers])
 
-    # ---- where the group stands
+    # ---- queries about the whole group
 
     @property
     def have_all_scripts_ended(self) -> bool:
         """Whether the script has ended on every rank. A rank reports that with the event Leave.
 
-        This differs from the inherited `has_left`, which says that the group has left the job.
+        This differs from `departure.has_left`, which says that the group has left the job.
         `has_left` can be true while the scripts still run, for example after a drain.
         """
         return len(self._reports[Leave]) == self.group_size

@@ -8,7 +8,7 @@ verified. The rules are P1 to P6 of docs/internals/protocol.md.
 
 If anything keeps a learner from catching up, it drops out: it asks for a failure round, leaves the
 quorum in that round, and defers its next join until its script begins another iteration. Then it
-joins again, or after too many drop-outs *stays out* until it is restarted.
+joins again, or after too many drop-outs *stays out* until it is restarted or a new history begins.
 """
 
 import collections

@@ -12,7 +12,8 @@ from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
-# A joiner waits this many steps at most for an iteration of the script to begin.
+# A joiner waits this many steps at most for an iteration of the script to begin. The limit does not
+# apply if the ballot has `holds_joiners`, or if the joiner waits for an epoch.
 JOINER_WAIT_STEPS_MAX = 200
 
 

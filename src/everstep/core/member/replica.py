@@ -123,7 +123,7 @@ FAILED_AGAIN_S = 2.0
 
 
 class Replica(ReplicaState):
-    """The state machine of one member. Only events change it. Read it under the lock."""
+    """The state machine of one member. Use it under the runtime's lock."""
 
     # When a learner next checks whether its slow first steps keep the others waiting.
     _check_lateness_at = 0.0
@@ -302,6 +302,7 @@ class Replica(ReplicaState):
         return self._link.send(Drain())
 
     def _process_ends(self, reason: str, now: float, *, has_finished: bool) -> list[Effect]:
+        """Send a last heartbeat and the Goodbye, since the process ends on purpose."""
         # A group that was asked to leave, or has no state, has not finished the training.
         is_departure = self.is_departing or not self.holds_state
         goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
@@ -486,7 +487,7 @@ class Replica(ReplicaState):
                 Failed(next_quorum.id, detail="it had left this quorum while it was disconnected")
             )
         # A group that defers its join must not enter, but the others already count on it. So it
-        # asks for a round that evicts it. Exception: it enters if the quorum starts a new history.
+        # asks for a round that removes it. Exception: it enters if the quorum starts a new history.
         if self.joining.defers_join and switch.first_lineage is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was disconnected"

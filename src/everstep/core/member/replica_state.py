@@ -164,6 +164,7 @@ class ReplicaState:
 
         self.joining = Joining(serves_at=(config.recovery,))
         self.departure = Departure()
+        # The lighthouse's reports of groups that have crashed or hung, perhaps on a bad batch.
         self.deaths = DeathReports()
 
         # -- What the heartbeats report.
@@ -263,10 +264,12 @@ class ReplicaState:
 
     @property
     def does_proposal_await_boundary(self) -> bool:
+        """Whether the newest proposal may have to wait for the end of the script's iteration."""
         return self.quorum is not None and self._proposals.awaits_boundary(self.quorum)
 
     @property
     def does_proposal_await_epoch(self) -> bool:
+        """Whether the newest proposal has a joiner that cannot enter in mid-epoch."""
         return self.quorum is not None and self._proposals.awaits_epoch(self.quorum)
 
     @property
@@ -441,7 +444,7 @@ class ReplicaState:
         )
 
     def hello(self) -> Hello:
-        """Return the first message on a link, which describes this member in full."""
+        """Return the Hello, which describes this member in full to the lighthouse."""
         config = self.config
         known = self._known_quorums.values()
         last = self.quorum or max(known, key=lambda quorum: quorum.id, default=None)
@@ -521,7 +524,7 @@ class ReplicaState:
         return []
 
     def show_pause(self, now: float) -> list[Effect]:
-        """Send the pause that was just measured. One member is enough, so only the first does."""
+        """Send the pause that was just measured. Only the quorum's first member does so."""
         return [Send(self.heartbeat(now))] if self.rank == 0 and self._link.is_welcomed else []
 
     # ---- how the member's time is counted

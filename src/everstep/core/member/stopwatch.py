@@ -36,7 +36,7 @@ PAUSE_S = 1.0
 
 @dataclasses.dataclass
 class Stopwatch:
-    """The times of one process. Every `now` is on the monotonic clock."""
+    """Times the activities of one training thread. Every `now` is on the monotonic clock."""
 
     # What the training thread does, and since when.
     doing: tuple[Activity, float] = (Activity.STARTING, 0.0)
@@ -46,7 +46,8 @@ class Stopwatch:
     longest_s: float = 0.0
     # This process's total time in each *account*, such as training, recovering or waiting.
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
-    # The time of the whole job, for the heartbeats. engine/member/job_time.py keeps it up to date.
+    # The seconds since the job's first step, split by what they were spent on.
+    # engine/member/job_time.py keeps it up to date.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
     # The job's speed with all its groups. engine/member/job_time.py keeps it up to date too.
     full_speed: FullPace = dataclasses.field(default_factory=FullPace)

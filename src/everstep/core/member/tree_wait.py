@@ -21,13 +21,18 @@ RETRIES_MAX = 5
 
 @dataclasses.dataclass
 class TreeWait:
-    """Lasts from the plan of a tree until the barrier after its transfers, through any failures."""
+    """Tracks whether this member is paused while joiners relay the state to each other.
+
+    The wait (`is_on`) lasts from the plan of a tree until the barrier after its transfers. It also
+    ends if the member leaves its quorum, or if a later plan has no transfers.
+    """
 
     is_on: bool = False
     _retries: int = 0
 
     @property
     def may_continue(self) -> bool:
+        """Whether a failure round may keep the joiners in the next quorum."""
         return self.is_on and self._retries < RETRIES_MAX
 
     def note_plan(self, plan: RecoveryPlan) -> None:
@@ -37,6 +42,7 @@ class TreeWait:
             self.end()
 
     def note_grant(self, old: Quorum, new: Quorum) -> None:
+        """Count a failure round that has removed nobody during the wait."""
         if self.is_on and len(new.members) == len(old.members):
             self._retries += 1
 

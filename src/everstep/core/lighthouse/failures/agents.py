@@ -6,13 +6,14 @@ An agent starts the workers of its node, and helps the lighthouse to tell who ha
 - When a member is silent on an open link, its agent is asked to confirm that the process is alive.
   A running process is not dead, however long it is silent: a C call may hold the GIL. progress.py
   decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
-  agent does not answer either, the member is suspected for its silence.
+  agent does not answer either, the member is suspected for its silence. A silent member that
+  holds up a failure round is killed after FROZEN_AFTER_S, or its script's timeout if longer.
 
 An agent also kills the workers that the job has continued without (kill_orders.py), and logs a line
 after each failure (incidents.py). worker_registry.py records which agent runs which worker.
 
-Agents speak of workers by name, and a name identifies one start of one process. A member's first
-message, Hello, lists the names of all its ranks. That is how a worker is traced to its member.
+Agents speak of workers by name, and a name identifies one start of one process. A member's Hello
+lists the names of all its ranks. That is how a worker is traced to its member.
 """
 
 import msgspec

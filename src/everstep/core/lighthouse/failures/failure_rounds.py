@@ -36,7 +36,7 @@ NOBODY_HOLDS = "every group that held the state is dead; the next group to conne
 
 
 class FailureRounds:
-    """Acts on the evidence and the answers that the other parts of the lighthouse pass on.
+    """Opens the failure rounds of one job, collects the members' answers, and closes the rounds.
 
     The open round and the suspects are in the shared JobState.
     """

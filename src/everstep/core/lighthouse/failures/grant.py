@@ -24,7 +24,10 @@ from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 def close_round(
     state: JobState, survivors: tuple[MemberId, ...], *, is_stopped: bool
 ) -> list[Effect]:
-    """Make the survivors the next quorum, and send them the decision."""
+    """Make the survivors the next quorum, and send them the decision.
+
+    `is_stopped` means that the operator has stopped the job, so no joiner stays in the quorum.
+    """
     assert state.suspicions.round is not None
     assert state.quorums.current is not None
     old = state.quorums.current

@@ -40,7 +40,10 @@ class Line(NamedTuple):
 
 
 class IncidentLines:
-    """Keeps the lines in order. It needs no deadline, since the survivors' heartbeats drive it."""
+    """The queue of log lines about failures, which it sends to all agents in order.
+
+    It needs no deadline, since the survivors' heartbeats drive it.
+    """
 
     def __init__(self, state: JobState, registry: WorkerRegistry) -> None:
         self._state = state

@@ -6,8 +6,8 @@ the transfer, and abandons the transfer if the answer changes. So it does not wa
 has stopped training.
 
 Donors are chosen among the *holders*: the members that are connected, have the state, and are not
-suspected of a failure. A donor has FAN_OUT readers at most. Further groups are told that all donors
-are busy.
+suspected of a failure. A donor normally has FAN_OUT readers at most (`_choose` has the exceptions).
+Further groups are told that all donors are busy.
 """
 
 import collections
@@ -35,7 +35,7 @@ class _Reader(NamedTuple):
 
 
 class Donors:
-    """Knows who reads from whom in one job."""
+    """Answers AskDonor for one job, and tracks which group fetches from which donor."""
 
     def __init__(self, state: JobState) -> None:
         self._state = state
@@ -91,6 +91,7 @@ class Donors:
         return donor if len(list(itertools.islice(holders, needed))) == needed else None
 
     def _fitting(self, request: AskDonor) -> list[Peer]:
+        """Return the holders that could serve this group, whether they are busy or not."""
         holders = [peer for peer in self._state.connected_holders() if self._stays(peer, request)]
         if len(holders) < self._min_replicas(request, holders):
             # Fetching before the join only serves to let the members train meanwhile. The members
@@ -122,6 +123,7 @@ class Donors:
         return max(fitting, key=load_and_hash, default=None)
 
     def _stays(self, holder: Peer, request: AskDonor) -> bool:
+        """Return whether the holder is neither leaving nor an older process of the asking group."""
         is_replaced = holder.member.replica_id == request.replica_id
         return not is_replaced and holder.member not in self._state.leaving
 

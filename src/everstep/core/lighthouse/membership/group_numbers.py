@@ -38,6 +38,7 @@ class GroupNumbers:
         self._waiting: OrderedSet[int] = OrderedSet()
         # Those of the waiting links that were told that no number is free.
         self._turned_down: OrderedSet[int] = OrderedSet()
+        # Until this time, rules 2 to 4 wait for more groups to connect.
         self._gathers_until = 0.0
         self._next_try_at = 0.0
 

@@ -4,8 +4,8 @@ No history starts while some group may still hold the job's state in memory. So 
 decides when the old history is abandoned: when all its holders are dead, or when the operator says
 so. This is rule G8 of docs/internals/protocol.md.
 
-All members of a new history copy the state of one, the *initial donor*. No history begins unless
-that state is known to be the right one (rule G8a).
+With `init_sync`, which is the default, all members of a new history copy the state of one, the
+*initial donor*. No history begins unless that state is known to be the right one (rule G8a).
 
 In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
 also the joiners that are proposed for the next quorum. A *missed* group may hold state outside the

@@ -8,7 +8,8 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
   the new group has finished its step.
 
 Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md).
-The exceptions are longer steps, and a member that is still fetching: see `check_delay_of_leavers`.
+The exceptions are longer steps, a member that is still fetching, and a script with its own timeout:
+see `check_delay_of_leavers`.
 """
 
 import itertools

@@ -19,13 +19,17 @@ from everstep.core.types import MemberId, OrderedSet, QuorumId
 
 
 class Preemption:
-    """Tells each quorum once, since all of its members may be preempted at the same time."""
+    """Announces a member's preemption to its quorum, and collects the acknowledgements.
+
+    Each quorum is told of one member only, since all may be preempted at the same time.
+    """
 
     def __init__(self, state: JobState) -> None:
         self._state = state
         # The latest quorum that has been told, and of which member.
         self._told_in: QuorumId | None = None
         self._preempted: MemberId | None = None
+        # The members that have not acknowledged the message yet.
         self._unaware: OrderedSet[MemberId] = OrderedSet()
 
     def record_heartbeat(self, member: MemberId, beat: Heartbeat) -> list[Send]:

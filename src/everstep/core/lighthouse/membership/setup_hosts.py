@@ -21,7 +21,7 @@ ASKER_SILENT_S = 10.0
 
 
 class SetupHosts:
-    """Knows the groups of one job that are in their setup, by their links."""
+    """Answers AskSetupHost for one job, and tracks the groups in their setup by their links."""
 
     def __init__(self, state: JobState, workers: WorkerRegistry) -> None:
         self._state = state
@@ -72,6 +72,7 @@ class SetupHosts:
         return bool(self._addresses)
 
     def link_closed(self, link: int) -> None:
+        """Stop counting this link's group as being in its setup. The link may still be open."""
         self._addresses.pop(link, None)
         self._asked_at.pop(link, None)
 

@@ -26,7 +26,10 @@ class DuplicateHalt:
         self._is_kept = False
 
     def course(self) -> Course | None:
-        """Return how far the job has come, or None unless a connected group is to train on."""
+        """Return the job's progress, for the comparison with a duplicate job.
+
+        It is None before the history's first step, and unless a connected holder stays in the job.
+        """
         holders = self._staying_holders()
         quorums = self._state.quorums
         step = max((max(p.heartbeat.step, p.hello.report.step) for p in holders), default=0)
@@ -46,6 +49,7 @@ class DuplicateHalt:
         )
 
     def see(self, duplicate: DuplicateJob | None) -> None:
+        """Record the duplicate job that the agents have found. None means that there is none."""
         self._duplicate = duplicate
         if duplicate is None:
             self._is_kept = False
@@ -68,13 +72,18 @@ class DuplicateHalt:
         return operator_advice.choice_of_job(self._state.config, course, self._duplicate)
 
     def can_keep(self, group: str) -> bool:
+        """Return whether `everstep keep` with this group chooses this job over a duplicate."""
         names = (peer.member.replica_id for peer in self._staying_holders())
         return self._duplicate is not None and group in names
 
     def keep(self) -> None:
+        """Note that the operator has chosen this job. The agents learn that from `course`."""
         self._is_kept = True
 
     def _staying_holders(self) -> list[Peer]:
-        """Omit the leavers, so that a job that is being stopped neither halts nor wins."""
+        """Return the connected holders that are not leaving.
+
+        So a job that is being stopped is neither halted nor preferred to its duplicate.
+        """
         state = self._state
         return [peer for peer in state.connected_holders() if peer.member not in state.leaving]

@@ -107,7 +107,7 @@ class BrokenPaths:
         return evicted
 
     def begin_pause(self, replica_id: str, pause_s: float, why: str, now: float) -> None:
-        """Keep this group out for that long. failed_builds.py finds other reasons for that."""
+        """Keep this group from joining for `pause_s`, after a broken path or failed builds."""
         # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.
         self._pauses.pop(replica_id, None)
         self._pauses[replica_id] = Pause(why, now + pause_s, pause_s, self._step)

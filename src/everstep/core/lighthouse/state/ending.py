@@ -6,8 +6,8 @@ would keep training alone after the others have finished.
 
 The members that started before the rejoined group know where the end is. Once all of them have
 finished their training, the rejoined group is *relieved*: it votes on no further step. A member
-that leaves for any other reason has not finished. A group that was added on purpose is never
-relieved.
+that leaves for any other reason has not finished. A group that was added on purpose is not
+relieved, unless it later fails and rejoins.
 
 Rejoined groups come last in a quorum. So the first group, which logs and saves, is one that reaches
 the end of its script. This is rule G14 of docs/internals/protocol.md.

@@ -16,7 +16,8 @@ import msgspec
 from everstep.core.lighthouse.state.broken_paths import KEPT_MAX, PAUSE_MAX_S
 from everstep.core.types import BoundedDict, MemberId, Report
 
-# A joiner loses nothing by staying out. A member must discard its state.
+# A joiner, or a member, is evicted after this many failed builds. A member gets more tries: it must
+# discard its state, whereas a joiner loses nothing by staying out.
 JOINER_FAILURES = 2
 MEMBER_FAILURES = 3
 # A group is trusted again after this long without a failed build. A joiner tries again only at the

@@ -66,6 +66,7 @@ class Holders:
         return True
 
     def stop_missing(self, group: str) -> None:
+        """Stop waiting for this group's state, and forget the group as a stranger."""
         self.missed.pop(group, None)
         self.strangers.pop(group, None)
 

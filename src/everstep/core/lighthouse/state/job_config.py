@@ -21,6 +21,7 @@ class JobConfig:
     # The Unix time at which `now` was 0. It converts `now` to the time of day in messages.
     unix_time_at_zero: float = 0.0
     min_replicas: int = 1
+    # How long the job's start waits for groups that have not connected yet.
     join_timeout_s: float = 10.0
     heartbeat_interval_s: float = 0.5
     heartbeat_timeout_s: float = 2.0
@@ -32,7 +33,9 @@ class JobConfig:
     leave_grace_s: float = 0.2
     # How long a member may keep the others waiting (progress.py). With None the limit is learned.
     stuck_timeout_s: float | None = None
+    # The lower bound of the learned limit.
     stuck_floor_s: float = 10.0
+    # The lower bound of the limit in special cases, such as a member's first steps.
     stuck_initial_s: float = 300.0
     # When a stuck member is killed. With None that follows from its limit
     # (core/hangs/grace_period.py).

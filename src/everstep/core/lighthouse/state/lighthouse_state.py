@@ -178,6 +178,7 @@ class JobState:
         self.joiners.add(member)
 
     def wait_for_epoch(self, group: str, reason: str) -> None:
+        """Note that the group's next process cannot join in the middle of a training epoch."""
         self.waiting_for_epoch[group] = reason[:REASON_CHARS_MAX]
 
     def stop_joining(self, member: MemberId) -> None:
@@ -246,7 +247,10 @@ class JobState:
     def note_main_rank(
         self, left_loop_at: int | None, *, has_finished: bool = False
     ) -> list[Effect]:
-        """Note how far the main rank has come with the end of its script."""
+        """Journal the step at which the main rank left its loop, and whether its script finished.
+
+        A `left_loop_at` of None clears that step.
+        """
         if (left_loop_at, has_finished) == (self.main_left_loop_at, self.has_main_finished):
             return []
         self.main_left_loop_at = left_loop_at

@@ -30,6 +30,7 @@ from everstep.core.hangs.learning import LearnedLimit
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
 from everstep.core.types import DETAIL_CHARS_MAX, STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
 
+# The learned limit is this factor times the longest recent time between two collectives.
 FACTOR = 10.0
 # While there are more laggards than this, none of them is checked.
 LAGGARDS_MAX = 16
@@ -37,8 +38,9 @@ LAGGARDS_MAX = 16
 # collectives, and for at least NEWCOMER_S.
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
-# The lighthouse takes charge of a laggard after this factor times the longest recent computation,
-# and at least TAKE_CHARGE_S. That is well before the limits that agents learn, at 5 times and 10 s.
+# The lighthouse *takes charge* of a laggard, which suspends its agents' learned timeouts, after
+# this factor times the longest recent computation, and at least TAKE_CHARGE_S. That is well before
+# the limits that agents learn, at 5 times and 10 s.
 TAKE_CHARGE_FACTOR = 3.0
 TAKE_CHARGE_S = 3.0
 # Two heartbeats report the same activity if its start times differ by at most this much.
@@ -109,6 +111,7 @@ class StuckMemberDetector:
         self._times_evicted: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
+        """Record from a heartbeat whether the member waits or is a laggard, and learn its times."""
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s

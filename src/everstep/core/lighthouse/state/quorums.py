@@ -27,6 +27,7 @@ class Quorums:
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
         self.history = record.history
         self.start_step = record.start_step  # the step at which the history began
+        # The size of the history's largest quorum, or 0 if that is unknown.
         self.most_groups = record.most_groups
         self.is_rolled_back = record.is_rolled_back
         self.current: Quorum | None = record.current

@@ -1,8 +1,9 @@
 """All workers of a job run one release of Everstep (rule G13 of docs/internals/protocol.md).
 
 Workers of two releases might reduce, vote or copy state in different ways. So a group whose release
-differs from the quorum's keeps waiting to join, and gets a warning with the reason. No process is
-ended over this. The job's release is the one that its members run; the journal does not store it.
+differs from the quorum's keeps waiting to join, and gets a warning with the reason. It is refused
+only if the members exit while it waits (OUTLIVED). The job's release is the one that its members
+run; the journal does not store it.
 """
 
 import collections

@@ -41,8 +41,8 @@ class Peer(msgspec.Struct):
     has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
-    # The group has dropped out as a learner, and is not ready to join again.
-    # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
+    # The group has dropped out as a learner or was evicted as stuck, and is not ready to join
+    # again. Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     defers_join: bool = False
     # The workers that their agents have yet to confirm as alive. The lighthouse asks the agents
     # when the peer falls silent (agents.py).
@@ -56,6 +56,7 @@ class Peer(msgspec.Struct):
 
     @property
     def address(self) -> Member:
+        """The entry that stands for this process in a quorum: its id and its addresses."""
         return Member(self.member, self.hello.store, self.hello.recovery)
 
     @property

@@ -39,7 +39,7 @@ def clear_suspicion(state: JobState, member: MemberId, why: str) -> list[Effect]
 
 
 def may_reconnect(state: JobState) -> list[MemberId]:
-    """Return the suspects of the current quorum that may still live.
+    """Return the suspects of the current quorum that are out of contact, but may still live.
 
     They have not left, and were neither replaced nor killed.
     """
