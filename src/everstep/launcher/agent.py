@@ -141,8 +141,9 @@ class RestartAsGroups:
 class Agent:
     """Runs the groups of this node until all of them have ended.
 
-    The fields belong to the loop's thread. Other threads put events into the queue, and may call
-    `_on_worker_exited` and `_on_request`.
+    The fields belong to the loop's thread. Other threads put events into the queue, and call
+    `_warn_if_no_manager`, the methods under "calls from other threads", and the callbacks that
+    `_make_rendezvous` sets.
     """
 
     def __init__(
@@ -185,6 +186,7 @@ class Agent:
             on_request=self._on_request,
         )
         self._memory_stop = MemoryStop(self._node.memory)
+        # The result of `MemoryServer.close`. False turns a successful exit into a failure.
         self._is_checkpoint_stored = True
         has_cycles = settings.options.is_given("ft_max_no_progress_cycles")
         self._budget = dataclasses.replace(
@@ -420,6 +422,7 @@ class Agent:
             self._move(group, str(assignment.number))
 
     def _explain_wait(self, now: float) -> None:
+        """Log once that this node only waits for the other nodes, after EXPLAIN_WAIT_AFTER_S."""
         stages = set(map(self._machine.stage, self._rendezvous))
         if stages - {GroupStage.ENDED} != {GroupStage.WAITING}:
             self._explain_wait_at = None
@@ -433,7 +436,10 @@ class Agent:
             )
 
     def _comes_too_late(self, *, is_stopped: bool = False) -> bool:
-        """Note that the job is over. Return True, once, if this node has had no part in it."""
+        """Note that the job is over. Return True, once, if no worker here has made a Manager.
+
+        `is_stopped` means that an operator has stopped the job before it finished.
+        """
         if self._job_ended_during_start or self._has_manager():
             return False
         self._job_ended_during_start = True
@@ -529,11 +535,11 @@ class Agent:
     # ---- calls from other threads
 
     def note_yield(self) -> None:
-        """Have `run` raise JobYielded."""
+        """Have `run` raise JobYielded, since this job discards its state after a split brain."""
         self._has_job_yielded = True
 
     def _drain(self, request: DrainRequested) -> None:
-        """Begin to leave. `on_drain` does not wait for the loop, which may be busy with workers."""
+        """Begin to drain this node. `on_drain` is called at once, since the loop may be busy."""
         self._is_drained = True
         self._on_drain()
         self._queue.put(request)
@@ -547,7 +553,7 @@ class Agent:
         self._queue.put(exited)
 
     def _on_request(self, action: WorkloadAction, why: str) -> None:
-        """Carry out what a worker's script asks for. The monitor's thread calls this."""
+        """Carry out the request of a script or of a health check. Any thread may call this."""
         match action:
             case WorkloadAction.Continue:
                 # The worker may have left a note, which the loop reads when it wakes up.
@@ -696,7 +702,11 @@ class Agent:
     def _with_own_knowledge(
         self, attempt: FailedAttempt | None, rendezvous: GroupRendezvous
     ) -> FailedAttempt | None:
-        """Add to the report for the no-progress check what the state machine does not know."""
+        """Complete the report for the lighthouse's no-progress check.
+
+        The state machine knows neither the rendezvous round, nor whether an earlier run of the job
+        has made a step.
+        """
         if attempt is None:
             return None
         if not rendezvous.stops_stalled_jobs:
@@ -810,9 +820,9 @@ class Agent:
             health=self.health,
             stores=self.stores,
         )
-        # The lighthouse can ask the agent for three things: to kill an evicted worker (`on_fence`),
-        # to report on a worker's process (`vouch`), and to send the workers' latest output
-        # (`show_logs`).
+        # The lighthouse can ask the agent to kill an evicted worker (`on_fence`, after `on_cause`
+        # has given the reason), to report on a worker's process (`vouch`), and to send the workers'
+        # latest output (`show_logs`).
         rendezvous.on_fence = lambda worker: (
             self._workers[group].kill_worker(worker) if group in self._workers else None
         )

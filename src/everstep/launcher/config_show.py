@@ -84,7 +84,7 @@ def _derive(options: ParsedOptions, machine: Machine) -> tuple[_Values, _Values]
         except ConfigError:
             log.warning("so they are shown as they are given")
             return {}, {}
-        # These would be the values of the stand-ins.
+        # `_settings_on_a_node` has made up these values, so show them as they were given.
         names = ("nproc_per_node", "num_replica_groups", "token_file")
         of_machine = {name: getattr(options, name) for name in names}
     else:

@@ -25,11 +25,12 @@ _PREFIX = "has-stepped-"
 class EarlierRuns:
     """The record of the job that has this name, working directory, script and arguments.
 
-    No error of the folder is passed on, since a job can do without its record.
+    Errors in reading or writing the record are ignored, since a job can do without its record.
     """
 
     def __init__(self, settings: JobSettings) -> None:
         self._settings = settings
+        # The first is about earlier runs, and `read` sets it. The second is about this run.
         self.has_job_stepped = False
         self.has_noted_step = False
 

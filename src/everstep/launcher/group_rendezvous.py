@@ -1,7 +1,7 @@
-"""Runs one replica group's rendezvous on a thread, since the agent's loop must never block.
+"""Runs one replica group's rendezvous on a thread, so that the agent's loop need not wait.
 
-The agent's calls return at once. The thread waits for each round, watches it, and turns what
-happens into events for the agent (agent.py).
+The agent's requests, such as `join_next`, return at once. The thread waits for each round, watches
+it, and turns what happens into events for the agent (agent.py).
 """
 
 import dataclasses
@@ -155,6 +155,7 @@ class GroupRendezvous(NodeClient):
 
     @property
     def restarts_as_groups(self) -> bool:
+        """Whether the rendezvous was closed so that the job can restart as replica groups."""
         return self.closed is not None and self.closed.restarts_as_groups
 
     @property
@@ -175,6 +176,7 @@ class GroupRendezvous(NodeClient):
             super().leave(reason[:REASON_CHARS_MAX])
 
     def wait_left(self) -> None:
+        """After `leave`, wait up to LEAVE_TIMEOUT_S for the thread to close the link."""
         self._thread.join(LEAVE_TIMEOUT_S)
 
     # ---- warm spares

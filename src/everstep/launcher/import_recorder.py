@@ -9,11 +9,12 @@ So the record ends for good once the script has
 - replaced `sys.stdout` or `sys.stderr`, which a library's log handler keeps, or
 - imported downloaded code, or a library that changes later imports.
 
-standby.py makes the recorded imports, and checks what only it can see.
+standby.py makes the recorded imports, and checks them for side effects, such as starting CUDA.
 
-Only SAFE_LIBRARIES are recorded, whose import starts no process, opens no device and reads no rank.
-Variables with LATE_READ_PREFIXES identify the worker or are read after the imports, so the script
-may set them. *Own* files are the user's code, and the plan holds only while they are unchanged.
+Only SAFE_LIBRARIES are recorded, whose import normally starts no process, opens no device and reads
+no rank. Variables with LATE_READ_PREFIXES identify the worker or are read after the imports, so the
+script may set them. *Own* files are the user's code, and the plan holds only while they are
+unchanged.
 """
 
 import functools
@@ -65,7 +66,8 @@ class _Import(NamedTuple):
 class ImportRecorder:
     """Passes the plan to `report` whenever it changes, from the import of torch on.
 
-    `plan` is the one by which this process was prepared. `environ` is its live environment.
+    `plan` is the one by which this process was prepared. `environ` is its live environment. Without
+    `records_libraries`, only the imports of torch and its compiler are watched.
     """
 
     def __init__(
@@ -136,6 +138,7 @@ class ImportRecorder:
         self._update(own_files)
 
     def _read_early_and_changed(self) -> set[str]:
+        """Return the variables that have changed since the start, and that an import may read."""
         changed = differing_variables(self._variables_at_start, self._environ)
         return {name for name in changed if not name.startswith(LATE_READ_PREFIXES)}
 

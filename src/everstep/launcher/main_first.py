@@ -93,6 +93,7 @@ _WRAPPERS = {"transformers.training_args": _wrap_transformers, "accelerate.state
 
 @contextlib.contextmanager
 def _first(*, is_local: bool, timeout_s: float) -> Iterator[None]:
+    """Let one process run the block first: one of this node if `is_local`, else of the job."""
     name = f"everstep-first-{zlib.crc32(os.fsencode(job_name())):08x}-{next(_block_numbers)}.lock"
     with contextlib.ExitStack() as stack:
         for folder in [agent_folder()] if is_local else [_cache_folder(), agent_folder()]:

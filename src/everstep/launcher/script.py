@@ -55,6 +55,7 @@ READY = b"S"
 GO = b"G"
 STARTED = b"R"
 PLAN = b"P"
+# An agent before release 0.8 gets this in place of PLAN.
 IMPORTED = b"T"
 REFUSED = b"X"
 PROBLEM = b"E"

@@ -25,9 +25,10 @@ _LAZY_CALL = "_lazy_call"
 
 
 class Standby:
-    """The imports of this process before it becomes a worker. `environ` is its live environment.
+    """Makes this process's imports before it becomes a worker, and checks them.
 
-    `refuse(module, why)` must end the process, since a library may catch any exception.
+    `environ` is the process's live environment. `refuse(module, why)` must end the process, since a
+    library may catch any exception.
     """
 
     def __init__(

@@ -40,7 +40,7 @@ class _Sample(NamedTuple):
 
 
 class ActivityMeter:
-    """Compares samples of some workers and all their descendants."""
+    """Tells whether workers or their descendants are busy, from samples of CPU time and I/O."""
 
     def __init__(self, interval_s: float) -> None:
         """Samples are at least `interval_s` apart. CPU time needs a second to be meaningful."""
@@ -55,7 +55,7 @@ class ActivityMeter:
     def measure(
         self, workers: Iterable[int], now: float, waiting: Collection[int] = ()
     ) -> Activity | None:
-        """Return what these processes have done recently, or None after the first sample.
+        """Return what these processes have done recently, or None if there is only one sample.
 
         The CPU time of the `waiting` processes does not count: a wait for a GPU spins.
         """

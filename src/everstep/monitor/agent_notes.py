@@ -1,4 +1,4 @@
-"""Notes from workers to their agent, which acts on them or prints them, and one note back.
+"""Notes that workers leave for their agent or for other workers, and one note from the agent.
 
 Each note is a file in the agent's folder, which EVERSTEP_AGENT_FOLDER names. So a note outlives the
 worker, and arrives even if the agent has started the script through a shell. This module imports
@@ -93,7 +93,11 @@ def note_history(digest: str) -> None:
 
 
 def note_checkpoint_folder(training: str, mark: str, folder: str) -> None:
-    """Record, for later attempts of this training, a folder in which checkpoints have this mark."""
+    """Record, for later attempts of this training, a folder in which checkpoints have this mark.
+
+    `training` tells apart the trainings that one agent runs. A *mark* identifies the job that has
+    written a checkpoint (integrations/huggingface/resume.py).
+    """
     import json
 
     text = json.dumps([mark, folder])

@@ -52,7 +52,7 @@ class CollectiveProbe:
         self._timeout_s: float | None = None
 
     def open(self, requests_fd: int) -> None:
-        """Raises OSError if no descriptors are left."""
+        """Make the file for the answers, and duplicate the pipe for requests. Raises OSError."""
         self._answers_fd = memory_file("everstep-collectives")
         try:
             self._requests_fd = os.dup(requests_fd)
@@ -83,7 +83,11 @@ class CollectiveProbe:
         return is_pending and self._requested_at > self._counters_since + after_s
 
     def request(self, now: float, *, with_state: bool) -> None:
-        """Send a request, unless one is outstanding or the worker has no thread to answer it."""
+        """Send a request, unless one is outstanding or the worker has no thread to answer it.
+
+        `with_state` asks for a RankState besides the counters, which may cost the worker a full
+        dump of its flight recorder.
+        """
         if not self._words[page.W_STEP_THREAD] or not self.has_answered:
             return
         with contextlib.suppress(OSError):

@@ -24,6 +24,7 @@ section_openers: list[Callable[[str], contextlib.AbstractContextManager[None]]] 
 
 @functools.cache  # It runs only once.
 def excuse_sessions() -> None:
+    """Make hang timeouts pause at pdb's prompt, once the script has imported pdb."""
     after_import("pdb", _wrap_interaction)
 
 

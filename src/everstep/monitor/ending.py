@@ -37,7 +37,7 @@ SAVE_POLL_S = 0.1
 
 
 class _Kill(NamedTuple):
-    """A rank that is to be ended, and until when it may do what it was asked to."""
+    """A rank that is to be ended, and its deadline to save, to abort its function or to exit."""
 
     deadline: float
     watched: WatchedRank
@@ -100,6 +100,7 @@ class RankTerminator:
         return event
 
     def _signal(self, rank: int, watched: WatchedRank) -> None:
+        """Ask the rank to abort its restartable function, or signal it. Schedule its SIGKILL."""
         abort_timeout_s = watched.reader.request_abort()
         if abort_timeout_s is None:
             # The rank runs no restartable function.

@@ -1,8 +1,9 @@
 """Writes the exception that ends a script to the file that torch's `@record` uses.
 
 The file is written before the script cleans up. The agent (`everstep run`) that started the process
-reads it (launcher/workers/report.py). Without an agent nothing is written. Every worker imports
-this module, so its slower imports are inside the functions.
+reads it (launcher/workers/report.py). Nothing is written unless a launcher has set
+TORCHELASTIC_ERROR_FILE. Every worker imports this module, so its slower imports are inside the
+functions.
 """
 
 import contextlib

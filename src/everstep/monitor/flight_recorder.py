@@ -30,7 +30,7 @@ _Json = dict[str, Any]
 
 
 class FlightRecorder:
-    """Answers the agent's requests."""
+    """Reads torch's flight recorder for the agent, and caches what the last full dump showed."""
 
     def __init__(self) -> None:
         # These are from the latest full dump, which was taken at these counters.
@@ -76,6 +76,11 @@ class FlightRecorder:
         return {"rank": c10d.get_rank(), "entered": self._entered, "pending": pending, **_place()}
 
     def _read(self, backend: str, dump: _Json, members: dict[str, list[int]]) -> None:
+        """Fill in `_entered`, `_pending` and `_timeouts_s` from one backend's dump.
+
+        `_entered` gets the number of each process group's last collective. `_pending` gets its
+        oldest unfinished collective and point-to-point call, each with the time of its creation.
+        """
         oldest: dict[tuple[str, bool], _Json] = {}
         for entry in dump.get("entries", ()):
             self._timeouts_s.add(entry["timeout_ms"] / 1e3)
@@ -125,7 +130,7 @@ def _number(entry: _Json) -> int:
 
 
 def _place() -> dict[str, str]:
-    """Return the `line` and the `call` of the main thread."""
+    """Return the main thread's `line` in the script, and its `call` into torch.distributed."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     places = []
     call = ""

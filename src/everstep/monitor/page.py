@@ -4,8 +4,8 @@ The worker writes its heartbeats into the page, and its agent (`everstep run`) r
 
     a header of 64 words | ROWS_MAX rows of 16 words | from STACKS_OFFSET on: the worker's stacks
 
-Every value is one aligned 64-bit word, which is stored and loaded atomically. So no reader ever
-sees half of a value, and no lock or sequence number is needed. The W_* constants are indexes of
+Every number is one aligned 64-bit word, which is stored and loaded atomically. So no reader ever
+sees half of a number, and no lock or sequence number is needed. The W_* constants are indexes of
 words in the header, and the R_* constants are indexes of words in a row.
 
 Each section's name has one row for each thread that uses it. A row's name is written before W_ROWS
@@ -67,7 +67,8 @@ W_PATIENCE_MS = 19
 # These words hold a pthread_mutex_t, which has 40 or 48 bytes (life_mutex.py).
 W_LIFE_MUTEX = 24
 LIFE_MUTEX_WORDS = 8
-# The times of the script's first and last optimizer step. A worker of release 0.7 sets neither.
+# The times of the script's first and last optimizer step. The second is set only when the script
+# exits. A worker of release 0.7 sets neither.
 W_FIRST_STEP_AT = 54
 W_FINAL_STEP_AT = 55
 # The descriptor, in the agent's process, of the file for the answers of flight_recorder.py, and the

@@ -16,6 +16,8 @@ _LAYOUT = struct.Struct("<QB???Q5d")
 
 
 class RankProgress(NamedTuple):
+    """How far one rank has come in the training of one es.MemoryCheckpointer."""
+
     # The number of optimizer steps that the loop has made.
     step: int = 0
     phase: StagePhase = StagePhase.SETUP
@@ -24,7 +26,8 @@ class RankProgress(NamedTuple):
     can_stop: bool = False
     # The script has no handler for SIGTERM, and Everstep has installed one.
     catches_sigterm: bool = False
-    # The ProgressFile sets the remaining fields, for the status. This process has made `steps`.
+    # The ProgressFile sets the remaining fields, for the status. Unlike `step`, `steps` counts only
+    # the steps of this process.
     steps: int = 0
     # These times are on the monotonic clock.
     began_at: float = 0.0
@@ -40,7 +43,7 @@ class RankProgress(NamedTuple):
 
 
 class ProgressFile:
-    """The rank's side. Any thread may call `update`, which does nothing after `close`."""
+    """Writes a rank's progress. Any thread may call `update`, which writes until `close`."""
 
     def __init__(self) -> None:
         self.descriptor = -1

@@ -1,8 +1,8 @@
 """The agent's rank monitor, which detects and ends hung ranks on this node.
 
-Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
-page only when one of the rank's deadlines may have passed. It reports what it finds (events.py) to
-the agent.
+Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor checks
+a rank for a hang only when one of the rank's deadlines may have passed. It reports what it finds
+(events.py) to the agent.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py checks it, and
@@ -130,9 +130,10 @@ class Monitor:
     ) -> None:
         """Begin to watch a process that was started with the `environment` of this rank.
 
-        `on_finding` is called with each finding about the rank, on the monitor's thread and without
-        a lock. It must not block for long. If the rank hangs, its stacks are written to a duplicate
-        of the descriptor `stderr`, so the caller may close `stderr` after this call.
+        `on_finding` is called with each finding about the rank, without a lock. It runs on the
+        monitor's thread, or on one that calls `remove_rank` or `environment`, and must not block
+        for long. If the rank hangs, its stacks are written to a duplicate of the descriptor
+        `stderr`, so the caller may close `stderr` after this call.
         """
         with self._lock:
             if rank not in self._pages:

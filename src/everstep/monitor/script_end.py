@@ -9,7 +9,7 @@ import sys
 
 
 class ScriptEnd:
-    """The end of this process's script."""
+    """Holds the exception, if any, with which this process's script has ended."""
 
     def __init__(self) -> None:
         # Whether the launcher has seen the end. Otherwise a SystemExit is missing from `error`.

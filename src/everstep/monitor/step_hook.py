@@ -142,7 +142,7 @@ class _Counter:
         # Without the thread, the agent reports a stall without the stacks.
         with contextlib.suppress(OSError, RuntimeError):
             pipe_path = f"{agent_fds}/{self._words[page.W_STEP_PIPE]}"
-            # Opening the pipe must not block the script's step. But the thread's reads must block.
+            # Opening the pipe must not block the script. But the thread's reads must block.
             requests_fd = os.open(pipe_path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             os.set_blocking(requests_fd, True)
             stacks_fd = os.open(self._page_path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)

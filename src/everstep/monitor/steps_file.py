@@ -1,7 +1,8 @@
 """The file in which a worker tells its agent how far it has trained.
 
-The agent (`everstep run`) reads the file after the worker has ended. If the worker's replica group
-makes progress, the agent refills that group's restart budget (core/restarts/restart_policy.py).
+The agent (`everstep run`) reads the file while the worker runs, and after it has ended. If the
+worker's replica group makes progress, the agent refills that group's restart budget
+(core/restarts/restart_policy.py).
 
 A second file beside it has the ScriptNote, which says where the script is, for example past its
 training loop. That changes less often.
@@ -47,7 +48,7 @@ class Progress(NamedTuple):
 
 
 def read_progress(path: Path) -> Progress | None:
-    """Return what an ended worker has written, or None if it had no Manager or the file is gone."""
+    """Return what a worker has written so far, or None without a Manager or a readable file."""
     try:
         data = path.read_bytes()
         steps, reached, is_done = _FIELDS.unpack_from(data)

@@ -8,7 +8,8 @@ one node runs a lighthouse in its agent (`everstep run`):
     node 0                    with the static backend, where nodes have ranks
     the node of the endpoint  otherwise
 
-With failover, that node is only the first host: any other agent may take over (failover.py).
+With failover, that node is only the first host: any other agent may take over
+(hosting/failover.py).
 
 The *workers' store* is the TCPStore at which the workers find each other. A job has *explicit
 groups* if it is given `--replica-groups N` or `--replica-group-id`. The groups of

@@ -65,6 +65,7 @@ def launched(settings: JobSettings, group: str) -> Launched:
 
 
 def _limits(settings: JobSettings) -> tuple[tuple[str, float], ...]:
+    """Return the given timeouts of a lighthouse that runs in an agent, as (flag, seconds)."""
     if not settings.endpoints.is_lighthouse_in_an_agent:
         return ()
     given = filter(settings.options.is_given, LIGHTHOUSE_LIMITS)

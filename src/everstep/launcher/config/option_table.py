@@ -48,7 +48,7 @@ LIGHTHOUSE_LIMITS = (
 
 
 class EverstepOptions:
-    """Our own options. Their variables begin with EVERSTEP_."""
+    """Our own options. Their variables begin with EVERSTEP_, except for the OTHER_VARIABLES."""
 
     replica_groups: int | Literal["auto"] | None = option(
         kinds.COUNT_OR_AUTO,
@@ -450,8 +450,8 @@ class FtLauncherOptions:
     ft_learned_timeout_floor: float = option(
         SECONDS, "The lowest learned timeout of a section.", default="10"
     )
-    # The time between heartbeats, or outside of sections, is mixed. Its length is hard to predict,
-    # so its floor is higher.
+    # The time between heartbeats, or outside of sections, is *mixed*: it may hold any kind of work.
+    # Its length is hard to predict, so its floor is higher.
     ft_learned_mixed_timeout_floor: float = option(
         SECONDS,
         "The lowest learned timeout between heartbeats and outside sections.",

@@ -200,7 +200,7 @@ def _check_number_of_groups(options: ParsedOptions) -> None:
 
 
 def _check_script(options: ParsedOptions) -> None:
-    """Look for words that a list in YAML has joined, in a config file or in a pod's `args`."""
+    """Look for several words that were passed as one, as by a YAML list in a pod's `args`."""
     # argparse takes any word with a blank for the script.
     if joined := re.match(r"(--[\w-]+)\s", options.script):
         raise ConfigError(f"{joined[1]} and its value are one argument: write {joined[1]}=VALUE")

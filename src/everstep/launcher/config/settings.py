@@ -278,7 +278,7 @@ def _max_restarts(options: ParsedOptions) -> int:
 
 
 def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the agent's environment, plus variables that name the token file and the TLS CA file.
+    """Return the workers' copy of the agent's environment, which lacks EVERSTEP_NOTIFY.
 
     Workers do not see the agent's options, so --token-file and --tls-ca reach them as variables.
     The paths are absolute, since a script may change its working directory.

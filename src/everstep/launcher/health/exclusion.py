@@ -1,6 +1,6 @@
 """Decides whether this machine may take part in a job.
 
-The decision rests on the quick checks of node_health.py, on the user's `--health-check` command,
+The decision depends on the quick checks of node_health.py, on the user's `--health-check` command,
 and on how often workers have failed here. The agent asks for it before each rendezvous round.
 """
 
@@ -78,8 +78,10 @@ class NodeHealth:
         self._failure_times: deque[float] = deque(maxlen=max(1, failures_max))
         self._last_failure = ""
         self._name_of_last_failure = ""
-        # If the exclusion rests on the number of failures, this is the name of the last one.
+        # If too many failures have excluded this node, this is the `name` that `worker_failed` got
+        # for the last of them. Other nodes compare their own failures with it.
         self.excluding_failure = ""
+        # `why_excluded` holds this lock during its checks, so `worker_failed` may wait for them.
         self._lock = threading.Lock()
         self._must_check = command != OFF
         # Only one thread at a time makes the quick checks in the background.
@@ -93,10 +95,11 @@ class NodeHealth:
         self._exclusion_reason = ""
 
     def worker_failed(self, why: str, name: str = "", *, counts: bool = True) -> None:
-        """Have the next `why_excluded` check this node again, and count the failure against it.
+        """Have the next `why_excluded` check this node again, unless the checks are off.
 
-        Call this only for a failure that began on this node. `name` identifies the exception, if
-        there was one (followed_failures.py).
+        With `counts`, the failure also counts towards `failures_max`. Pass False if another node
+        may have caused it, or if it has followed its rank here from an excluded machine. `name`
+        identifies the exception or the hang across machines (followed_failures.py), or is "".
         """
         with self._lock:
             if counts:

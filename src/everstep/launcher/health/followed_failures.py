@@ -12,8 +12,8 @@ from everstep.core.rendezvous.node_messages import ExcludedNode
 from everstep.core.restarts.restart_events import ScriptError
 from everstep.core.types import BoundedDict
 
-# Failures count against a machine for this long. An exception that comes later than this after the
-# machine has taken the rank over is a new one.
+# A failure can have followed its rank only within this time after this agent first started workers,
+# or after the same failure last followed it. Later it counts against this machine.
 HOUR_S = 3600.0
 KEPT_MAX = 100
 
@@ -41,6 +41,7 @@ class FollowedFailures:
         self._seen_at: dict[str, float] = BoundedDict(KEPT_MAX)
 
     def note_start(self, now: float) -> None:
+        """Note that workers start on this machine. Only the first call matters."""
         if self._first_started_at is None:
             self._first_started_at = now
 
@@ -54,4 +55,5 @@ class FollowedFailures:
         return machine
 
     def has_followed(self, failure: str, now: float) -> bool:
+        """Return whether this failure has followed its rank here within the last hour."""
         return failure in self._seen_at and now < self._seen_at[failure] + HOUR_S

@@ -102,7 +102,7 @@ class KubernetesNode:
     ) -> tuple[dict[str, Any], str]:
         """Send one request, and return the node object and the server's time.
 
-        The local time is not used, since a wrong clock may be why this node is excluded.
+        The local time is not used, since the clock of a faulty machine may be wrong.
         """
         # Kubernetes renews the token in this file, so it is read for each request.
         token = (SERVICE_ACCOUNT_DIR / "token").read_text(encoding="utf-8").strip()

@@ -82,6 +82,7 @@ class ClusterWatch:
         self._logged_voters_line = ""
         self._logged_why_leaderless = ""
         self._has_warned_of_disk = False
+        # The previous poll has seen a second job with this name and endpoint (a split brain).
         self._has_duplicate = False
 
     @contextlib.contextmanager

@@ -147,7 +147,10 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
 
 @contextlib.contextmanager
 def registered(settings: JobSettings, url: str, *, is_hosted_here: bool) -> Iterator[None]:
-    """Let this user's other `everstep` commands on this machine find the job, and its token."""
+    """Let this user's other `everstep` commands on this machine find the job, and its token.
+
+    `is_hosted_here` says whether `url` is this agent's own lighthouse or proxy.
+    """
     entry = LocalLighthouse(
         url=url,
         job_id=settings.job_id,

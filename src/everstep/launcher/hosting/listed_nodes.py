@@ -4,8 +4,8 @@ The file lets a new machine find a job whose original nodes are gone. The agent 
 the file. An agent reads it while it knows no leader. All others leave the storage alone, so its
 load does not grow with the job.
 
-The storage may fail or hang, and the job must not. So only one thread touches it, and nobody waits
-for that thread beyond the first read.
+The storage may fail or hang, and the job must not. So only one thread touches it, and the agent
+waits for that thread only with a timeout: for the first read, and at the end.
 """
 
 import contextlib
@@ -30,12 +30,13 @@ log = logging.getLogger("everstep.launcher")
 
 
 class ListedNodes:
-    """One agent's use of its job's NodesFile."""
+    """Reads the job's file in `--discovery-dir` on a thread, and writes it if this agent leads."""
 
     def __init__(self, file: NodesFile) -> None:
         self._file = file
         # What the file listed when it was last read. Any thread may read this field.
         self.addresses: tuple[str, ...] = ()
+        # This is set once a read has succeeded, or has failed twice.
         self._has_tried = threading.Event()
         # The lock keeps `_node` running while the thread calls it.
         self._lock = threading.Lock()
@@ -124,6 +125,7 @@ class ListedNodes:
         self._note_success(again_in_s=CHECK_S)
 
     def _ask_at(self, addresses: tuple[str, ...]) -> None:
+        """Have the FailoverNode look for the job's nodes at these addresses too."""
         with self._lock:
             if self._node is not None:
                 self._node.ask_at(addresses)

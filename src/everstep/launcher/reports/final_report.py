@@ -44,11 +44,11 @@ class FinalReport:
         self._scratch = scratch
         # The failures of each group in its latest attempt on this node.
         self._failures: dict[str, list[Failure]] = {}
-        # Those of the previous attempt, and the incident with which the lighthouse has ended the
-        # job.
+        # The failures of each group in its previous attempt.
         self._earlier_failures: dict[str, list[Failure]] = {}
         # For each group, the failures that have led to the first rerun of the code after the loop.
         self._before_rerun: dict[str, list[Failure]] = {}
+        # The text of the incident with which the lighthouse has ended the job, or "".
         self._why_job_ends = ""
         # The groups that have ended for another reason than success.
         self._ended_groups_by_reason: dict[str, list[str]] = {}
@@ -73,7 +73,10 @@ class FinalReport:
         return first_failure(failures) if failures else None
 
     def forget_failures(self, group: str, *, is_rerun: bool = False) -> None:
-        """Forget the failures of a group whose workers start again."""
+        """Set aside the failures of a group whose workers start again, for `note_job_end`.
+
+        `is_rerun` means that the workers start only to repeat the code after the loop.
+        """
         if self._why_job_ends:
             return
         self._earlier_failures[group] = self._failures.pop(group, [])

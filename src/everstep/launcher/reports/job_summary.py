@@ -14,7 +14,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 def log_summary(target: LinkTarget) -> None:
-    """Ask the lighthouse, since this node may have been a spare for most of the job."""
+    """Log the job's summary. The lighthouse is asked, since this node may have been a spare."""
     try:
         status = job_status(dataclasses.replace(target, connect_timeout_s=REQUEST_TIMEOUT_S))
     except EverstepError as error:

@@ -15,7 +15,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 def log_network(lighthouse_url: str, environ: Mapping[str, str], *, has_token: bool) -> None:
-    """Name the interface, unless the job stays on loopback."""
+    """Log the workers' network interface, unless the job stays on loopback."""
     try:
         networks = Networks(interface_by_address(), environ, has_token)
         default = networks.at(

@@ -3,8 +3,9 @@
 The agent sends these times to the lighthouse, which computes the job's goodput from them. A *stage*
 is the training of one es.MemoryCheckpointer name.
 
-The steps come from one source at a time. A checkpointer knows the script's own step, so its count
-is used from the moment that it exists. Otherwise the optimizer's hook counts from the launch.
+The steps have two sources. A checkpointer knows the script's own step, so its count is used from
+the moment that it exists. The optimizer's hook counts the steps of a script without a checkpointer,
+and any steps after a checkpointer's loop.
 """
 
 import collections
@@ -57,6 +58,7 @@ class AttemptTimer:
                 self._note_count(counted, step=counted.steps)
 
     def note_end(self, *, have_workers_exited: bool) -> None:
+        """Note that the workers are being stopped or, with `have_workers_exited`, are all gone."""
         with self._lock:
             now_s = self._since_launch(time.monotonic())
             if self._report.ended_s is None:
@@ -113,7 +115,7 @@ class AttemptLog:
         return self._timers[-1]
 
     def take_reports(self) -> tuple[AttemptReport, ...]:
-        """Return the latest attempt and, now and then, the earlier ones before it."""
+        """Return the latest attempt and, once in REPEAT_S, the earlier ones before it."""
         timers = list(self._timers)
         if time.monotonic() < self._repeat_at:
             return (timers[-1].report,)

@@ -23,7 +23,9 @@ from everstep.monitor.collective_probe import CollectiveProbe
 POLL_S = 0.4
 ANSWER_TIMEOUT_S = 1.0
 ANSWER_POLL_S = 0.02
-# A rank's state is read once its collective has been pending for this long, or earlier.
+# A rank's state is read once its collective has been pending for this long. It is read earlier if
+# the collective's timeout, or the *stall limit* (the time without a step that is a stall), is
+# short.
 READ_AFTER_S = 10.0
 # The lighthouse is asked at this share of the collective's timeout, or at half the stall limit.
 # The diagnosis is logged at twice that time.
@@ -80,6 +82,7 @@ class CollectiveWatch:
         self._exited.add(rank)
 
     def on_notice(self, notice: HangNotice) -> None:
+        """Store the lighthouse's diagnosis, unless the stored one's collective has timed out."""
         now = time.monotonic()
         if notice.round == str(self._round.round) and not self._received.has_timed_out(now):
             self._received = _Received(notice.diagnosis, now, tuple(self._steps))
@@ -157,7 +160,11 @@ class CollectiveWatch:
             self._client.tell_ranks(report)
 
     def _read_states(self, after_s: float, *, is_asked: bool) -> list[RankState]:
-        """Return the states that are known. Unless a rank seems stuck, only counters are read."""
+        """Return the states that are known.
+
+        Only the workers' counters are read, unless a rank seems stuck or the lighthouse has asked
+        for the states (`is_asked`).
+        """
         exited = set(self._exited)
         probes = [probe for rank, probe in self._probes.items() if rank not in exited]
         with_state = is_asked or any(probe.may_be_stuck(after_s) for probe in probes)

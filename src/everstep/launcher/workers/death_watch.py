@@ -2,8 +2,9 @@
 
 The sooner a death is reported, the sooner the job continues without that worker. But wait(2)
 returns only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for each GB.
-So each worker has a thread that looks in /proc whether the process is exiting. It looks every 10
-ms, and at once when the worker's mutex is released (monitor/life_mutex.py). That thread then
+So each worker has a thread that looks in /proc whether the process is exiting. It looks at once
+when the worker's mutex is released (monitor/life_mutex.py). It also polls: every 100 ms while the
+worker holds that mutex, and otherwise at least every 10 ms. Once the worker is exiting, the thread
 reports the death, kills the rest of the worker's process group, and reaps the worker.
 
 In this file, a "group" is a Unix process group or a cgroup, never a replica group.
@@ -99,10 +100,12 @@ class WatchedProcess:
         self.started_at = started_at
         # A message that says why the agent ended the worker. Set it before killing a faulty worker.
         self.why_ended = ""
+        # The rank monitor sets this when it ends the worker for a hang.
         self.has_hung = False
         self._oom_kills_at_start = oom_kills()
-        # The lock ensures that no signal is sent during or after reaping. Once the worker is
-        # reaped, its pid and its process group's id may belong to another process.
+        # The lock ensures that `signal` and `signal_group` send nothing during or after reaping.
+        # Once the worker is reaped, its pid and its process group's id may belong to another
+        # process.
         self._lock = threading.Lock()
         self.is_reaped = False
         self._is_killed_by_us = False
@@ -206,7 +209,7 @@ class WatchedProcess:
         return is_killed_by_others and oom_kills() > self._oom_kills_at_start
 
     def has_hung_or_crashed(self, status: ExitStatus) -> bool:
-        """Return whether the process ends because of what it was doing, without an exception."""
+        """Return whether a hang, one of the _CRASH_SIGNALS or the OOM killer ends the process."""
         return self.has_hung or status.signal in _CRASH_SIGNALS or self._is_oom_kill(status.signal)
 
 

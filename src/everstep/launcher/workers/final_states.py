@@ -24,7 +24,10 @@ log = logging.getLogger("everstep.launcher")
 
 
 class FinalStates:
-    """Has a file in memory for each worker of this node. Most stay empty."""
+    """Holds a file in memory for each worker's final state, and writes the states to disk.
+
+    A group's files stay empty unless it is the group that keeps the job's final state.
+    """
 
     def __init__(self, settings: JobSettings) -> None:
         self._settings = settings
@@ -41,7 +44,7 @@ class FinalStates:
 
     @property
     def where(self) -> str:
-        """Where this node's states are, for the end of the log."""
+        """A text that says where this node has written final states, or "" if it has none."""
         return "; ".join(self._where.values())
 
     def variables(self, start: StartWorkers, local_rank: int) -> dict[str, str]:
@@ -82,6 +85,7 @@ class FinalStates:
                 log.warning("%s", self._where[group])
 
     def save_all(self) -> None:
+        """Wait for the earlier writes, and begin to write each unsaved state. `close` waits."""
         self._wait()
         self._is_ending = True
         for group in self._files:
@@ -92,6 +96,7 @@ class FinalStates:
             self._writes.pop().result()
 
     def forget(self, group: str) -> None:
+        """Wait for all writes, and free the group's files."""
         self._wait()
         for descriptor in self._files.pop(group, ()):
             os.close(descriptor)

@@ -37,7 +37,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 class MemoryLog:
-    """Any thread may call the methods."""
+    """Turns the workers' updates into log lines and reports. Any thread may call the methods."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -110,6 +110,7 @@ class MemoryLog:
                     self._logged.clear()
 
     def _announce(self, name: str, choice: Choice) -> None:
+        """Log how the stage starts or resumes, and begin a new report for it."""
         step = None if choice.checkpoint is None else choice.checkpoint.step
         repeated = 0 if step is None else max(0, choice.reached - step)
         self._reached[name] = choice.reached if step is None else 0

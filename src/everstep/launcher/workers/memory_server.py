@@ -40,7 +40,10 @@ EXIT_POLL_S = 0.02
 
 
 class MemoryServer:
-    """Serves the workers of this node on a thread. Any thread may call the methods."""
+    """Takes checkpoint files from this node's workers, and hands them back after a restart.
+
+    A thread answers the workers' requests. Any thread may call the methods.
+    """
 
     def __init__(self, settings: JobSettings, on_stopped: Callable[[int], None]) -> None:
         """`on_stopped` gets the step at which all ranks exit, since a node was asked to stop."""
@@ -83,10 +86,12 @@ class MemoryServer:
         self._server.start()
 
     def variables(self) -> dict[str, str]:
+        """Return the environment variable by which a worker finds this server, if it runs."""
         return {MEMORY_SERVER: self._server.name} if self._server.is_started else {}
 
     @property
     def has_directory(self) -> bool:
+        """Whether a MemoryCheckpointer of this node has a `directory`."""
         return bool(self._writes.writers)
 
     def progress(self) -> list[RankProgress]:
@@ -96,7 +101,7 @@ class MemoryServer:
             return list(self._progress(self._inventory.current).values()) if has_begun else []
 
     def note_failure(self, failure: Failure) -> bool:
-        """Return whether the checkpoints may have caused this failure of the workers."""
+        """Record a failure of the workers. Return whether the checkpoints may have caused it."""
         writes_errors = self._settings.run_as is not RunAs.COMMAND
         with self._changing():
             if self.has_stopped or self.has_refused:
@@ -118,7 +123,7 @@ class MemoryServer:
             self._inventory.note_failure(WorkerFailure(FailureKind.EXTERNAL))
 
     def discard_all(self) -> bool:
-        """Return False if no worker of this node has used in-memory checkpoints."""
+        """Discard the checkpoints of all stages. Return False if no worker here has used any."""
         with self._changing():
             for name in list(self._inventory.stages):
                 self._update(name, messages.Discard())
@@ -140,6 +145,7 @@ class MemoryServer:
             self._inventory.note_workers_exited()
 
     def poll(self) -> None:
+        """Warn of slow writes, and begin the write that is due after WRITE_AFTER_S."""
         with self._lock:
             for writer in self._writes.writers.values():
                 writer.warn_if_slow()
@@ -283,6 +289,7 @@ class MemoryServer:
         return {rank: read_rank_progress(descriptor) for rank, descriptor in files.items()}
 
     def _place(self, rank: int) -> ScriptLocation:
+        """Return the stage, the phase and the step that the rank has reached."""
         name = self._inventory.current
         by_rank = self._progress(name)
         # Under `mp.spawn`, the agent's ranks are not those of the script.

@@ -17,7 +17,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 class MemoryStop:
-    """Use this on the thread of the agent's loop."""
+    """Delays the workers' stop signal while they save. Use it on the agent loop's thread."""
 
     def __init__(self, memory: MemoryServer) -> None:
         self._memory = memory
@@ -26,7 +26,11 @@ class MemoryStop:
         self._deadline = 0.0
 
     def ask(self, workers: GroupWorkers, number: int, *, is_leaving: bool) -> None:
-        """Ask the workers to end. The node `is_leaving` after a signal or an operator's order."""
+        """Ask the workers to end: at a step boundary if possible, else by the signal `number`.
+
+        They are asked to save only if the node `is_leaving` the job, after a signal or an
+        operator's order.
+        """
         self._pending = (workers, number)
         workers.steps.mark_stopping()
         if is_leaving and self._can_workers_save():

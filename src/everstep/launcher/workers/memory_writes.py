@@ -40,7 +40,10 @@ _NOT_FINAL = (
 
 
 class MemoryWrites:
-    """The MemoryServer calls these methods with its lock held."""
+    """Passes checkpoints to each stage's DirectoryWriter, and logs the result at the end.
+
+    The MemoryServer calls these methods with its lock held.
+    """
 
     def __init__(
         self,
@@ -84,7 +87,7 @@ class MemoryWrites:
             self._write(name, stage.oldest_valid)
 
     def write_held(self) -> None:
-        """Write all that the workers have left, since the nodes may differ in their last commit."""
+        """Write each held REGULAR checkpoint, since the nodes may differ in their last commit."""
         for name in self.writers:
             for checkpoint in self._stages[name].checkpoints(CheckpointKind.REGULAR):
                 self._write(name, checkpoint)

@@ -127,7 +127,7 @@ class OutputStream(threading.Thread):
             fcntl.ioctl(self._fd, termios.TIOCSWINSZ, size)
 
     def columns_left_of(self, columns: int) -> int:
-        """Return how many of a terminal's columns are left for the worker, behind the prefix."""
+        """Return how many of a terminal's columns remain for the worker after the prefix."""
         taken = 0 if self._terminal is None else len(self._prefix)
         return columns - taken if columns > taken else columns
 

@@ -11,7 +11,7 @@ from pathlib import Path
 # A process that is this much nicer gets a quarter of a core that it shares. With less, the import on
 # a machine whose cores are all busy could take longer than the time between two failures.
 NICER_BY = 5
-# The kernel takes a session's nice value from a user without privileges only so often.
+# The kernel limits how often a user without privileges may change a session's nice value.
 _SESSION_PAUSE_S = 0.1
 _SESSION_TRIES = 100
 
@@ -64,7 +64,7 @@ def _for_each_thread(pid: int, change: Callable[[int], None]) -> None:
 
 @functools.cache
 def _can_take_niceness_back() -> bool:
-    """Try it, on a thread that ends afterwards."""
+    """Return whether a raised nice value can be lowered again. A temporary thread tries it."""
 
     def try_it() -> bool:
         niceness = os.getpriority(os.PRIO_PROCESS, 0)

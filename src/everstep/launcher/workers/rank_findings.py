@@ -25,7 +25,7 @@ def pass_on_finding(
     on_request: Callable[[WorkloadAction, str], None],
     event: Finding,
 ) -> None:
-    """Log a finding about the worker `name`, and pass it on. This runs on the monitor's thread.
+    """Log a finding about the worker `name`, and pass it on. Any thread may call this.
 
     The report of a hang goes to the lighthouse through `client`. A script's request goes to
     `on_request`.

@@ -1,8 +1,8 @@
 """Tells people why workers failed: each cause in one line, and torchrun's table of failures.
 
-The *root cause* is the earliest failure. The time of an exception is when the worker wrote its
-error file (monitor/error_file.py, or torch's `@record`). The time of any other death is when the
-agent saw it.
+The *root cause* is the earliest failure, preferably of a worker that the agent had not asked to
+end. The time of an exception is when the worker wrote its error file (monitor/error_file.py, or
+torch's `@record`). The time of any other death is when the agent saw it.
 """
 
 import contextlib

@@ -28,14 +28,16 @@ _UNKNOWN = (
 
 
 class ScriptWatch:
-    """Belongs to one attempt of the workers, and to the agent's main thread."""
+    """Polls the notes and the activity of one attempt's workers, on the agent loop's thread."""
 
     def __init__(self, start: StartWorkers, log_with_stacks: Callable[[str], None]) -> None:
         self._log_with_stacks = log_with_stacks
         self._start = start
+        # The state that `poll` has last returned.
         self._told = ScriptsRun(start.group, start.attempt_number, ())
         self._poll_at = 0.0
         self._meter = ActivityMeter(SAMPLE_S)
+        # The time of the last poll at which the activity was not UNKNOWN.
         self._known_at = 0.0
         self._has_reported_unknown = False
 

@@ -1,4 +1,4 @@
-"""Keeps a standby ready for each worker of this node, so that a restart need not import anything.
+"""Keeps up to one standby for each worker of this node, so that a restart skips slow imports.
 
 Each worker reports a *plan* to its agent: what a standby may import (core/import_plan.py). Once
 they have stopped importing, a thread loads the standbys one by one. It replaces a standby whose
@@ -78,10 +78,12 @@ class StandbyPool:
     def __init__(self, spawner: Spawner, settings: Standbys) -> None:
         self._spawner = spawner
         self._settings = settings
-        # The condition's lock guards all fields below.
+        # The condition's lock guards the fields below, except for `_installed_at`. `settled_plan`
+        # is also read without it.
         self._changed = threading.Condition()
         self._standbys: list[Interpreter] = []
-        # The environments of the workers that are to get a standby, the latest last.
+        # The environments of the workers that are to get a standby, in the order in which the
+        # workers were first added.
         self._environments: dict[_WorkerKey, Environment] = {}
         self._plans: dict[_WorkerKey, ImportPlan] = {}
         # A spare has this plan from the other nodes, until its own workers start.
@@ -96,7 +98,8 @@ class StandbyPool:
         self._has_reported_memory = False
         # When the folders of packages were last modified. Only the loading thread uses this.
         self._installed_at: object = None
-        # What the workers had in common when they last stopped importing.
+        # The common part of the workers' plans when they last stopped importing. The agent sends it
+        # to the lighthouse, for the spares.
         self.settled_plan: ImportPlan | None = None
 
     @property
@@ -249,6 +252,7 @@ class StandbyPool:
             del self._environments[next(iter(self._environments))]
 
     def _load_in(self, seconds: float) -> None:
+        """Have the missing standbys loaded after this delay, which replaces any earlier one."""
         if self._load_at is None:
             threading.Thread(
                 target=self._load_missing, name="everstep-standby", daemon=True

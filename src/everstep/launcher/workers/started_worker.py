@@ -28,7 +28,7 @@ CODE_ABORTED = 128 + signal.SIGABRT
 
 @dataclasses.dataclass(kw_only=True)
 class StartedWorker:
-    """A worker, from its start until after its end."""
+    """The agent's record of one worker: its names, its process, its files and how it has ended."""
 
     # What people call the worker, such as "rank 1 of group 0".
     display_name: str

@@ -212,6 +212,7 @@ class StepWatch:
             self._is_over.set()
 
     def _learn_from_end(self, name: str, last: LastStep) -> None:
+        """Let the detector learn from the steps that an ended worker made since the last poll."""
         with self._detector_lock:
             if last.steps > self._detector.steps and not self._is_stopping:
                 # An exiting script resets the time of its last step to 0, so use the present time.
@@ -343,7 +344,7 @@ class StepWatch:
             on_training()
 
     def _time_attempt(self) -> bool:
-        """Update the attempt's timer. Return False if the job has replica groups, and so none."""
+        """Update the attempt's timer. Return False with no timer, or with a connected Manager."""
         ranks = list(self._ranks.values())
         if self._timer is None or any(map(self._has_connected_manager, ranks)):
             return False

@@ -1,8 +1,8 @@
 """Hosts the TCPStores that workers find at MASTER_ADDR and MASTER_PORT.
 
 The stores live in a separate process, since the agent does not import torch. That process is
-started when the first store is needed. It stays alive and serves a new store for each rendezvous
-round, so a restart need not wait for torch to load again.
+started when the first store is needed, or in advance on a spare. It stays alive and serves a new
+store for each rendezvous round, so a restart need not wait for torch to load again.
 
 `StoreHost` runs in the agent. It binds each store's socket, and passes it to the separate process,
 which runs `serve`.

@@ -102,6 +102,7 @@ class TerminalWriter:
         return b"".join(shown)
 
     def _should_hold(self, text: bytes) -> bool:
+        """Return whether this unfinished line should wait for its newline before it is shown."""
         # Without a prefix all text passes at once, so that any prompt appears.
         if not self._prefix or self._is_bar or len(text) > ROW_BYTES_MAX:
             return False

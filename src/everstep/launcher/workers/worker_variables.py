@@ -136,7 +136,7 @@ def job_rank_environment(
 
 
 def place_in_job(settings: JobSettings, group: str) -> tuple[int, int] | None:
-    """Return the group's number and the most groups of the job, as its Manager will have them.
+    """Return the group's number and the job's maximum number of groups, as a Manager would.
 
     Return None if only the lighthouse can tell (engine/member/job_ranks.py).
     """

@@ -101,11 +101,13 @@ class GroupWorkers:
     """The workers of one group on this node, for one attempt.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `kill_worker`, `read_process_state` and `output_tails`. The node's `on_worker_exited` is called
-    for every worker, even for one that could not be started, unless `replaced` has ended it.
+    `kill_worker`, `note_cause`, `read_process_state` and `output_tails`. The node's
+    `on_worker_exited` is called for every worker, even for one that could not be started, unless
+    `replaced` has ended it.
 
-    If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
-    to print, flush and clean up, and gets no signal in that time.
+    If a worker's error file exists, the worker is exiting already. To let it print, flush and clean
+    up, `stop(Stop.ASK)` sends it no signal, and `kill_worker` delays its kill by
+    `shutdown_timeout_s`. `stop(Stop.KILL)` kills it all the same.
     """
 
     def __init__(
