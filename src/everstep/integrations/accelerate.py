@@ -269,6 +269,7 @@ class _ReplicaGroup(Accelerated):
                 self._register_if_it_travels(f"custom.{number}", stateful)
 
     def _register_if_it_travels(self, name: str, stateful: Any) -> None:
+        """Register the object for joiners, or warn if its state cannot be sent without pickle."""
         try:
             check_sendable(name, stateful)
         except ConfigError as error:

@@ -38,6 +38,8 @@ def guarded_map(node: Any, fail: Fail) -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class _Function:
+    """Wraps the script's map function, and reports each sample for which it raises to `fail`."""
+
     function: Callable[..., Any]
     removed_columns: Collection[str]
     fail: Fail
@@ -67,6 +69,7 @@ class _Function:
         return {**kept, **self.function(rest, **kwargs)} if good else rest
 
     def _passes(self, batch: dict[str, Any], at: int, kwargs: dict[str, Any]) -> bool:
+        """Return whether the function accepts the batch's sample at index `at` by itself."""
         try:
             self.function({name: [column[at]] for name, column in batch.items()}, **kwargs)
         except Exception as error:

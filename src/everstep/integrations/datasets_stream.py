@@ -97,7 +97,10 @@ def _name_in(value: object) -> str:
 
 
 def guarded(stream: Any, guard: Guard) -> Any:
-    """Change a copy of the script's stream, which nobody has read yet, and return it."""
+    """Make a stream skip bad data through `guard`, and make its shuffles resumable.
+
+    The stream is changed in place and returned, so pass an unread copy of the script's.
+    """
     if hasattr(stream, "_ex_iterable"):
         stream._ex_iterable = _guarded_node(stream._ex_iterable, guard)
     return stream

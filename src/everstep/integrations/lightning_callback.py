@@ -111,7 +111,7 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
             self._client.send_heartbeat()
 
     def _finish(self, trainer: Any) -> None:
-        """Stop watching. This may be called twice, since `teardown` follows an exception."""
+        """Stop watching. Lightning does not call a callback's `teardown` after an exception."""
         if self._original_save_checkpoint is not None:
             trainer.save_checkpoint = self._original_save_checkpoint
             self._original_save_checkpoint = None

@@ -28,7 +28,7 @@ def switch_off_cuda_graphs(config: Any) -> None:
 
 
 class Trainer(ReplicaGroupTrainer):
-    """Here `self.step` is the step that is being made, or else the most recent one."""
+    """The mixin for torchtitan 0.3. `self.step` is the step in progress, or else the latest."""
 
     STEP_SIZE = "global_batch_size"
     OPTIMIZER_TOOLS = "torchtitan.components.checkpoint_utils"

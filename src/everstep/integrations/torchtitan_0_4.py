@@ -37,7 +37,7 @@ def switch_off_cuda_graphs(config: Any) -> None:
 
 
 class Trainer(ReplicaGroupTrainer):
-    """Here `self.engine.num_completed_steps` counts the steps."""
+    """The mixin for torchtitan 0.4. `self.engine.num_completed_steps` counts the steps."""
 
     STEP_SIZE = "num_tokens_per_train_step"
     OPTIMIZER_TOOLS = "torchtitan.components.optim.utils"

@@ -3,7 +3,7 @@
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
 steps, and registers the state that a joining group fetches. Only the *first group*, which has the
-job's main rank, writes checkpoints and logs.
+job's main rank, writes checkpoints, and logs to TensorBoard or W&B.
 
 The releases of torchtitan keep their parts in different places, and name their settings
 differently. torchtitan_0_3.py and torchtitan_0_4.py each derive a class from the one here, and add
@@ -265,7 +265,7 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
             schedulers.load_state_dict({"last_epoch": scheduler_steps - self._steps_per_commit})
 
     def _mean_over_groups(self, token_counts: torch.Tensor) -> torch.Tensor:
-        """The loss is divided by the groups' mean count, so that each token has equal weight."""
+        """Return the groups' mean counts. Dividing the loss by them weights all tokens equally."""
         mean = token_counts.to(torch.float32, copy=True)
         self._manager.allreduce(mean).wait()
         return mean

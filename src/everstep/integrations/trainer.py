@@ -248,6 +248,6 @@ class ReplicaGroupLoader:
 
 
 def is_position(state: dict[str, Any]) -> bool:
-    """Return whether `ReplicaGroupLoader.position` made this state, in this release or earlier."""
+    """Return whether an Everstep loader's `position()` made this, in this release or earlier."""
     # The sampler marks its state with `formats.KEY`. A state from an earlier release may lack it.
     return formats.KEY in state or "cursor" in state

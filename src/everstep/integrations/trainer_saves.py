@@ -67,7 +67,10 @@ class TrainerSaves:
         self._unsaved = f"the job's last checkpoint, of step {step}, was not written: {why}"
 
     def write_alone(self, step: int, write: Callable[[], object]) -> Outcome:
-        """Attempt `write` in this process, which is not taken for hung meanwhile."""
+        """Attempt `write` without involving the other groups.
+
+        While the Manager runs, the rank monitor times it as the section "checkpoint".
+        """
         if not self._engine.is_running:
             return self.attempt(step, write)
         with self._manager.section("checkpoint"):

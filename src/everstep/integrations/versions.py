@@ -18,14 +18,15 @@ OLDEST = {
     "torchtitan": "0.3",
     "transformers": "4.57",
 }
-# An older release of these cannot work. One of another library may, and a script may rely on that.
+# Older releases of these libraries cannot work. Those of the others only get a warning, since they
+# may work, and existing scripts may use them.
 _REFUSED_IF_OLDER = frozenset({"torchtitan", "transformers"})
 
 log = logging.getLogger("everstep")
 
 
 def check_version(library: str) -> None:
-    """Warn if the installed release of this library is too old, or raise ConfigError."""
+    """Warn if the installed release is too old. For _REFUSED_IF_OLDER, raise ConfigError."""
     installed = importlib.import_module(library).__version__
     oldest = OLDEST[library]
     # A checkout that is not installed may call itself 0.0.0.

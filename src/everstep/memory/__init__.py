@@ -6,7 +6,7 @@ directory, if there is one. The workers do everything else.
 
 A checkpoint consists of *parts*, each in one file. The tensors that are equal on all ranks are the
 *shared state*. Every node holds it once, and each of the node's ranks copies one *slice* of it. The
-rest of a rank's state is its own part, of which another node holds a *replica*.
+rest of a rank's state is its own part, of which another node, if there is one, holds a *replica*.
 
 Read the files in this order:
 

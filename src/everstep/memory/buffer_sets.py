@@ -32,6 +32,8 @@ _DELAYED = (
 
 @dataclasses.dataclass
 class BufferSet:
+    """The buffers that one rank fills for one checkpoint, by OWN, SLICE or a replica's rank."""
+
     by_key: dict[int, Buffer] = dataclasses.field(
         default_factory=lambda: collections.defaultdict(Buffer)
     )
@@ -44,7 +46,10 @@ class BufferSet:
 
 
 class BufferSets:
-    """The training thread fills `next` while a save is due. All else is for the background."""
+    """Rotates one rank's buffer sets. `next` is the set for the next save.
+
+    The training thread fills `next` while a save is due. The background thread calls the methods.
+    """
 
     def __init__(self, agent: AgentClient, local_size: int, *, has_directory: bool) -> None:
         self._agent = agent
@@ -52,6 +57,7 @@ class BufferSets:
         self._has_directory = has_directory
         self.next = BufferSet()
         self._committed = BufferSet()
+        # Sets that a new one has replaced, because the agent was writing them to the directory.
         self._being_written: list[BufferSet] = []
         self._delayed_since: float | None = None
 
@@ -103,6 +109,7 @@ class BufferSets:
                 buffer.close()
 
     def _writing(self) -> frozenset[CheckpointId]:
+        """Return the checkpoints that the agent is writing to the directory."""
         if not self._has_directory:
             return frozenset()
         return self._agent.ask(GetWriterState(), WriterState).writing

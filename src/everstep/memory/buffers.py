@@ -78,7 +78,7 @@ class Buffer:
         self.close()
 
     def close(self) -> None:
-        """Leave the file to the agent."""
+        """Close the file in this process. Unlike `free`, this keeps its contents for the agent."""
         pinning.unpin(self._mapping)
         self._has_tried_pinning = False
         if self.descriptor >= 0:

@@ -89,8 +89,10 @@ class MemoryCheckpointer:
         """Get ready for an attempt. `es.restartable` may make several with one checkpointer."""
         self._has_opened = False
         self._has_discarded = False
+        # Whether the outermost loop has begun, and whether it has ended.
         self._has_begun = False
         self._is_over = False
+        # An optimizer step in a later loop has made the checkpoint outdated, so it was dropped.
         self._has_dropped = False
         # Both stay None if nothing can be saved. The loops then act like plain Python loops.
         self._session: MemorySession | None = None

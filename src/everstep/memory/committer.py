@@ -45,7 +45,7 @@ _UNEVEN = "the ranks have made different numbers of optimizer steps"
 
 
 class SavingEnded(Exception):
-    """No rank saves any more. The message is the reason, and is empty if a rank's loop is over."""
+    """Ends saving on all ranks. The message is the reason, or empty if nothing is to be dropped."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -53,6 +53,7 @@ class SaveRequest:
     """What the training thread wants saved."""
 
     state: Mapping[str, object]
+    # The encoded position of the loop, with the states of the random number generators.
     position: bytes
     step: int
     steps_in_epoch: int = 0
@@ -101,7 +102,10 @@ class Copy:
 
 
 class Committer:
-    """The training thread calls `copy` while a save is due, and the background thread all else."""
+    """One rank's part in copying, replicating and committing checkpoints.
+
+    The training thread calls `copy` while a save is due. The background thread calls the rest.
+    """
 
     def __init__(
         self, agent: AgentClient, peers: Peers, choice: Choice, health: HealthCheck
@@ -113,10 +117,12 @@ class Committer:
         self._training_thread = threading.get_ident()
         has_directory = bool(choice.history.directory)
         self.buffers = BufferSets(agent, peers.local_size, has_directory=has_directory)
-        # This is the newest checkpoint that the agents hold.
+        # The checkpoint that was last committed or resumed from. It may have been dropped since.
         self.committed = choice.checkpoint or CheckpointId()
         self._failures = 0
         self._sizes: Sizes | None = None
+        # The keys of the regions that were equal on all ranks at the latest save, and of those that
+        # have ever differed. The latter are not compared again.
         self._shared: set[int] = set()
         self._differing: set[int] = set()
         # The nodes are known to have room for a state of this size.
@@ -222,6 +228,7 @@ class Committer:
         return SaveCost(copy.pause_s + background_s, transfer_s)
 
     def _keep(self, checkpoint: CheckpointId) -> None:
+        """Give this rank's two files to its agent, and wait until all ranks have done so."""
         peers = self._peers
         own = self.buffers.next.by_key[OWN]
         contents = contents_with_chunks(own) if peers.partner_ranks else own.contents()

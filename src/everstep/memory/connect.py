@@ -62,7 +62,10 @@ def find_node(agent: AgentClient) -> NodeInfo | str:
 
 
 def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | None:
-    """Meet the other ranks. Return None, after saying why, if nothing can be saved."""
+    """Meet the other ranks. Return None, after saying why, if nothing can be saved.
+
+    With a directory, this raises ConfigError or PeerLost instead of returning None.
+    """
     refuse_manager()
     has_group = dist.is_available() and dist.is_initialized()
     rank, size = (dist.get_rank(), dist.get_world_size()) if has_group else place_in_group()

@@ -30,7 +30,7 @@ _DIFFER = (
 
 
 class DdpCheck:
-    """Use this on the training thread."""
+    """Computes checksums of the parameters that DDP replicates. Use it on the training thread."""
 
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
@@ -71,6 +71,7 @@ def ddp_warnings(merged: DdpChecksums) -> set[str]:
 
 
 def _ranks_by_parameter(wrapper: DistributedDataParallel) -> Iterator[tuple[int, int]]:
+    """Yield the id of each parameter that DDP replicates, with a hash of its group's ranks."""
     try:
         ranks = dist.get_process_group_ranks(wrapper.process_group)
     except (AttributeError, KeyError, ValueError):

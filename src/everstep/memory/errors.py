@@ -13,6 +13,7 @@ from everstep.memory.options import Options
 
 @contextlib.contextmanager
 def failing_with_peers() -> Iterator[None]:
+    """Raise an OSError within the block, such as a lost connection to a rank, as PeerLost."""
     try:
         yield
     except OSError as error:
@@ -20,7 +21,7 @@ def failing_with_peers() -> Iterator[None]:
 
 
 def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigError:
-    """Return an error after which the agent does not restart the job."""
+    """Tell the agent not to restart the job, and return the error for the caller to raise."""
     agent.tell(messages.ConfigErrorRaised())
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
 

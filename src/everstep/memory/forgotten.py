@@ -121,6 +121,7 @@ class ForgottenState:
                 self._others.watch(variable, found, saved, is_held=id(found) in held)
 
     def _may_save_data(self, restored: Collection[object]) -> bool:
+        """Return whether a loader or a given object may save the position in the training data."""
         return bool(restored) or any(map(_is_opaque, self._given))
 
 
@@ -146,6 +147,7 @@ def _is_opaque(given: object) -> bool:
 
 
 def _draws_seed_once(loader: object) -> bool:
+    """Return whether the loader seeds persistent workers from torch's global generator."""
     # A subclass may have skipped the constructor.
     settings = vars(loader)
     return bool(settings.get("persistent_workers")) and settings.get("generator") is None

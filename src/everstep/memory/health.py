@@ -19,7 +19,7 @@ _UNGUARDED = (
 
 
 class HealthCheck:
-    """Use this on the training thread."""
+    """Detects failed NCCL collectives and non-finite parameters. Use it on the training thread."""
 
     def __init__(self, objects: Objects) -> None:
         self._objects = objects

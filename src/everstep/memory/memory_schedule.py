@@ -22,7 +22,11 @@ AGREEMENT_TIMEOUT_S = 5.0
 
 
 class MemorySchedule:
-    """The training thread calls `is_due` and `note_save`, and the background thread the others."""
+    """One rank's view of the steps at which the next save and a stop are due.
+
+    The training thread calls `is_due` and `note_save`, and reads `stop_step`. Both threads call
+    `end`. The background thread calls the other methods.
+    """
 
     def __init__(self, every_steps: int | None, *, resumed_at: int = 0, reached: int = 0) -> None:
         self._every_steps = every_steps
@@ -33,7 +37,7 @@ class MemorySchedule:
         self._agreed = 0
         self._costs: list[SaveCost] = []
         self._has_reported_cost = False
-        # The condition guards the remaining fields.
+        # The remaining fields are written under this condition. Some are read without it.
         self._changed = threading.Condition()
         self._is_over = False
         # The first save only measures the state, as soon as the optimizer has created its own.
@@ -43,6 +47,7 @@ class MemorySchedule:
         # The latest step that this rank's training thread has completed.
         self._passed = resumed_at
         self._passed_at = time.monotonic()
+        # How long the latest step has taken.
         self.step_s = 0.0
         # At this step the training waits, up to the deadline, to learn whether a save is due.
         self._wanted: float = math.inf
@@ -56,6 +61,10 @@ class MemorySchedule:
         return min(self._due, self.stop_step) < math.inf or self._is_over
 
     def is_due(self, step: int) -> bool:
+        """Note that `step` is complete, and return whether to save now.
+
+        While the ranks agree on a step, this may wait for up to AGREEMENT_TIMEOUT_S.
+        """
         with self._changed:
             while step >= self._wanted and not self._is_over and time.monotonic() < self._deadline:
                 self._changed.wait(self._deadline - time.monotonic())
@@ -133,12 +142,13 @@ class MemorySchedule:
             self._changed.notify()
 
     def end(self) -> None:
-        """Either thread may call this."""
+        """Make `is_due` return False from now on, and wake it if it is waiting."""
         with self._changed:
             self._is_over = True
             self._changed.notify()
 
     def _propose(self, peers: Peers, earliest: int) -> int:
+        """Agree with all ranks on the first step, from `earliest` on, that none has completed."""
         with self._changed:
             self._wanted = proposal = max(self._passed + 1, earliest)
             self._deadline = time.monotonic() + AGREEMENT_TIMEOUT_S

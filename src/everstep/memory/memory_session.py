@@ -17,7 +17,8 @@ way:
     session.save_final(position)                   # only if the loop has run to its end
     session.finish()                               # in any case
 
-All ranks make the same calls, on their training threads. Only `discard` is not collective.
+All ranks make the same calls, on their training threads. The exception is `discard`, which one rank
+may call alone.
 
 `bounds` is the range of the outermost loop. A script may have several *stages*, such as pretraining
 and fine-tuning, each with its own checkpointer `name` and session. A stage is *complete* once its
@@ -107,7 +108,7 @@ class _Saved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemorySession:
-    """Create this with `open`."""
+    """Saves and restores the state of one training on one rank. Create it with `open`."""
 
     # This is the session that has most recently loaded or trained any objects.
     _latest: "weakref.ref[MemorySession] | None" = None
@@ -144,16 +145,19 @@ class MemorySession:
         self.step = 0
         # If nothing is restored, `step` begins at this number, where the script itself has resumed.
         self.first_step = 0
+        # Whether `restore` has loaded a checkpoint before the loop.
         self.was_restored = False
         # The caller may replace this, to have the loop's integer variables compared after a resume.
         self.integers: Callable[[], Integers] = dict
         self._progress = ProgressFile()
         self._replicas = resume.Replicas(agent, peers, choice, parts)
         self._changes: ScriptChanges | None = None
+        # Some rank keeps a setting that the script has changed after `restore()`.
         self._keeps_changes = False
         self._has_begun = False
         self._has_discarded = False
         self._has_saved = False
+        # A step has just ended and has left no gradients that cannot be saved, so a save may come.
         self._follows_step = False
         # `state_dict()` may step an optimizer, in order to initialize it.
         self._is_reading_state = False
@@ -225,7 +229,11 @@ class MemorySession:
         return self.step > self.first_step
 
     def any_rank(self, flag: bool) -> bool:
-        """Wait for all ranks, without a timeout. This works only until `resume` is called."""
+        """Return whether any rank has passed True. This waits for all ranks, without a timeout.
+
+        Do not call it once the background thread uses the connections: after `resume`, or after
+        `begin` if there is nothing to resume.
+        """
         with failing_with_peers():
             return self._peers.all_reduce(flag, max)
 
@@ -246,7 +254,11 @@ class MemorySession:
         return True
 
     def begin(self, objects: Objects, bounds: Bounds) -> bool:
-        """Enter the outermost loop. Return False, and finish, if it is to restore nothing."""
+        """Enter the outermost loop, and start saving unless a resume is pending.
+
+        Return False, and finish, if the loop is empty and its stage is complete, unless the objects
+        still have the state that this session has restored.
+        """
         self._adopt(objects)
         if self.any_rank(self._has_discarded):
             self.discard()
@@ -327,7 +339,10 @@ class MemorySession:
     # ---- resuming
 
     def load(self, without: Collection[object] = (), *, is_final: bool = False) -> None:
-        """Load the objects, except for those in `without`, which the caller restores itself."""
+        """Load the objects, except for those in `without`, which the caller restores itself.
+
+        The load that `is_final` also adds missing parameter groups, and restores unused gradients.
+        """
         MemorySession._latest = weakref.ref(self)
         # The files are mapped only briefly, or a loader's workers would keep them alive.
         files = []
@@ -439,7 +454,11 @@ class MemorySession:
         steps_in_epoch: int = 0,
         kind: CheckpointKind = CheckpointKind.REGULAR,
     ) -> None:
-        """Save between two steps. `batch_checksum` is that of the next batch, if it was read."""
+        """Save between two steps. `batch_checksum` is that of the next batch, if it was read.
+
+        The objects in `without` are omitted, since the caller restores them from `position`. Raises
+        TrainingStopped if the job stops at this step.
+        """
         began_at = time.monotonic() - self._checks.take_cost_s()
         saved = _Saved(
             position=position,

@@ -143,6 +143,7 @@ class _MergedOptimizer:
         self._state: Any = _ABSENT
         # Each group has its parameters by key, in the order in which the ranks have listed them.
         self._groups: list[dict[str, tags.Parameter]] = []
+        # The ranks have different parameters, so the result identifies them by name, not by index.
         self._has_stages = False
 
     def add(self, tag: tags.OptimizerTag, content: dict[str, Any]) -> None:

@@ -29,7 +29,7 @@ class StepNorms:
         self._pending: dict[str, list[torch.Tensor]] = collections.defaultdict(list)
 
     def add(self, optimizer: Optimizer) -> None:
-        """Call this after each `step()`. It does not wait for a GPU."""
+        """Compute the norms after an optimizer's `step()`. This does not wait for a GPU."""
         trained = [it for it in parameters_of(optimizer) if it.requires_grad or it.grad is not None]
         if any(it.is_cuda for it in trained) and torch.cuda.is_current_stream_capturing():
             return

@@ -25,6 +25,7 @@ class _UsedGradient(NamedTuple):
     """An optimizer's first gradient, as its latest step has left it."""
 
     tensor: "weakref.ref[torch.Tensor]"
+    # The tensor's version counter, which grows with each in-place write.
     writes: int
 
 
@@ -63,7 +64,10 @@ class OptimizerSteps:
             self._used[optimizer] = _UsedGradient(weakref.ref(gradient), writes_to(gradient))
 
     def end_step(self) -> bool:
-        """Return False if an optimizer is accumulating gradients that cannot be saved."""
+        """Clear `stepped`, and return whether a checkpoint may be saved now.
+
+        It may not while an optimizer is accumulating gradients that cannot be saved.
+        """
         others = [] if self._given else [it for it in self._used if it not in self.stepped]
         self.stepped = {}
         if any(map(deepspeed.is_accumulating, self._engines.values())):

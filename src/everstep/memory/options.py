@@ -14,7 +14,7 @@ WRITE_EVERY_S = 1800.0
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options:
-    """Create this with `checked`."""
+    """The validated options of one checkpointer. Create this with `checked`."""
 
     every_steps: int | None
     name: str

@@ -4,7 +4,9 @@ This implements `epochs()`, `steps()` and `enumerate()` of es.MemoryCheckpointer
 the items of a range or a loader, and its *bookmark* is the position at which it can resume.
 
 A *step* is an iteration in which an optimizer steps. A save comes at the start of the iteration
-that follows a step, after its batch was read. So a resumed loop runs at least once.
+that follows a step, after its batch was read. So a resumed loop runs at least once, unless
+`seek="state"` has lost the remaining batches. If no inner loop makes the steps, the save comes at
+the start of an epoch.
 
 A resume within `epochs()` loads the state twice. The first load serves the script's code at the
 start of the epoch, which runs again. The second, in the inner loop, undoes what that code has done.
@@ -57,11 +59,14 @@ Reader = RangeReader | LoaderReader
 
 
 class _Epoch(msgspec.Struct, kw_only=True):
+    """The current iteration of `memory.epochs()`, as a _Position stores it."""
+
     number: int
     stop: int
     # The script's code at the start of the epoch has seen these values.
     generators: States
     scalars: bytes
+    # The number of steps that were made before this epoch.
     first_step: int
     # This many inner loops have begun.
     loops: int = 0
@@ -81,7 +86,10 @@ class _Position(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutermostLoop:
-    """One outermost loop of the script, with the loops within it. The session has begun."""
+    """Runs one outermost loop of the script, and the loops within it.
+
+    Create it after `MemorySession.begin`.
+    """
 
     def __init__(self, session: MemorySession, iterators: Iterators, module: str) -> None:
         self._session = session
@@ -104,7 +112,7 @@ class OutermostLoop:
         self._target: _Position | None = None
 
     def start(self, first_number: int) -> None:
-        """`first_number` is the start that the script has passed to the loop."""
+        """Prepare a pending resume. `first_number` is the loop's `start` argument."""
         session = self._session
         session.integers = self._integers
         self._iterators.on_read = session.note_read
@@ -126,6 +134,7 @@ class OutermostLoop:
         self._start_checksum = self._target.start_checksum
 
     def finish(self, *, has_run_out: bool) -> None:
+        """Stop saving. `has_run_out` is False if a `break` or an exception has ended the loop."""
         self._session.finish()
         self._session.integers = dict
         self._iterators.stop_saving()

@@ -55,7 +55,11 @@ class _Peer(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class Peers:
-    """One rank's connections. One thread at a time may use them. Methods raise OSError."""
+    """One rank's connections to the other ranks. Methods raise OSError.
+
+    Only one thread at a time may run `all_reduce`, `barrier` or `broadcast`, which have no timeout.
+    Other threads may call `fetch` and `close` meanwhile.
+    """
 
     def __init__(self, agent: AgentClient, node: NodeInfo, rank: int, world_size: int) -> None:
         self._agent = agent
@@ -65,6 +69,7 @@ class Peers:
         # `connect` sets these. The nodes are numbered in the order of their ranks.
         self.ranks_by_node = [[rank]]
         self.node = 0
+        # A random id that all ranks share after `connect`. It is part of their checkpoints' ids.
         self.nonce = secrets.token_hex(4)
         self._peers: list[_Peer] = []
         self._parent: socket.socket | None = None
@@ -159,7 +164,10 @@ class Peers:
     def fetch(
         self, part: PartId, rank: int, buffer: Buffer, similar: Iterable[PartId] = ()
     ) -> None:
-        """Copy a part from the node of this rank to our own. Any thread may call this."""
+        """Copy a part from the node of `rank` into `buffer`, and give it to this node's agent.
+
+        Chunks that this node has in the `similar` parts are not sent. Any thread may call this.
+        """
         with self._call(self._peers[rank].address, _FETCH) as sock:
             receive_part(sock, self._agent, part, buffer, similar, self.local_size)
 

@@ -3,8 +3,9 @@
 The threads of all ranks *poll* each other: each adds what it knows to one small reduction, and all
 act alike on the result. They do so at an interval, and whenever the training has something for them.
 
-In a regular save, the training thread never waits for another rank's training thread, so it cannot
-deadlock. Only the *last* save, at a stop or at the end of the loop, waits for all ranks.
+Before a regular save, the training thread waits for other ranks for at most a few seconds
+(memory_schedule.py), so it cannot deadlock. The *last* save, at a stop or at the end of the loop,
+waits for all ranks.
 
 A *save* copies the state into host memory. The agent also *writes* some saves to the checkpointer's
 directory. A process's first save only measures the state, to see whether it fits.
@@ -73,6 +74,7 @@ class _Poll(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_save_due: bool
     # Repeated steps are normally not saved, and that has put off the first save for too long.
     is_overdue: bool
+    # Whether a write to the directory is due, and whether the agent is busy with one.
     is_write_due: bool
     is_writing: bool
 
@@ -128,11 +130,14 @@ class Saver:
         # The background thread sets the remaining fields. In the last save it sends True for each
         # copy that it wants, and False at its end.
         self._copy_requests: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        # The training has resumed, and the ranks have yet to merge and log their comparisons.
         self._owes_comparison = choice.checkpoint is not None
         self._shared_discard = CheckpointId()
         self._disconnected_at = math.inf
+        # The last save of a requested stop is over, so the script must exit.
         self.has_stopped = False
-        # Why saving has ended before the first checkpoint of this process.
+        # With `_must_save`: why saving has ended before this attempt's first checkpoint. The
+        # training thread then fails the job.
         self.why_never_saved = ""
 
     @property
@@ -148,7 +153,10 @@ class Saver:
         self._thread.start()
 
     def is_due(self, step: int) -> bool:
-        """Return whether to save after this step. The answer is the same on all ranks."""
+        """Return whether to save after this step.
+
+        All ranks get the same answer, unless their agreement has timed out or saving is ending.
+        """
         if time.monotonic() > self._disconnected_at + DISCONNECTED_S:
             self._steps_disconnected += 1
             if self._steps_disconnected == DISCONNECTED_STEPS:
@@ -156,7 +164,10 @@ class Saver:
         return self.schedule.is_due(step)
 
     def save(self, request: SaveRequest) -> CheckpointId | None:
-        """Copy the state, or return None if it was only measured."""
+        """Copy the state for the background thread to commit, and return the checkpoint's id.
+
+        Return None if the state was only measured.
+        """
         copy = self._committer.copy(request)
         self.schedule.note_save(request.step, is_copied=copy.report.is_copied)
         self._copy = copy
@@ -199,6 +210,7 @@ class Saver:
             self._peers.close()
 
     def wait_for_report(self) -> None:
+        """After `stop`, give the background thread time to log a pending comparison."""
         if self._owes_comparison and self._thread is not None:
             self._thread.join(COMPARISON_TIMEOUT_S)
 

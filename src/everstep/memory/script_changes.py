@@ -4,7 +4,8 @@ For example, a script may lower the learning rate after `MemoryCheckpointer.rest
 
 The loop loads the checkpoint again, to undo the code at the start of an epoch. *Settings* are put
 back after each such load: the numbers and strings, and short lists of them, in the objects'
-attributes, in dicts and in parameter groups. Any other change is undone, with a warning.
+attributes (except those of modules and optimizers), in dicts and in parameter groups. Any other
+change to the saved state is undone, with a warning.
 """
 
 import copy
@@ -27,7 +28,10 @@ _MISSING = object()
 
 
 class ScriptChanges:
-    """Call the methods in the order of their definition."""
+    """Finds the settings that the script has changed, and applies them again after each load.
+
+    Call the public methods in the order of their definition.
+    """
 
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
@@ -41,7 +45,7 @@ class ScriptChanges:
         self._settings = self._read_settings()
 
     def find(self, state: Mapping[str, object]) -> bool:
-        """Return whether the script has changed anything since then."""
+        """Note the changes since `note_restored`. Return whether any object's state differs."""
         before = self._checksums
         self._checksums = _checksums_of(state)
         self._changed_objects = [it for it in before if before[it] != self._checksums.get(it)]
@@ -53,7 +57,7 @@ class ScriptChanges:
         return bool(self._changed_objects)
 
     def put_back(self) -> list[str]:
-        """Call this after each load. It returns a phrase for each setting that the load had undone."""
+        """Apply the changed settings after a load. Return a phrase for each that it had undone."""
         tables = dict(self._tables()) if self._settings else {}
         phrases = []
         for (path, key), value in self._settings.items():
@@ -88,6 +92,7 @@ class ScriptChanges:
         }
 
     def _tables(self) -> Iterator[tuple[str, dict[Any, Any]]]:
+        """Yield each dict that may hold settings, with its path."""
         for name, it in self._objects.by_name.items():
             if isinstance(it, torch.optim.Optimizer):
                 for index, group in enumerate(it.param_groups):

@@ -37,6 +37,8 @@ _INTEGERS = "the loop's integer variables"
 
 
 class _Record(msgspec.Struct):
+    """What the first execution of the steps after a save has produced. The agent keeps it."""
+
     rates_in_step: LearningRates | None = None
     # These are taken when the iteration is over, so a scheduler has set the next rates.
     rates_after: LearningRates | None = None
@@ -48,7 +50,7 @@ class _Record(msgspec.Struct):
 
 
 class StepComparison(msgspec.Struct, kw_only=True):
-    """The outcome on one rank, or on several."""
+    """How the repeated steps compare with their first execution, on one rank or on several."""
 
     step: int
     ranks: int = 1
@@ -102,7 +104,7 @@ class StepComparison(msgspec.Struct, kw_only=True):
 
 
 class StepChecks:
-    """Records the steps after each save, and checks those after a resume. Others cost nothing."""
+    """Records the first steps after each save, and checks the first steps after a resume."""
 
     def __init__(
         self,
@@ -133,6 +135,7 @@ class StepChecks:
                 check.batches[iterator] = checksum_of([batch])
 
     def note_optimizer_step(self, optimizer: Optimizer, *, is_first: bool) -> None:
+        """Note an `optimizer.step()`. `is_first` is True for the first one in an iteration."""
         for check in self._checks:
             if is_first and not check.steps:
                 check.note_optimizer_step(self._optimizers.learning_rates())
@@ -202,8 +205,10 @@ class Repetition:
     def __init__(self, agent: AgentClient, part: PartId) -> None:
         self._agent = agent
         self._part = part
+        # In this class, "first" refers to the first execution, before the restart.
         self._first = _Record()
         self.batches: dict[int, int] = {}
+        # The loop's integer variables before the step, in the first execution and now.
         self._first_before: Integers = {}
         self._before: Integers = {}
         # The script may catch the exception, so the end of the iteration raises it again.

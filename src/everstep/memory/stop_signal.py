@@ -37,14 +37,17 @@ class StopSignal:
             signal.raise_signal(signal.SIGTERM)
 
     def install(self) -> bool:
-        """Return False, and do nothing, if the script handles the signal itself."""
+        """Install the handler. Return False if the script has its own, or off the main thread."""
         if not _is_main_thread() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
             return False
         signal.signal(signal.SIGTERM, self)
         return True
 
     def remove(self) -> None:
-        """A signal that has not led to a stop takes its usual effect now."""
+        """Restore the default handler, and raise a SIGTERM again that has not led to a stop.
+
+        After a stop the handler stays, so that a further SIGTERM does not end the exiting script.
+        """
         is_installed = signal.getsignal(signal.SIGTERM) is self
         if is_installed and _is_main_thread() and not self._saver.has_stopped:
             _reset()

@@ -57,7 +57,11 @@ T = TypeVar("T")
 
 
 class DirectoryStart:
-    """All ranks call the public methods together, and get the same result or error."""
+    """One rank's part in claiming the directory and loading a checkpoint from it.
+
+    All ranks call the public methods together, and get the same Choice. A storage error on one rank
+    is raised on all.
+    """
 
     def __init__(
         self,
@@ -126,6 +130,7 @@ class DirectoryStart:
         return replace(choice, history=replace(choice.history, directory=self._path, job=self._job))
 
     def _check_sharing(self) -> None:
+        """Raise ConfigError unless all nodes see the same directory, and can write to it."""
         probe = self._directory.path / f".probe-{self._job}"
 
         def create() -> None:

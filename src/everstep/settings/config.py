@@ -4,8 +4,9 @@ An argument wins over the environment, and the environment over the default. A w
 ConfigError that names the argument or variable, the value, and the remedy. The variables are
 explained in docs/reference/command-line.md.
 
-Apart from cli.py and a worker's start (worker_environment.py, launcher/script.py), only this module
-reads the environment. It writes only torch's NCCL variables (nccl_variables.py).
+`os.environ` is read here, in cli.py, worker_environment.py, launcher/script.py and
+fault_injection/probe.py. Other modules get it as an argument. This module writes only torch's NCCL
+variables (nccl_variables.py).
 """
 
 import dataclasses

@@ -29,7 +29,8 @@ TORCH_KEYS = (
 # torch's key `timeout` is read as `join_timeout`. But torch adds `timeout=900` by itself if the
 # user gives none, so a `timeout` of exactly 900 is ignored.
 TORCHRUN_TIMEOUT_S = 900
-# The first of these variables that is set gives the node's number.
+# The first of these variables that is set gives the node's number. Slurm's are skipped if they are
+# 0 in a single task (see `scheduled`).
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
 KIND_BY_KEY: dict[str, spelling.Kind[Any]] = {
     "join_timeout": spelling.SECONDS,

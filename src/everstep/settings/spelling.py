@@ -3,9 +3,9 @@
 Each type of value, such as a count or a duration, is a `Kind`.
 
 Text arrives as editors, shells and container runtimes leave it: with blanks or a carriage return
-around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. Parsing
-strips all that. An ambiguous value is refused, with an error that says what to write instead.
-Addresses are read in addresses.py.
+around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. Most kinds
+strip these, but NAME keeps quotes, and VERBATIM keeps everything. An ambiguous value is refused,
+with an error that says what to write instead. Addresses are read in addresses.py.
 """
 
 import codecs

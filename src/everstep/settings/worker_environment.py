@@ -1,7 +1,7 @@
 """Reads the environment variables that a worker needs before it has imported anything heavy.
 
-The agent (`everstep run`) sets them. config.py reads all other variables. This module imports next
-to nothing.
+The agent (`everstep run`) sets most of them. config.py reads those of a Manager's settings. This
+module imports next to nothing.
 
 RANK and WORLD_SIZE usually cover one replica group. For `es.init_process_group` they are *job
 ranks*, which cover the whole job, and two variables of our own hold the place within the group.
@@ -107,6 +107,7 @@ def do_ranks_span_groups() -> bool:
 
 
 def are_job_ranks_offered() -> bool:
+    """Return whether the agent would restart this worker with job ranks on request."""
     return bool(os.environ.get(OFFERS_JOB_RANKS))
 
 
@@ -179,7 +180,10 @@ def rerun_word() -> str:
 
 
 def proven_end() -> tuple[int, int]:
-    """In a rerun, return how many of the script's Managers had ended, and the last one's step."""
+    """Return how many of the script's Managers had ended, and the final step of the latest.
+
+    The agent sets this for a worker that repeats the code after the loop. Otherwise it is (0, 0).
+    """
     managers, _, step = os.environ.get(PROVEN_END, "0:0").partition(":")
     return int(managers), int(step)
 

@@ -2,8 +2,8 @@
 
 `prepare(trainer)` installs this for replica groups. The Trainer's loop skips batches after a
 resume, plans each epoch's length in advance, and steps by a count of batches. But the job's loader
-resumes by itself, and an epoch takes more steps while a group is down. This file has all that
-differs between the releases of transformers.
+resumes by itself, and an epoch takes more steps while a group is down. The loop was restructured in
+transformers 5.3, and this file handles both forms.
 """
 
 import contextlib

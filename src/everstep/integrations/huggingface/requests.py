@@ -13,7 +13,10 @@ from typing import Any, NamedTuple
 
 
 class RequestCounts(NamedTuple):
-    """How many processes have done each of these since the previous step."""
+    """How many processes have saved at their own request, and how many ask all groups to save.
+
+    Both count since the previous committed step.
+    """
 
     saved: float = 0.0
     asked: float = 0.0

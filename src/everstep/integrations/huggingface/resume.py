@@ -1,10 +1,11 @@
 """Chooses the checkpoint from which Hugging Face's Trainer begins, with replica groups.
 
 A first start takes what the script has asked for. A restart, after all groups have died, takes the
-job's own newest checkpoint, whatever the script asks for. To tell which are its own, a job writes
-its *mark* into each checkpoint. The mark is a digest of the job's first history, and stays the same
-over its restarts. Each worker leaves the mark with its agent, together with its `output_dir`: many
-scripts put the time into that name, so a restart may have another.
+job's own newest checkpoint, even if the script names another. (`resume_from_checkpoint=True` still
+prefers any later checkpoint in `output_dir`.) To tell which are its own, a job writes its *mark*
+into each checkpoint. The mark is a digest of the job's first history, and stays the same over its
+restarts. Each worker leaves the mark with its agent, together with its `output_dir`: many scripts
+put the time into that name, so a restart may have another.
 """
 
 import contextlib
@@ -91,7 +92,9 @@ class Beginning:
         )
         # Each (mark, folder) that earlier starts have left with the agent.
         self._noted: set[tuple[str, str]] = set()
+        # The mark that this process has last sent to its agent.
         self._mark_left = ""
+        # The error of the search in `announce`. `confirm` raises it, unless the job is running.
         self._unreadable: Exception | None = None
         # The checkpoints that were skipped, and what is wrong with each.
         self._damaged: dict[str, str] = {}
@@ -276,7 +279,7 @@ def _is_truncated(path: Path) -> bool:
 
 
 def has_state(folder: Path) -> bool:
-    """Return whether the Trainer has got to the end of this checkpoint's last file."""
+    """Return whether the checkpoint has a complete STATE_FILE, which the Trainer writes last."""
     try:
         return not _is_truncated(folder / STATE_FILE)
     except (FileNotFoundError, NotADirectoryError):

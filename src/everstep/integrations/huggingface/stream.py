@@ -295,7 +295,7 @@ class StreamLoader(ShardedLoader[int]):
 class _Cut(NamedTuple):
     """Which of a loader's batches belong to a part."""
 
-    # It is None if all do.
+    # The part's number, or None if all of the loader's batches belong to it.
     part: int | None
     parts: int
     ranks: int

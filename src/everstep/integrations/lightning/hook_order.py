@@ -22,7 +22,7 @@ log = logging.getLogger("everstep")
 
 
 class HookOrder:
-    """Warns once for each class and hook."""
+    """Warns, once for each class and hook, that a rejoining group loads its state after a hook."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

@@ -1,8 +1,9 @@
-"""What a rejoining group gets of Lightning's Trainer: all that it would put into a checkpoint.
+"""What a rejoining group gets of Lightning's Trainer: the entries of its checkpoint.
 
 The Trainer makes the checkpoint, with the `on_save_checkpoint` hooks of its module and callbacks,
 and the group that rejoins passes it to the hooks of a resume. The weights, the optimizers and the
-schedulers are sent separately, so the donor takes them out, and the joiner puts them back.
+schedulers are sent separately, so the donor takes them out, and the joiner puts them back. The
+hyperparameters are not sent, nor is an entry that would need pickle.
 """
 
 import logging
@@ -36,7 +37,7 @@ log = logging.getLogger("everstep")
 
 
 class TrainerState:
-    """The part "trainer" of the job's state."""
+    """Reads and loads the Trainer's state, which is registered with the Manager as "trainer"."""
 
     def __init__(self, manager: Manager, trainer: Any, *, finds_job_running: bool) -> None:
         self._engine = engine_of(manager)

@@ -110,7 +110,10 @@ def close_files(logger: Any) -> None:
 
 
 def complete_load(trainer: Any, *, has_begun: bool) -> None:
-    """Do what these callbacks leave to the start of `fit`, when they have loaded their state."""
+    """Do what these callbacks leave to the start of `fit`, when they have loaded their state.
+
+    `has_begun` says that the Trainer has already called its `on_train_start` hooks.
+    """
     module = trainer.lightning_module
     for callback in callbacks_of(trainer, "BaseFinetuning"):
         parameters = dict(module.named_parameters())

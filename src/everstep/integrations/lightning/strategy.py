@@ -235,7 +235,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             wrap_methods(epoch_loop, self._with_shared_metrics, "_get_monitor_value"),
             wrap_methods(trainer._logger_connector, self._end_validation, "log_eval_end_metrics"),
         ]
-        # This is not undone, since the loggers write their last lines after `teardown`.
+        # This is not undone, since the loggers still write after `teardown`.
         for logger in trainer.loggers:
             guard_logger(logger)
         for callback in stock.callbacks_of(trainer, "ModelCheckpoint"):
@@ -383,6 +383,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._enter_epoch()
 
     def _enter_epoch(self) -> None:
+        """Redo the callbacks' unfreezing and epoch setup that this process has missed."""
         trainer = self._trainer
         stock.unfreeze_added(trainer, self._first_groups)
         if is_within_epoch(trainer) and self._epoch_entered != trainer.current_epoch:

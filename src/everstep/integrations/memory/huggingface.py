@@ -237,6 +237,7 @@ class _Training:
         self._trainer.state.global_step = place.epoch * self._steps_per_epoch + place.steps_in_epoch
 
     def _switch_off(self, argument: str) -> None:
+        """Set a field of the TrainingArguments to False until the resume is complete."""
         args = self._trainer.args
         self._resuming.callback(setattr, args, argument, getattr(args, argument))
         setattr(args, argument, False)
@@ -331,7 +332,10 @@ class _Training:
     def _maybe_log_save_evaluate(
         self, original: Original, loss: Any, *args: Any, **kwargs: Any
     ) -> None:
-        """The Trainer calls this at the end of each step and of each epoch."""
+        """Note the unlogged loss, and call `steps.end` after the last epoch.
+
+        The Trainer calls this at the end of each step and of each epoch.
+        """
         self._progress.unlogged_loss = loss
         original(loss, *args, **kwargs)
         state = self._trainer.state

@@ -145,6 +145,7 @@ class _Place(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     # `train_dataloader()` was last called in this epoch.
     loader_epoch: int
+    # The number of batches that Lightning's data fetcher has read in this epoch.
     fetched: int
     # Of several loaders that are cycled, these have ended once.
     consumed: list[bool]
@@ -214,6 +215,7 @@ class _Fit:
     # ---- beginning
 
     def resume_start(self, original: Original, *_: object, **__: object) -> None:
+        """Ignore `ckpt_path`, since the training resumes from Everstep's checkpoint."""
         original(None)
 
     def setup(self, original: Original, trainer: Any) -> None:

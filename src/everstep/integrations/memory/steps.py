@@ -76,7 +76,10 @@ class TrainerPosition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrainerSteps:
-    """One training on one rank. Create it with `open`, and make the same calls on all ranks."""
+    """Drives one rank's MemorySession from a trainer's steps.
+
+    Create it with `open`, and make the same calls on all ranks.
+    """
 
     def __init__(self, session: MemorySession, arguments: Arguments) -> None:
         self.memory = session
@@ -151,7 +154,10 @@ class TrainerSteps:
             self.memory.load()
 
     def repeat_inputs(self, place: str) -> None:
-        """Give the hooks that follow the same random numbers and counters after a restart."""
+        """Give the hooks that follow the same random numbers and counters after a restart.
+
+        This records them under the key `place`, or restores them while a resume is pending.
+        """
         given = self._given
         if self.target is None:
             generators = get_states(given.generators())
@@ -186,7 +192,10 @@ class TrainerSteps:
         return batch
 
     def end(self, step: int, passes: Sequence[Pass], *, is_epoch_complete: bool = False) -> None:
-        """Call this after the last step. With a directory it saves, for a job with more steps."""
+        """Call this after the last step. With a directory it saves, for a job with more steps.
+
+        With `is_epoch_complete`, that job begins a new epoch. Otherwise it continues the `passes`.
+        """
         self.check_resumed()
         self._count(step)
         if not self.memory.options.directory:
@@ -199,6 +208,7 @@ class TrainerSteps:
             self.memory.save_final(position, self._sources(passes))
 
     def check_resumed(self) -> None:
+        """Raise if a resume is still pending. Call this when the trainer has no step left."""
         if self.target is not None:
             step = self.target.trainer_step
             raise self.memory.mismatch(f"the training ends before its step {step + 1:,}")

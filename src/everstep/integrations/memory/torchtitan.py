@@ -95,6 +95,7 @@ def checkpoint_in_memory(
 
 
 def _generator_of(trainer: Any) -> str:
+    """Return the name of the trainer's method that yields batches, in this release."""
     return "microbatch_generator" if hasattr(trainer, "engine_cls") else "batch_generator"
 
 

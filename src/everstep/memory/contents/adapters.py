@@ -1,7 +1,8 @@
 """Reads and loads the state of any object that the script has passed to `es.MemoryCheckpointer`.
 
 Each kind of object has an *adapter* for that. Its state is a `Tagged`: the `content`, with a `tag`
-that names the kind. A resume also checks that the object has loaded all the saved tensors.
+that names the kind. For modules and most other objects with `state_dict()`, a resume also checks
+the names and shapes of the floating-point tensors after the load.
 """
 
 from collections.abc import Iterable

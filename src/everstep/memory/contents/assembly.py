@@ -45,7 +45,10 @@ class Assembly:
         self._elements = 0
 
     def add(self, tag: ShardTag, shard: torch.Tensor, *, must_agree: bool) -> None:
-        """Copy the shard, unless an earlier rank has had the same elements."""
+        """Copy the shard, unless an earlier rank has had the same elements.
+
+        In that case, `must_agree` makes this raise ConfigError if their values differ.
+        """
         if tag.shape != self._whole.shape:
             raise cannot_merge(self._path, "its shape differs between the ranks")
         if not shard.numel():

@@ -88,7 +88,10 @@ class Decoder:
         return Tagged(tag, self.decode(content, current, path))
 
     def unavailable(self, path: str, name: str, _substitute: object, /) -> object:
-        """Handle a value that only the script can make. The substitute has its data."""
+        """Raise for a value that cannot be rebuilt, because the script has none at this path.
+
+        `_substitute` is the value's plain data, or OMITTED. merge.py overrides this to return it.
+        """
         raise StateMismatch(
             f"{path} is a {classes.short_name(name)} in the checkpoint, and the script has none "
             "there. Create it before the loop"

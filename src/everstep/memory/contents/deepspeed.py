@@ -53,7 +53,7 @@ class EngineAdapter:
         return Tagged(tags.EngineTag(int(engine.zero_optimization_stage())), content)
 
     def load(self, saved: Tagged, path: str) -> None:
-        """Under ZeRO-3 this is a collective."""
+        """Load the module, optimizer, scheduler and counters. Under ZeRO-3 this is a collective."""
         engine = self._engine
         content = saved.content
         own = self.state()
@@ -121,6 +121,7 @@ def parts_of(engine: Any) -> dict[str, Any]:
 
 
 def trained_by(engine: Any) -> list[torch.Tensor]:
+    """Return the tensors that the engine's optimizer updates on this rank."""
     optimizer = optimizer_of(engine)
     if optimizer is None:
         return []

@@ -40,6 +40,10 @@ class Encoder:
     """Encodes one state. The result shares the tensors' memory with it."""
 
     def __init__(self, *, calls_state_dict: bool = True) -> None:
+        """Without `calls_state_dict`, nested objects with `state_dict()` get an empty content.
+
+        That is for checks that must not call that method, since it may be a collective.
+        """
         self._calls_state_dict = calls_state_dict
         self.dtensors: list[torch.Tensor] = []
         # A restarted script must have its own value at each of these paths.
@@ -55,7 +59,7 @@ class Encoder:
         return [instance for _, instance in self._numbers.values()]
 
     def encode(self, value: Any, path: str = "", depth: int = 0) -> Any:
-        """Raise ConfigError with the path of a value that cannot be saved."""
+        """Return the encoded value. Raises ConfigError with the path of what cannot be saved."""
         kind = type(value)
         if kind in _PLAIN or issubclass(kind, numpy.generic):
             return value
@@ -147,7 +151,7 @@ def sequence_like(original: Any, items: list[Any]) -> Any:
 
 
 def subclass_content(tensor: Any) -> dict[str, Any] | None:
-    """Return what a tensor subclass consists of, or None if it does not tell."""
+    """Return what a tensor subclass consists of, or None if its data cannot be reached."""
     if hasattr(tensor, "__tensor_flatten__"):
         names, context = tensor.__tensor_flatten__()
         return {"tensors": {name: getattr(tensor, name) for name in names}, "context": context}

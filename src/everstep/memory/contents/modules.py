@@ -28,7 +28,7 @@ from everstep.recovery.module_state import ModuleState
 
 
 class ModuleAdapter:
-    """Uses the module's own `state_dict()`."""
+    """Reads and loads a module through its own `state_dict()`."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
@@ -46,7 +46,10 @@ class ModuleAdapter:
 
 
 class FlatModuleAdapter:
-    """Reads the local shards: FSDP1's `state_dict()` gathers them, and ZeRO-3's omits them."""
+    """Reads and loads the local shards of a module under FSDP1 or ZeRO-3.
+
+    `state_dict()` is not used: FSDP1's gathers the shards, and ZeRO-3's omits them.
+    """
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
@@ -98,6 +101,7 @@ def is_partitioned(parameter: torch.Tensor) -> bool:
 
 
 def _held_of(parameter: Any) -> object:
+    """Return this rank's elements of a parameter: its ZeRO-3 shard, or else the whole tensor."""
     if not is_partitioned(parameter):
         return parameter.detach()
     part = parameter.ds_tensor.detach()

@@ -102,6 +102,7 @@ class OptimizerAdapter:
         return list(range(len(saved)))
 
     def _named(self) -> list[tuple[tuple[str, str], torch.Tensor]]:
+        """Return the modules' parameters, each with the name of its module and its own name."""
         return [
             ((owner, without_wrappers(name)), parameter)
             for owner, module in sorted(self._modules.items())
@@ -119,6 +120,7 @@ class OptimizerAdapter:
         )
 
     def _unnamed(self, groups: Sequence[Group]) -> dict[int, torch.Tensor]:
+        """Return the optimizer's parameters that belong to no passed module, by index."""
         pairs = zip(itertools.chain(*groups), parameters_of(self._optimizer), strict=True)
         return {index: it.detach() for index, (tag, it) in enumerate(pairs) if not tag.name}
 

@@ -49,7 +49,10 @@ class ScriptStart(enum.Enum):
 
 @dataclasses.dataclass
 class Context:
-    """The loop or trainer adapter sets `script_start` and `any_rank` before the first seek."""
+    """What the readers of one checkpointer need to know of the script and the other ranks.
+
+    The loop or trainer adapter may replace `script_start` and `any_rank` before the first seek.
+    """
 
     objects: Objects
     agent: AgentClient

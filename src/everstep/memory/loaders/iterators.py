@@ -1,7 +1,8 @@
 """The iterators of `memory.iter()`, whose positions are part of each checkpoint.
 
 A restart tells them apart by the order in which the script creates them. That works for those that
-are created before the loop or at the start of an epoch, since that code runs again.
+are created before the loop or at the start of an epoch, since that code runs again. One that is
+created within an iteration is not saved, unless it replaces an exhausted one of the same loader.
 """
 
 import dataclasses
@@ -40,7 +41,7 @@ class IteratorOptions:
 
 
 class IteratorPosition(msgspec.Struct, frozen=True, kw_only=True):
-    """This is a stored format."""
+    """The position of one BatchIterator in a checkpoint. This is a stored format."""
 
     epoch: int
     # This many passes were opened, also by the iterators that this one has replaced.
@@ -59,6 +60,7 @@ class BatchIterator:
         # The number of the current pass, as `set_epoch` gets it.
         self.epoch = options.first_epoch
         self.passes = 0
+        # The value of `Iterators.iteration` at the creation. It is 0 before the script's loops.
         self.created_in = owner.iteration
         # This reads the current pass, and knows its position. It is None between passes.
         self.tracker: PositionTracker | None = None

@@ -43,6 +43,7 @@ class _Indices:
         self._sampler = sampler
         self._remaining: Iterator[Any] = iter(())
         self.pending_skip: Skip | None = None
+        # While this is set, the sampler appears exhausted, so the loader requests no more batches.
         self.is_paused = False
         # The indices of the batches that are being loaded.
         self.in_flight: collections.deque[Any] = collections.deque()

@@ -17,7 +17,7 @@ from everstep.memory.random_state import States
 
 
 class NextPass(msgspec.Struct, frozen=True, kw_only=True):
-    """This is a stored format."""
+    """What the training loader needs to begin one more epoch. This is a stored format."""
 
     # The number of the training loop within its epoch.
     loop: int
@@ -26,7 +26,7 @@ class NextPass(msgspec.Struct, frozen=True, kw_only=True):
     initial_generators: States
 
     def apply(self, reader: LoaderReader) -> None:
-        """Call this before the reader is opened."""
+        """Give the leftovers to the reader's loader. Call this before the reader is opened."""
         # A generator with another state was seeded by the script for this epoch.
         generators = {
             name: state
@@ -45,6 +45,7 @@ class TrainingLoader:
         self._last: tuple[int, LoaderReader] | None = None
 
     def note_pass(self, loop: int, reader: LoaderReader, *, is_last: bool) -> None:
+        """Note that inner loop `loop` trains on this reader. `is_last` marks the last epoch."""
         is_replaced = self._previous is not None and self._previous() is not reader.loader
         if self._previous is None or is_replaced:
             self._initial_generators = reader.parts.initial_generators
@@ -56,6 +57,7 @@ class TrainingLoader:
             self._last = (loop, reader)
 
     def next_pass(self) -> NextPass | None:
+        """Return what the last epoch's loader carries over, or None. A second call returns None."""
         if self._last is None:
             return None
         loop, reader = self._last

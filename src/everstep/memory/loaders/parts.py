@@ -94,6 +94,7 @@ class Parts:
 
     @contextlib.contextmanager
     def preserved(self) -> Iterator[None]:
+        """Restore the random states, epochs and states of the parts when the block ends."""
         before = self.get()
         try:
             yield

@@ -114,6 +114,7 @@ class PositionTracker:
         return min(max(int(cost_s / COST_PER_READ_S), INTERVAL_MIN), INTERVAL_MAX)
 
     def _keep(self, bookmark: ReaderBookmark) -> None:
+        """Add a bookmark, and drop the bookmarks and reads that `look_back` no longer needs."""
         bookmarks = self._bookmarks
         bookmarks.append(bookmark)
         while len(bookmarks) > 1 and bookmarks[1].index <= self.reader.index - self._look_back:

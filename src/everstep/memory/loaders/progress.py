@@ -13,7 +13,8 @@ from everstep.monitor.saves import REREAD_SECTION, not_a_hang
 
 # The first line about the progress comes after this time.
 QUIET_S = 10.0
-# The lines name multiples of this, so that the agent logs those of all its ranks only once.
+# Larger percentages are rounded down to multiples of this. The ranks then send equal lines, which
+# the agent logs only once.
 PERCENT_STEP = 5
 
 

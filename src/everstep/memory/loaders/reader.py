@@ -60,8 +60,9 @@ _NOT_FOUND = (
 class LoaderReader:
     """Reads one pass through a loader. Call `open`, `seek` or `resume` first."""
 
+    # Unlike a RangeReader, a loader has no end that is known in advance.
     stop = None
-    # All ranks must seek to the same index, since their loaders communicate.
+    # If this is True, all ranks must seek to the same index, since their loaders communicate.
     is_collective = False
 
     def __init__(self, loader: Any, context: Context, mode: Seek, state_owner: Any = None) -> None:
@@ -80,7 +81,9 @@ class LoaderReader:
         self._peeked: list[Any] = []
         # This has the fields that all bookmarks of the pass share.
         self._pass = ReaderBookmark(index=0)
+        # The number of reads in this pass, including one that has returned END.
         self.index = 0
+        # The argument `start` of `memory.enumerate()`.
         self.start = 0
 
     @property
@@ -171,6 +174,7 @@ class LoaderReader:
         return next(self._batches, END)
 
     def _details(self) -> msgspec.Struct | None:
+        """Return what this kind of reader adds to a bookmark, for its own `_seek`."""
         return None
 
     def _why_slow(self) -> tuple[str, str] | None:
@@ -246,6 +250,7 @@ class LoaderReader:
     # ---- a loader that the script may have positioned
 
     def _keep_scripts_position(self, bookmark: ReaderBookmark) -> None:
+        """Handle `seek="none"`: skip nothing, unless checksums show the loader at its start."""
         if not self.index:
             self._batches = self._iterate()
             self.parts.set(bookmark.current)
@@ -274,7 +279,11 @@ class LoaderReader:
         self._read_forward(count, _NO_STATE)
 
     def _count_without_proof(self, bookmark: ReaderBookmark, *, may_have_moved: bool) -> int:
-        """Return how many batches to skip if the bookmark's batch was not found, and say so."""
+        """Return how many batches to skip if the bookmark's batch was not found, and say so.
+
+        `may_have_moved` says that the script may have positioned the loader itself. If it has also
+        resumed from its own checkpoint, this raises RecoveryFailed.
+        """
         agent = self._context.agent
         if not may_have_moved or self._context.script_start is ScriptStart.UNCHANGED:
             agent.warn(_SKIPS_COUNT)

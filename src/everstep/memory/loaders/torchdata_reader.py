@@ -106,6 +106,7 @@ class TorchdataReader(LoaderReader):
             self._read_forward(bookmark.index, "" if has_skipped else _RANDOM_WORKERS)
 
     def _prepare_opening(self) -> None:
+        """Put the loader into the condition that `_opening` has recorded before `iter()`."""
         loader = self.loader
         if self._opening.has_waiting_iterator and stateful_loader.has_waiting_iterator(loader):
             # Its workers have drawn their order during the script's setup.
