@@ -1,8 +1,10 @@
 """The subcommands of `everstep` that change a running job, such as `stop`, `restart` and `drain`.
 
-Each sends a request to the job's lighthouse, and prints the answer. A function's docstring is its
-help text. Imports are inside the functions, so that `--help` answers at once. cli.py lists the
-commands.
+They send a request to the job's lighthouse, and print the answer. The exceptions are `force-lead`,
+which an agent answers, and the outdated `admit`, which sends nothing.
+
+A function's docstring is its help text. Imports are inside the functions, so that `--help` answers
+at once. cli.py lists the commands.
 """
 
 from argparse import Namespace

@@ -31,12 +31,14 @@ class Folder(Protocol):
     @property
     def is_subfolder(self) -> bool: ...
 
+    # Return the URL of this history's subfolder, if another job has made it save there.
     def subfolder_used_by(self, history: str) -> str | None: ...
 
     def subfolders_of_jobs(self) -> list[str]: ...
 
     def was_claimed_by(self, history: str) -> bool: ...
 
+    # Make the checkpoint of `step` the newest. `say` gets a line for each checkpoint that moves.
     def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None: ...
 
 
@@ -101,7 +103,11 @@ def _folder_of_job(args: Namespace, status: dict[str, Any] | None) -> str:
 
 
 def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bool:
-    """Return whether the job is known to resume from this folder, and so may lose its state."""
+    """Return whether the job is known to resume from this folder.
+
+    Only then may the rollback restart the job, which discards the state that its groups hold.
+    Raises ConfigError if the job that is meant saves elsewhere.
+    """
     # Lighthouses and workers of release 0.3 name no folder.
     saves_to = status["summary"].get("saves_to")
     if not saves_to:

@@ -1,7 +1,7 @@
 """Prints a job's summary in a terminal, for `everstep status`, `top` and `why`.
 
-The lighthouse makes the summary (core/status/summary.py), and core/status/explanation.py has the
-sentences. This file only lays them out.
+The lighthouse makes the summary (core/status/summary.py), and core/status/explanation.py has most
+of the sentences. This file lays them out, and polls the lighthouse for `everstep top`.
 """
 
 import datetime

@@ -11,10 +11,10 @@ sandbox.py    gives the campaign a network, mounts and processes of its own
 machines.py   emulates several machines on one computer; network.py connects them
 job.py        runs the script on those machines, and follows its steps
 probe.py      is loaded into each worker, and writes the worker's steps down
-suspects.py   is the probe's part in bad samples and bad GPUs
+suspects.py   injects bad samples and bad GPUs, as a part of the probe
 strikes.py    causes the failures
 storage.py    provides a disk for the checkpoints that can be made to fail
-checker/      reads what was written down, and knows nothing of Everstep
+checker/      checks what was written down, and imports no other part of Everstep
 results.py    writes the checker's findings as JSON, as tables (table.py) and as SVG (picture.py)
 
 A *contender* is a launcher with its script, which the campaign puts through failures: Everstep, or

@@ -131,7 +131,7 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
     threads = max(1, len(os.sched_getaffinity(0)) // (plan.nodes * plan.nproc_per_node))
     return {
         "OMP_NUM_THREADS": str(threads),
-        # With long steps, the default would keep a hung worker for longer than the patience lasts.
+        # With long steps, the default would keep a hung worker for longer than `--patience`.
         "EVERSTEP_STUCK_KILL_TIMEOUT": "60",
         **environ,
         "PYTHONPATH": os.pathsep.join(search_path),

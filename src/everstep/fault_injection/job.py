@@ -119,6 +119,7 @@ class Job:
         return draft.rename(draft.with_name(str(pid)))
 
     def repair_sample(self) -> None:
+        """End a "bad-sample" failure, so that the sample no longer gives NaN."""
         (self._folder / "orders" / BAD_SAMPLE_FILE).unlink(missing_ok=True)
 
     def record(self, event: Event) -> None:

@@ -73,6 +73,7 @@ class Plan:
         return any(it.startswith(("--replica-group", "--job-ranks")) for it in options)
 
     def check_for_any_mode(self) -> None:
+        """Raise ConfigError for options that are invalid both with and without replica groups."""
         if not self.script:
             raise ConfigError("specify the script to test: everstep campaign train.py")
         for file in (Path(self.script[0]), self.replay):
@@ -156,6 +157,8 @@ class Plan:
 
     @property
     def everstep(self) -> Contender:
+        """The Contender that runs the script with `everstep run`."""
+
         def command(_node: str, nodes: Sequence[str]) -> list[str]:
             run = [sys.executable, "-m", "everstep.cli", "run", *self.run_options]
             size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.nproc_per_node)]

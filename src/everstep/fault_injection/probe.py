@@ -3,7 +3,8 @@
 This *probe* is the part of `everstep campaign` that runs inside the job. A `sitecustomize` module
 loads it into every Python process, so the script needs no change. It *follows* the first torch
 optimizer that makes a step: it records a digest of the weights before and after each step of that
-optimizer, and ignores all other optimizers. It takes the loss from `backward()`.
+optimizer, and ignores optimizers whose parameters have other shapes. It takes the loss from
+`backward()`.
 
 The campaign gives a worker an order by writing the file `orders/PID` in the run's folder. Its
 text is one of these:
@@ -104,6 +105,11 @@ def install(folder: str, *, keeps_weights: bool) -> None:
 
 
 class Probe:
+    """Records one process's batches and steps in `folder`, and carries out its orders.
+
+    With `keeps_weights` it also saves the weights after some steps, for `--replay`.
+    """
+
     def __init__(self, folder: Path, keeps_weights: bool) -> None:
         self._folder = folder
         self._keeps_weights = keeps_weights
@@ -185,6 +191,7 @@ class Probe:
         storage.Storage.open = watched_open
 
     def watch_blame(self, diagnosis: Any) -> None:
+        """Record which samples the job skips, and whether it excludes this worker's group."""
         # The injected GPU fault ends when the group is excluded, even if this process survives.
         self._suspects.watch_inquiries(diagnosis, on_excluded=self._drop_order)
 

@@ -11,6 +11,8 @@ from everstep.fault_injection.table import tables
 
 
 class Results:
+    """The checker's results for each contender's run. `write` brings them up to date."""
+
     def __init__(self, plan: Plan) -> None:
         # The keys are the names of the launchers under test, in the order of the runs. A
         # `Retraining` holds the results of replaying a run and of training without failures, for

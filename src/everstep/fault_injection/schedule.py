@@ -53,8 +53,8 @@ class Planned:
 def draw(seed: int, count: int, kinds: Sequence[str], nodes: int, ranks: int) -> list[Planned]:
     """Return `count` failures. With the same seed, a smaller `count` gives the first of them.
 
-    Every kind comes once, in random order, before any comes again. So even a short campaign has
-    them all.
+    Every kind comes once, in random order, before any comes again. So `len(kinds)` failures are
+    enough to have them all.
     """
     rng = random.Random(seed)
     planned: list[Planned] = []

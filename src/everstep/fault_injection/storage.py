@@ -21,6 +21,8 @@ class FileStatus(NamedTuple):
 
 
 class Storage:
+    """A disk that can be made to fail. It is mounted over `folder` within a `with` block."""
+
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._existed_before = True

@@ -1,7 +1,8 @@
 """Causes each kind of failure that `everstep campaign` puts a job through.
 
-The method for a kind returns when the cause is gone, so that the job may recover. A worker is made
-to fail or lag by an order: a file that probe.py reads inside the worker's process.
+The method for a kind returns when the rest is up to the job: an outage is over by then, but a hung
+worker may still hang. A worker is made to fail or lag by an order: a file that probe.py reads
+inside the worker's process.
 """
 
 import contextlib
@@ -28,6 +29,8 @@ BAD_SAMPLE_STEPS = 5
 
 
 class Strikes:
+    """Injects the planned failures into a running job, one for each call of `strike`."""
+
     def __init__(self, job: Job, storage: Storage) -> None:
         self._job = job
         self._storage = storage

@@ -22,6 +22,11 @@ BAD_SAMPLE_FILE = "bad-sample"
 
 
 class Suspects:
+    """Chooses one worker's backward passes that give NaN, and records how the job reacts.
+
+    `orders` is the folder of the campaign's orders, and `write` stores a record.
+    """
+
     def __init__(self, orders: Path, node: str, write: Callable[[WorkerRecord], None]) -> None:
         self._bad_sample_file = orders / BAD_SAMPLE_FILE
         self._node = node
@@ -34,10 +39,14 @@ class Suspects:
         # How often the attempt at hand has called `backward()` and `note_batch()`.
         self._passes = 0
         self._notes = 0
-        # The rest is about all attempts since the worker's last step.
+        # The remaining fields cover all attempts since the worker's last step. This one maps a
+        # sample's name to the indices that the script gave to `note_batch()` for its batch.
         self._noted_indices: dict[str, list[int]] = {}
+        # The dataset's indices of the samples that the job has skipped.
         self.skipped: list[int] = []
+        # Whether some samples wait for a group to rejoin.
         self.has_set_aside = False
+        # Whether a backward pass of this worker was made to give NaN.
         self.has_spoilt = False
 
     def watch_inquiries(self, diagnosis: Any, on_excluded: Callable[[], None]) -> None:

@@ -2,8 +2,8 @@
 
 A worker checks this before it warns that the script has forgotten to register an object.
 
-A registered function may return anything, so only its result shows what it saves. Where that leaves
-a doubt, the answer is yes: a false alarm would teach people to ignore the true ones.
+A registered function may return anything, so only its result shows what it saves. Where that is
+inconclusive, the answer is yes: a false alarm would teach people to ignore the true ones.
 """
 
 import weakref
@@ -36,7 +36,8 @@ class SavedValues:
         # state. Both fields ignore the optimizers and scalers that are registered directly.
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
-        # These are the keys in the states of objects that may have saved another's numbers.
+        # The dict keys, without leading underscores, in the states of owners that may save other
+        # objects' attributes. stateful_objects.py takes a plain attribute of such a name for saved.
         self.keys: set[str] = set()
         for name, part in state.items():
             owner = owners[name]

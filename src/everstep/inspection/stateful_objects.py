@@ -39,7 +39,7 @@ class _Watched:
 
 
 class StatefulObjects:
-    """Watches the objects of one script, on its training thread."""
+    """Detects changes in the unsaved attributes of objects. Use it on the training thread."""
 
     def __init__(self) -> None:
         self._watched: dict[str, _Watched] = {}
@@ -59,7 +59,7 @@ class StatefulObjects:
             self._watched[variable] = _Watched(weakref.ref(found), watched, _read(found, watched))
 
     def take_changed(self) -> dict[str, str]:
-        """Return the variable and the class of each object that has changed, only once."""
+        """Return the variable and the class of each changed object, and stop watching those."""
         changed = {}
         watched, self._watched = self._watched, {}
         for variable, each in watched.items():
@@ -74,6 +74,7 @@ class StatefulObjects:
 
 
 def _may_hold(saved: SavedValues, name: str, value: object) -> bool:
+    """Return whether an attribute seems saved: by its tensors, or without any, by its name."""
     tensors = [it for it in _leaves_of(value) if isinstance(it, torch.Tensor)]
     return all(map(saved.may_hold, tensors)) if tensors else name.lstrip("_") in saved.keys
 

@@ -44,7 +44,7 @@ class _Watched:
 
 
 class UnsavedObjects:
-    """Watches the objects of one script, on its training thread."""
+    """Detects changes in unsaved modules, optimizers and scalers. Use it on the training thread."""
 
     def __init__(self) -> None:
         self._watched: list[_Watched] = []
@@ -135,7 +135,7 @@ def _unsaved(
 def _tensors_of(found: object) -> dict[str, Tensor]:
     """Return the tensors of a module's or an optimizer's state.
 
-    `state_dict()` may be a collective.
+    This does not call `state_dict()`, which may be a collective.
     """
     tensors: dict[str, Any] = {}
     if isinstance(found, torch.optim.Optimizer):

@@ -87,7 +87,10 @@ class Lighthouse:
         return self._server.own_hosts if self._server is not None else []
 
     def exchange_courses(self, job_id: str, twin: DuplicateJob | None) -> Course | None:
-        """Do as `Jobs.exchange_courses` does. Call it on the lighthouse's event loop."""
+        """Tell the job of a duplicate, and return how far it has trained (see jobs.py).
+
+        Call this on the lighthouse's event loop.
+        """
         assert self._jobs is not None
         # `twin` is the released name of this argument.
         return self._jobs.exchange_courses(job_id, twin)

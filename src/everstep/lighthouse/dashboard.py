@@ -3,8 +3,9 @@
     /, /jobs/NAME              the dashboard, which holds no secret, so anybody may load it
     /api/v1/watch?job=NAME     a summary of the job about once a second; without `job`, of all jobs
 
-However many dashboards are open, each job's summary is built at most once a second. Building takes
-at most CPU_SHARE_MAX of one core, so with very many groups the dashboards are updated less often.
+However many dashboards are open, they share their summaries. A summary is built when its first
+reader connects, and is then rebuilt at most once a second. Rebuilding takes at most CPU_SHARE_MAX
+of one core, so with very many groups the dashboards are updated less often.
 """
 
 import asyncio

@@ -52,6 +52,7 @@ class Etcd:
         # urlsplit cannot be used here, since it fails on a list of bracketed (IPv6) hosts.
         scheme, _, rest = url.partition("://")
         place, _, query = rest.partition("?")
+        # `where` is the URL's list of HOST:PORT, with its commas.
         self.where, _, path = place.partition("/")
         options = dict(parse_qsl(query, keep_blank_values=True))
         if "@" in self.where or {"user", "username", "password"} & set(options):

@@ -103,7 +103,10 @@ class EventStreams:
     def summary(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:
-        """Return what people are shown of a served job. `status` is as in /api/v1/status."""
+        """Return a served job's summary (core/status/summary.py), with at most `rows_max` groups.
+
+        `status` is as in /api/v1/status.
+        """
         return summary(job_id, status, self._feeds[job_id].tracker, time.time(), rows_max)
 
     def take_replaced(self, job_id: str) -> list[str]:

@@ -65,7 +65,7 @@ class ClusterView:
     cluster: str
     leader: Peer | None
     voters: tuple[Peer, ...]
-    # The living nodes, oldest first. Without a vote, an agent of a large job learns of them late.
+    # The live nodes, oldest first. In a large job, an agent that is no voter learns of them late.
     nodes: tuple[str, ...]
     # This agent is one of the `voters`.
     is_voter: bool
@@ -114,6 +114,8 @@ class FailoverNode:
         self._lighthouse: Lighthouse | None = None
         # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
         self._lead_changed = asyncio.Event()
+        # A job *yields* when it drops its state to join a duplicate job. These are the callback for
+        # that, and the cluster's count of yields as `_perform` last saw it.
         self._on_yield: Callable[[], None] | None = None
         self._times_yielded = 0
 
@@ -145,7 +147,7 @@ class FailoverNode:
         self._loop.call_soon_threadsafe(self._receive, Listed(addresses))
 
     def resign(self) -> None:
-        """Begin to hand the vote and the lead to nodes that stay. The proxy keeps working."""
+        """Begin to hand the roles of voter and leader to other nodes. The proxy keeps working."""
         self._loop.call_soon_threadsafe(self._receive, Resign())
 
     def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
@@ -334,6 +336,7 @@ class FailoverNode:
             self._state = None
 
     async def _exchange_courses(self, lighthouse: Lighthouse, state: ClusterState) -> None:
+        """While leading, pass any duplicate to the job, and the job's progress to the cluster."""
         job_id = self._target.credentials.job_id
         while state.leads:
             duplicates = self._cluster.duplicates

@@ -17,9 +17,10 @@ app.py adds these routes to the lighthouse's app. They are called by commands su
     /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
     /api/v1/new-history   POST ?job=: discard the state that the job's members hold
-    /api/v1/rollback      POST ?job=: the same, and have the agents restart all groups for free
+    /api/v1/rollback      POST ?job=: the same, and have the agents restart all groups, which does
+                          not count toward the restart limit
     /metrics              the jobs' figures for Prometheus
-    /healthz              "ok" to anybody
+    /healthz              "ok" to anybody; with ?history=, "trains" if that history still trains
 
 If a job token is set, /api and /metrics need the token or a key made from it
 (link/websocket/auth.py). A read-only key is not enough for a POST, or for a log with &now=1. With

@@ -26,7 +26,10 @@ class ImportPlans:
             self._common = None
 
     def take_update_for(self, link: int) -> ImportPlan | None:
-        """Return the plan that suits all nodes, unless there is none or this link has it."""
+        """Return the plan that suits all nodes, and record it as sent on this link.
+
+        Return None if no node has reported a plan, or if this link has been sent the same one.
+        """
         if not self._reported:
             return None
         if self._common is None:

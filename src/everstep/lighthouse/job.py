@@ -68,7 +68,11 @@ def make_machine(
     address: str = "",
     kind: type[LighthouseMachine] = LighthouseMachine,
 ) -> LighthouseMachine:
-    """Return a job's state machine, with new random ids and the journal's last record."""
+    """Return a job's state machine, with new random ids and the journal's last record.
+
+    `address` is this lighthouse's, for the commands that its messages suggest. `kind` is the
+    machine's class, which is another under failover.
+    """
     suspect_reconnect_timeout_s = JobConfig.suspect_reconnect_timeout_s
     # `settings.state` is the URL of an etcd, in which several lighthouses share their journals.
     has_standbys = bool(settings.state)
@@ -192,6 +196,7 @@ class Job(Generic[MachineT]):
             await asyncio.wait({self._write_task})
 
     def stop(self) -> None:
+        """Stop the state machine, and drop the queued effects. Do not wait for a running write."""
         self._is_closed = True
         self._driver.close()
         for item in self._queue:

@@ -135,7 +135,7 @@ class Jobs:
         }
 
     def summary(self, job_id: str, rows_max: int | None) -> dict[str, object] | None:
-        """Return what people are shown of one job, with its speed and loss over time.
+        """Return one job's summary for the dashboard, with its speed and loss over time.
 
         Return None if the job is not served.
         """
@@ -156,7 +156,11 @@ class Jobs:
     def _summarize(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:
-        """Return the summary, and have all parts forget the groups that it finds replaced."""
+        """Return the job's summary.
+
+        Building it also finds the groups that new ones have replaced. The job's state machine, its
+        registry of nodes and its rendezvous are told to forget those.
+        """
         summary = self.streams.summary(job_id, status, rows_max)
         if replaced := set(self.streams.take_replaced(job_id)):
             self._jobs[job_id].machine.forget_groups(replaced)
@@ -188,6 +192,7 @@ class Jobs:
         return job.machine.course()
 
     def trains(self, history: str) -> bool:
+        """Return whether any served job is still training the history with this id."""
         return any(job.machine.trains(history) for job in self._jobs.values())
 
     def names(self) -> list[str]:
@@ -212,8 +217,11 @@ class Jobs:
     ) -> str:
         """Do what an operator asks for, and return a sentence that says what will happen.
 
-        `name` is the group or node that the request is about. Raises LookupError if the request
-        does not apply, and NotDurable if it was accepted but is not in the journal in time.
+        `name` is the group or node that the request is about. `is_forced` allows a kill or a
+        restart even if no other group holds the job's state.
+
+        Raises LookupError if the request does not apply, and NotDurable if it was accepted but is
+        not in the journal in time.
         """
         job = self._require_job(job_id)
         # These are the quorum's groups, and the groups outside it that may still hold state.

@@ -131,7 +131,8 @@ class StateDir:
     def check(self) -> None:
         """Read every journal. Raises ConfigError if a file's name does not match the job in it.
 
-        An unusable journal is only logged. Its job will be refused, but other jobs can start.
+        A journal that cannot be opened or is too new is only logged. Its job will be refused, but
+        other jobs can start. A damaged journal is reported later, when its job starts.
         """
         for path in sorted(self._path.glob("job-*.journal")):
             try:

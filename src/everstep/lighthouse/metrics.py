@@ -100,7 +100,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
         yield "lost_seconds", job_labels | {"phase": phase}, value
 
     # The remaining metrics describe the current state. Jobs and groups that have ended get none.
-    # A row's state need not be a GroupState, such as "stalled".
+    # A row may have a state that is no GroupState, such as "stalled".
     present = [group for group in summary["groups"] if group["state"] not in ENDED_STATES]
     have_all_ended = bool(summary["groups"]) and not present
     if job["ended"] or have_all_ended:

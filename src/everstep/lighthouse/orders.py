@@ -36,7 +36,7 @@ OUTLIVED = "the job has ended while this group hung"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
 OUTSIDER_GRACE_SHARE = 0.8
-# A finished job waits at most this long for a group that it has left behind. With long steps that
+# A finished job waits at most this long for a group that was evicted as stuck. With long steps that
 # group's grace period takes hours, for which a scheduler may keep all nodes of the job idle.
 FINAL_GRACE_S = 600.0
 
@@ -77,7 +77,7 @@ class Orders:
             self._send(Order(OrderKind.END_HUNG, group), [link])
 
     def on_ranks(self, link: int, ranks: NodeRanks) -> None:
-        """Record the states of a node's ranks, and tell its group's nodes what follows."""
+        """Record the states of a node's ranks. If a HangNotice is due, send it to the group."""
         if (due := self.registry.record_ranks(link, ranks, time.monotonic())) is not None:
             self._send(*due)
 
@@ -221,7 +221,10 @@ class Orders:
         return groups
 
     def discard_memory_checkpoints(self) -> bool:
-        """Have agents discard theirs, and restart. Return False for a job with replica groups."""
+        """Have the agents discard their in-memory checkpoints, and restart their workers.
+
+        Return False if there was nobody to send that order to, as in a job with replica groups.
+        """
         has_reported = self.registry.status(time.monotonic())["memory"] is not None
         # `--rdzv-conf group` may have given such a job a name.
         names = [name for name in self.registry.groups() if has_reported or not name]

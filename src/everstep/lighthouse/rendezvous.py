@@ -3,7 +3,8 @@
 Each (job, replica group) has one rendezvous, which starts when its first node connects. The clients
 are agents. An agent has one link for each group that it runs.
 
-This file only routes messages. The rules of a rendezvous are in core/rendezvous/rendezvous.py.
+This file starts and drops the rendezvous, routes their messages, and collects logs from agents.
+The rules of a rendezvous are in core/rendezvous/rendezvous.py.
 """
 
 import asyncio
@@ -230,11 +231,13 @@ class RendezvousServer:
         """Route a node's message.
 
         The first message on a link must be NodeHello, which names the group and so the rendezvous.
-        Most messages go to that rendezvous. But an agent uses the same link for three other things:
+        Most messages go to that rendezvous. But an agent uses the same link for other things too:
 
         - Logs go to the waiting `logs` call.
-        - The report in a heartbeat goes to orders.py, which records it for the status and acts on
-          hangs.
+        - The report and the ranks' states in a heartbeat go to orders.py, which records them for
+          the status and acts on hangs.
+        - The import plan in a heartbeat is kept for the spares (import_plans.py).
+        - A message may name an excluded machine that is to be admitted again.
         - Reports on workers (FromAgent) go to the job's state machine.
         """
         rendezvous = self._rendezvous_of.get(link)

@@ -17,7 +17,7 @@ EventT = TypeVar("EventT", contravariant=True)
 
 
 class Machine(Protocol[EventT]):
-    """The interface of every state machine in core/ that depends on time."""
+    """The methods that a state machine of core/ needs, so that a Driver can run it."""
 
     def receive(self, event: EventT, now: float, /) -> list[Effect]: ...
     def tick(self, now: float, /) -> list[Effect]: ...

@@ -59,7 +59,7 @@ class AssignmentClient(NodeClient):
                     raise RendezvousEnded(self.job_failure.text)
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
-                # This returns False if nothing has changed for a while. That is said once.
+                # This returns False if nothing has changed for a while. Such a wait is logged once.
                 has_changed = self._wait_for_change()
                 is_overdue = not has_changed and time.monotonic() >= quiet_until
                 if is_overdue and not has_said and self.is_open:

@@ -1,6 +1,7 @@
 """The rendezvous client of an agent.
 
-The calls here block. The link runs on a thread of its own.
+`next_round`, `wait_changed`, `close` and `shutdown` block. Reports are only queued for the link,
+which runs on a thread of its own.
 
 An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
 `needs_new_round` is true. Nothing is polled: the lighthouse pushes each change, which wakes up
@@ -200,9 +201,9 @@ class NodeClient:
         self._send(self._machine.record_store_address(round_, address))
 
     def _end_of_usual_wait(self) -> float:
-        """Return until when a wait that begins now deserves no line in the log.
+        """Return the monotonic time after which a wait that begins now is worth logging.
 
-        A job with a range of nodes waits through the last call even if it has enough of them.
+        A job with a range of nodes waits `last_call_s` for more nodes, even if it has its minimum.
         """
         spec = self._machine.spec
         last_call_s = spec.last_call_s if spec.min_nodes < spec.max_nodes else 0.0
@@ -385,10 +386,14 @@ class NodeClient:
 
     @property
     def step_times(self) -> StepTimes:
-        """What this node knows of the job's earlier attempts, from its own and from the round."""
+        """How long the script's startup and its pauses between steps took, for hang detection.
+
+        This is the newest value that this node has measured, or has received with its round.
+        """
         return self._machine.step_times
 
     def note_step_times(self, times: StepTimes) -> None:
+        """Replace `step_times` with these, if they are newer."""
         with self._changed:
             self._machine.note_step_times(times)
 

@@ -153,7 +153,7 @@ def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthou
 
 
 def sentence_line(event: JobEvent) -> str:
-    """Return an event as a line in the log's format, or "" if a later event will tell it."""
+    """Return an event as a line in the log's format, or "" if it needs no line of its own."""
     text = sentence(event)
     if not text:
         return ""

@@ -16,7 +16,7 @@ Begin with transport.py for the interface, and then http_transport.py, the defau
 
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted, also for memory/loaders/.
-generators.py saves and restores random number generators, for both modes.
+generators.py saves and restores random number generators, with or without replica groups.
 """
 
 import torch

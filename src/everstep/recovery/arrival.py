@@ -173,8 +173,10 @@ class Arrival:
         return path, begin // (RUN_CHUNKS_MAX * self._manifest.chunk_bytes)
 
     def destination(self) -> tuple[Callable[[int], Sequence[torch.Tensor]], Staging | None]:
-        """Return a function from a verified chunk's index to its regions, and the GPU's Staging.
+        """Say where a relay can read the verified chunks (relay.py).
 
+        Return a function and the GPU's Staging. For a chunk's index, the function gives the list of
+        all regions to read from: the joiner's own for a kept chunk, and otherwise the buffer's.
         Call `begin` first. Both stay valid after `discard`.
         """
         regions = self._regions
@@ -225,6 +227,7 @@ class Arrival:
         return self._seems_fetched(index) or self._seems_to_be_in(self._local_regions, index)
 
     def _seems_fetched(self, index: int) -> bool:
+        """Return whether an earlier, interrupted fetch seems to have written this chunk."""
         return self._is_continued and self._seems_to_be_in(self._regions, index)
 
     def _seems_to_be_in(self, regions: Sequence[torch.Tensor | None], index: int) -> bool:

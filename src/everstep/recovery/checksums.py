@@ -1,4 +1,4 @@
-"""Computes checksums of tensors, without copying a GPU's tensors to the host.
+"""Computes checksums of tensors, on their own device unless a GPU is out of memory.
 
 A checkpoint uses them to write a tensor only once if several ranks have it. Other callers detect
 tensors that have changed, or that differ between ranks.

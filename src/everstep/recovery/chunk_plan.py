@@ -14,7 +14,7 @@ held begins as unchecked, and becomes free if it differs.
 
 A *group peer* is another rank of the joining group, which fetches some chunks and passes them on
 (slices.py). Such a chunk waits for that group peer instead of being free. It lands as unchecked
-too, and becomes free only if the group peer cannot send it.
+too, unless the fetch skips those checks. It becomes free if the group peer cannot send it.
 """
 
 from collections import defaultdict, deque
@@ -208,7 +208,10 @@ class ChunkPlan:
         return next(iter(self._due_from[group_peer]), None)
 
     def record_arrival_from(self, group_peer: int, digest: bytes, *, needs_check: bool) -> None:
-        """Note that the chunk of `next_from` has arrived intact."""
+        """Note that the chunk of `next_from` has arrived intact.
+
+        With `needs_check` it is unchecked now, and otherwise done.
+        """
         chunk = self._due_from[group_peer].popleft()
         self.digests[chunk] = digest
         if needs_check:

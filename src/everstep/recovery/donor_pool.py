@@ -5,8 +5,8 @@ pool for work, and reports what came of it. chunk_plan.py decides which donor is
 chunks. The chunks are written into the `Arrival`, the joiner's receive buffer. Where donors differ,
 the bytes of one of them count: the *primary*.
 
-The joiner's own state may already contain some chunks. Such a *held* chunk is copied from there
-into the arrival, and checked against the primary's digest. It is fetched only if the check fails.
+The joiner's own state may already contain some chunks. The arrival takes such a *held* chunk from
+there, and it is checked against the primary's digest. It is fetched only if the check fails.
 
 With `slices`, the ranks of the joining group (*group peers*) each fetch a part and exchange the
 parts. The first donor is then the primary from start to end, and its loss fails the fetch. Groups
@@ -15,8 +15,8 @@ rank cannot choose another by itself, since its group peers may have finished al
 relays the state to other joiners keeps its primary too, since it has passed that donor's manifest
 and bytes on.
 
-The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
-chunks that it has claimed.
+The pool's lock guards the plan and the arrival's record of verified chunks. The threads receive the
+bytes without it, since each writes only the chunks that it has claimed.
 """
 
 import contextlib
@@ -185,6 +185,7 @@ class DonorPool:
             log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
 
     def _is_irreplaceable(self, donor_number: int) -> bool:
+        """Return whether this donor is a primary that must not change: with slices, or a relay."""
         if self._slices is not None:
             return donor_number == 0
         is_primary = self._plan is not None and donor_number == self._plan.primary
@@ -298,7 +299,7 @@ class DonorPool:
         # The plan knows the digest of each chunk that has been fetched, or has passed a check.
         if known_digest := self._plan.digests.get(chunk):
             return known_digest
-        # This is a held chunk. `own_digest` copies it into the arrival, and hashes it.
+        # This is a held chunk. `own_digest` hashes it, and may first copy it into the arrival.
         return self._arrival.own_digest(chunk)
 
     def note_checked(self, donor: Donor, chunk: int, digest: bytes, primary_digest: bytes) -> None:

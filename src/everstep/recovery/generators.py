@@ -94,7 +94,7 @@ def seed_generators(generators: Generators, seed: int) -> None:
 
 
 class TemporarySeed:
-    """Seeds global generators until `restore`. The script then draws as if nothing had happened."""
+    """Seeds the global generators, and puts their earlier states back in `restore`."""
 
     def __init__(self, list_generators: Callable[[], Generators] = current_generators) -> None:
         self._list_generators = list_generators

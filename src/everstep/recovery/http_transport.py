@@ -55,8 +55,8 @@ from everstep.recovery.slices import Slices
 from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
-# This many connections are served at once, and further ones wait. A plan gives a donor 16 joiners,
-# whatever the size of the job, and a rank has up to 15 group peers.
+# This many connections are served at once, and further ones get a 503 and try again. A plan gives a
+# donor 16 joiners, whatever the size of the job, and a rank has up to 15 group peers.
 JOINERS_MAX = 64
 # A joiner is disconnected if it sends no request, or reads nothing, for this long. It connects
 # again if it wants more, so this limits neither a transfer nor a step.

@@ -115,7 +115,7 @@ class _CheckOnly(dict[str, torch.Tensor]):
 
 
 def check_travels(state: Mapping[str, object]) -> None:
-    """Raise ConfigError for a value that cannot be sent. This copies no tensor or large array."""
+    """Raise ConfigError for a value that cannot be sent. This does not copy large arrays."""
     tensors = _CheckOnly()
     _encoded_tree(state, tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
@@ -370,8 +370,9 @@ def lay_out(
     A source is usually a flat uint8 view of the region. For a tensor with gaps, such as a matrix
     column, it may be that tensor itself. `as_bytes` turns either into the bytes to send.
 
-    No tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent, or
-    if the state is larger than a joiner accepts.
+    A tensor is copied only if torch has noted a conjugation or negation of it as a flag. Raise
+    ConfigError with the path of a value that cannot be sent, or if the state is larger than a
+    joiner accepts.
     """
     tree, tensors = flatten(state)
     if excess := excess_of(tree, tensors):

@@ -144,7 +144,10 @@ class Repair(NamedTuple):
 
 
 class Pieces(Arrival):
-    """Receives selected chunks of a state. Each is verified, and then overwrites our own tensors.
+    """Receives selected chunks of a state. They overwrite our own tensors.
+
+    A chunk is written once it matches the digest that came with it. One from a group peer may still
+    fail its check against the donor afterwards, and is then fetched again.
 
     Each `Pieces` serves one *fetch*, such as the transfer during one step. A fetch may be aborted
     at any time. The chunks that have arrived by then are kept.
@@ -188,7 +191,8 @@ class Pieces(Arrival):
         self._tensor_nodes: list[TensorsOfRegion] = []
         # The path of the weight for each `Role.parameter`.
         self._weight_paths: dict[float, str] = {}
-        # A chunk waits here until it is verified, so that no damaged byte reaches our tensors.
+        # A chunk waits here until it is known to be intact, so that no damaged byte reaches our
+        # tensors.
         self._receive_buffers: dict[int, torch.Tensor] = {}
         # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []

@@ -49,6 +49,7 @@ class Bookmark(NamedTuple):
     position: int
     # This is the packed `state_dict()`.
     state: bytes
+    # This is the checksum of the read that followed the `state_dict()`.
     next_checksum: int = UNKNOWN
     # This is the checksum of the first read. Only a loader that repeats it can be checked at all.
     first_checksum: int = UNKNOWN
@@ -67,7 +68,7 @@ class Seeker:
         self._batches: Iterator[Any] | None = None
         # This many reads were made or skipped.
         self.position = 0
-        # This is the newest bookmark that was taken or has passed its check.
+        # The newest bookmark that was taken, has passed its check, or went to `go_to_unverified`.
         self.bookmark: Bookmark | None = None
         self._first_checksum = UNKNOWN
         self._first_state = b""
@@ -77,7 +78,10 @@ class Seeker:
         self.is_random = False
 
     def read(self, *, takes_bookmark: bool = False) -> list[Any]:
-        """Return the next batches. They are fewer than asked for only at the loader's end."""
+        """Return the next batches. They are fewer than asked for only at the loader's end.
+
+        With `takes_bookmark`, the loader's state from before this read is stored in `bookmark`.
+        """
         if self._batches is None:
             self._batches = iter(self.loader)
         state = pack(self.loader.state_dict()) if takes_bookmark else None
@@ -108,7 +112,10 @@ class Seeker:
             pass
 
     def use_indices(self, indices: Iterable[Any], position: int) -> None:
-        """Read on from a copy of the DataLoader that loads these batches, one in each read."""
+        """Continue with a copy of the DataLoader, which loads one batch of `indices` per read.
+
+        `position` is the number of reads that come before those batches.
+        """
         self._batches = iter(loader_like(self.loader, indices))
         self._batches_per_read = 1
         self.position = position
@@ -177,7 +184,7 @@ class Seeker:
                 self.go_to_unverified(bookmark)
 
     def go_to_unverified(self, bookmark: Bookmark) -> None:
-        """Load a state that has no checksum, as in all checkpoints of release 0.5."""
+        """Load and trust a state that no checksum can verify, as in checkpoints of release 0.5."""
         self._load(bookmark)
         # The next checkpoint may come before the next bookmark.
         self.bookmark = bookmark
@@ -189,7 +196,10 @@ class Seeker:
 
     @property
     def may_be_random(self) -> bool:
-        """Workers can hide random contents, since torchdata seeds them alike at each load."""
+        """Whether the batches were found to be random, or the loader has workers.
+
+        Workers can hide random contents, since torchdata seeds them alike at each load.
+        """
         return self.is_random or self._workers > 0
 
     def has_complete_state(self) -> bool:

@@ -36,7 +36,7 @@ class Server(Protocol):
 
 
 class Slices:
-    """One rank's part in a fetch that all its group peers make too.
+    """Divides a fetch's chunks among the ranks of a group, and serves this rank's slice.
 
     The rank serves its slice beyond the end of its own fetch, until `withdraw` is called.
     """

@@ -3,8 +3,8 @@
 Its *manifest* describes the state without the tensors' bytes. Those are sent in chunks, which are
 cut from *regions*: the memory of one tensor, or of several that overlap.
 
-A snapshot copies nothing: it serves the live tensors. These rules keep a reader from accepting a
-chunk that changed while it was read (the idea of a seqlock):
+A snapshot serves the live tensors, and copies only a few kinds of values (see `lend`). These rules
+keep a reader from accepting a chunk that changed while it was read (the idea of a seqlock):
 
 - The owner revokes the snapshot before it changes any tensor.
 - Whoever serves a chunk reads it, then checks `is_revoked`, and only then sends its digest.
@@ -76,8 +76,9 @@ class Snapshot:
         `state` is a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors and
         numpy numbers. For any other value this raises ConfigError with its path.
 
-        Only numpy values and tensors with gaps, such as a matrix column, are copied and cost
-        memory. A GPU tensor is copied to the host chunk by chunk, as it is served.
+        These are copied now, and cost memory: plain and numpy values, tensors with gaps (such as a
+        matrix column), conjugated or negated views, and tensors on a second GPU. Any other GPU
+        tensor is copied to the host chunk by chunk, as it is served.
 
         `trained` has the addresses of the tensors that each step changes. They are sent first. So
         small frozen tensors share their chunks with each other, and a joiner can skip those.

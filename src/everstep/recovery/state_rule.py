@@ -35,7 +35,8 @@ def try_state(
     `load` loads the state, and returns whether the next batch has the stored `checksum`.
     `repeats_pass` returns whether the loader can begin the pass with the same batch as before.
 
-    Opening a loader may advance its epoch, so a state is tried only if a match would verify it.
+    Opening a loader may advance its epoch, so a loader that repeats its pass gets the state only if
+    a match would verify it. Any other loader gets the state in any case.
     """
     # A worker's first batch is right whatever the other workers have lost. And before the first
     # read, many loaders still report the end of their previous pass.

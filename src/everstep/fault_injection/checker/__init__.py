@@ -1,4 +1,4 @@
-"""Checks a run using what its processes wrote down. It imports nothing from outside this folder.
+"""Checks a run using what its processes wrote down. It imports no other part of Everstep.
 
 So it cannot share a mistake with Everstep, and it applies the same rules to other launchers.
 

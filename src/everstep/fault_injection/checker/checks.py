@@ -41,6 +41,8 @@ _IS_RUINED = "the NaN has reached the weights"
 
 @dataclasses.dataclass(frozen=True)
 class Finding:
+    """The result of checking one claim about a run."""
+
     claim: str
     # None means that it was not checked. `detail` then says what the check needs.
     holds: bool | None
@@ -98,7 +100,10 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
 
 
 def equal_weights(parts: list[History]) -> Finding:
-    """`parts` has one History for each part of a sharded model, or one for a whole model."""
+    """Check that no workers have diverged, or have resumed from weights that the job never had.
+
+    `parts` has one History for each part of a sharded model, or one for a whole model.
+    """
     faults = []
     for history in parts:
         for commit in history.diverged:
@@ -187,7 +192,8 @@ def skips_bad_samples(records: Records) -> Finding:
 
 def excludes_bad_gpus(records: Records) -> Finding:
     def member_of(record: Spoilt | GroupExcluded) -> tuple[int, str]:
-        # Names come again once all nodes have restarted, so each holds within one failure only.
+        # Member ids are reused once all nodes have restarted. So pair each with the number of
+        # failures before the record.
         return sum(failure.at < record.at for failure in records.failures), record.member
 
     bad = {member_of(it) for it in records.spoilt if it.is_bad_gpu}

@@ -48,7 +48,10 @@ def sketch_of(tensors: "Sequence[torch.Tensor]") -> list[float]:
 
 
 def is_exact(steps: list[Step], undisturbed: list[list[Step]]) -> Finding:
-    """`steps` are the job's. Those with a sketch were made while the job called itself exact."""
+    """Check that the job's `steps` differ from the `undisturbed` runs by no more than rounding.
+
+    Only steps with a sketch are compared. They were made while the job's samplers had `is_exact`.
+    """
     job = _by_step(steps)
     last = max(number for number, _ in job)
     references = [_by_step(run) for run in undisturbed]

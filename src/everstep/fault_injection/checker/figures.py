@@ -36,7 +36,7 @@ RENEWING_KINDS = ("node", "first-node", "partition", "damage", "everything")
 
 
 class _Figure(NamedTuple):
-    """A figure that people were told, and the range in which it must lie."""
+    """A figure from the log or the status (`said`), and the range in which it must lie."""
 
     name: str
     said: float
@@ -49,6 +49,7 @@ def has_figure(line: str) -> bool:
 
 
 def says_true(history: History, records: Records) -> Finding:
+    """Check that each figure of the log and the status lies in the checker's measured range."""
     figures = list(_of_log(history, records)) if history.heads else []
     in_log = len(figures)
     for shown in records.shown:
@@ -92,9 +93,10 @@ def _of_log(history: History, records: Records) -> Iterator[_Figure]:
 
 
 def _struck_commits(history: History, failure: Failure) -> list[Commit]:
-    """Return the last commit of all workers and the next two, or [] if none has dropped out.
+    """Return the last commit before this failure removed a worker, and the next two.
 
     The victim's gradients may still reach the first of those two, so the pause may precede either.
+    Return [] if no worker has dropped out, or if the failure has not hit a single node.
     """
     if not failure.node or failure.is_total:
         return []

@@ -66,6 +66,7 @@ class Commit:
 
     @property
     def has_set_aside(self) -> bool:
+        """Whether some samples were waiting for a group to rejoin."""
         return any(step.has_set_aside for step in self.steps)
 
     def ancestry(self) -> Iterator["Commit"]:
@@ -78,6 +79,8 @@ class Commit:
 
 @dataclasses.dataclass
 class History:
+    """The commits of one run, divided into those that the job continued with and the rest."""
+
     # The *heads* are the commits that the job continued with, in the order of time. They include
     # commits that were lost later. In the picture above, the heads are 1, 2, 3, 4, 3, 4, 5, 6.
     heads: list[Commit]

@@ -109,7 +109,7 @@ class Failure(msgspec.Struct, tag=True):
     # The victim. This is "" for a failure of the disk, of a sample or of all nodes.
     node: str
     at: float
-    # When all workers trained together again.
+    # When all workers trained together again, or when the campaign ended if that came first.
     whole_at: float
     # True if all nodes have failed. No copy of the weights has survived then, so the job is allowed
     # to fall back to a checkpoint.
@@ -119,7 +119,7 @@ class Failure(msgspec.Struct, tag=True):
 
 
 class Usage(msgspec.Struct, tag=True):
-    """What a process holds while the job trains undisturbed."""
+    """A process's resident memory and open descriptors, measured between failures."""
 
     node: str
     pid: int

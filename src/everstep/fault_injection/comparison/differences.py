@@ -19,7 +19,8 @@ from everstep.fault_injection.comparison.snapshot import FinalState, Key, Values
 NOISE_FACTOR = 10.0
 # With more noise than this, a mistake would hardly show.
 NOISE_MAX = 0.01
-# One sample of the noise says little about a smaller tensor. A scalar may also be a time.
+# Only tensors with at least this many elements measure the noise. One pair of runs says little
+# about a smaller tensor, and a scalar may also be a time.
 ELEMENTS_MIN = 8
 # With noise, a single number may differ by this many times the tensors' limit.
 SCALAR_FACTOR = 100.0
@@ -45,7 +46,11 @@ class _Entry(NamedTuple):
 
 
 class Comparison:
-    """Collects the values of the three runs, which every method takes in that order."""
+    """Collects and compares the values of three runs.
+
+    `add_states` and `add_files` take the two undisturbed runs first, and then the one with faults.
+    `ignored` has the names of `--ignore`.
+    """
 
     def __init__(self, ignored: Iterable[str] = ()) -> None:
         self._ignored = set(ignored)

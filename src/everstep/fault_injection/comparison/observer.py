@@ -57,6 +57,8 @@ def install(folder: str) -> None:
 
 
 class Observer:
+    """Reports one process's training to the campaign. On rank 0 it also triggers the faults."""
+
     def __init__(self, folder: Path, orders: Orders) -> None:
         self._folder = folder
         self._orders = orders
@@ -248,7 +250,10 @@ def _place_of(session: Any) -> Place:
 
 
 def _has_checkpoint_for(fault: Fault, session: Any) -> bool:
-    """Return whether the job should resume from memory, if this fault came now."""
+    """Return whether the job could resume from a checkpoint, if this fault came now.
+
+    This first waits for a save that is under way. For a STOP the answer is always True.
+    """
     deadline = time.monotonic() + SAVE_TIMEOUT_S
     while not session.saver.schedule.is_idle and time.monotonic() < deadline:
         time.sleep(POLL_S)

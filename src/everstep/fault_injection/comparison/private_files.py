@@ -17,7 +17,10 @@ _SYSTEM = ("/proc", "/sys", "/run", "/dev/pts")
 
 
 class PrivateFiles:
-    """Use this as a context manager, and start each of the run's programs with `command`."""
+    """One run's private view of the file system, in which its changes go to memory.
+
+    Use this as a context manager, and start each of the run's programs with `command`.
+    """
 
     def __init__(self, folder: Path, writable: Iterable[Path], hidden: Path | None) -> None:
         """`folder` is in memory. The run finds the directory `hidden` empty."""

@@ -60,6 +60,7 @@ class Began(msgspec.Struct, frozen=True, tag=True):
     rank: int
     pid: int
     place: Place
+    # Whether its MemoryCheckpointer has restored a checkpoint, and whether it has a `directory`.
     has_resumed: bool = False
     has_directory: bool = False
 

@@ -47,11 +47,13 @@ class Run:
         self._is_stopping = False
         # This has the logs, and the copies of the result files.
         self.folder = plan.results.resolve() / name
-        # The job's processes can write only here, in memory.
+        # The folder in memory through which the campaign and the workers exchange orders, records
+        # and final states.
         self.exchange = Path("/run", name)
         self.records: list[Record] = []
         # Why the script has not come to its end, or "".
         self.failure = ""
+        # The directories that could not be made writable, each with the error of its mount.
         self.read_only: dict[Path, str] = {}
 
     @property
@@ -110,7 +112,10 @@ class Run:
             self._machines.start(node, self._files.command(*words))
 
     def _follow(self) -> str:
-        """Return why the job has failed, or ""."""
+        """Inject the due faults until the job ends, stalls or turns out to have a Manager.
+
+        Return why the job has failed, or "".
+        """
         steps = 0
         stepped_at = said_at = time.monotonic()
         while not self.has_manager:

@@ -42,6 +42,7 @@ class FinalState(TypedDict):
     # These are the script's other variables that existed before the loop. A tensor that the loop
     # has not changed is given as its digest, since it may be a dataset.
     variables: Values
+    # The keys of the `variables` that the loop has changed.
     changed: list[Key]
 
 
@@ -106,7 +107,10 @@ class Walk:
 
 
 def _is_data(kind: type) -> bool:
-    """A loader's inner state may differ after a correct resume. Its batches show in the weights."""
+    """Return whether this is a dataset or an iterable, whose attributes are not compared.
+
+    A loader's inner state may differ after a correct resume. Its batches show in the weights.
+    """
     return issubclass(kind, Iterable | torch.utils.data.Dataset)
 
 
@@ -179,7 +183,11 @@ def digests_of_variables(objects: Mapping[str, object]) -> Values:
 def final_state(
     objects: Mapping[str, Any], trained: Sequence[torch.Tensor], before: Values
 ) -> FinalState:
-    """`before` is the result of `digests_of_variables` at the start of the loop."""
+    """Return the values of the `objects` and of the script's variables, after the loop.
+
+    The `trained` parameters are added if a module has empty ones. `before` is the result of
+    `digests_of_variables` at the start of the loop.
+    """
     states = {name: _state_of(it) for name, it in objects.items()}
     values = Walk().values(states)
     modules = (it for it in objects.values() if isinstance(it, torch.nn.Module))

@@ -20,15 +20,16 @@ from everstep.link.websocket.dial import LinkTarget
 
 # The answer of /healthz?history=NAME if a connected group holds that history's state.
 TRAINS = "trains\n"
-# A start is delayed by this long if the machines of the job before it are switched off.
+# The timeout for all answers. It delays a worker's start if the other job's machines are off.
 ANSWER_TIMEOUT_S = 2.0
 ASKED_MAX = 16
 
 
 def where_it_trains(history: str, urls: Sequence[str], own: LinkTarget) -> str | None:
-    """Return a URL that confirms that the history trains. None proves nothing.
+    """Return one of `urls` whose lighthouse confirms that this history is still training.
 
-    Of `own`, only the settings for TLS are used.
+    None means that none has confirmed in time, which does not prove that the job has ended. `own`
+    is this job's target, of which only the settings for TLS are used.
     """
     answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 

@@ -84,7 +84,7 @@ class Sender:
         # A None in the queue ends the thread.
         self._queue: queue.Queue[Notification | None] = queue.Queue()
         self._is_closing = threading.Event()
-        # No retry begins after this time on the monotonic clock.
+        # After `end`, a retry is dropped if it is due after this time on the monotonic clock.
         self._closes_at = math.inf
         self._thread = threading.Thread(target=self._run, name="everstep-notify", daemon=True)
 
@@ -143,7 +143,8 @@ class Sender:
         if not self._is_closing.wait(max(RETRY_PAUSES_S[retries_done], retry_after_s)):
             return True
         due_at = failed_at + max(CLOSING_PAUSES_S[retries_done], retry_after_s)
-        # The last notification tells how the job has ended, so earlier ones leave it the time.
+        # The last notification tells how the job has ended. To leave time for it, an earlier one
+        # gets only its first retry.
         is_last = all(later is None for later in self._queue.queue.copy())
         if due_at >= self._closes_at or (retries_done > 0 and not is_last):
             return False

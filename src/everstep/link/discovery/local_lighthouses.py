@@ -105,7 +105,8 @@ def token_for(url: str) -> bytes | None:
 def running(job_id: str | None = None) -> list[LocalLighthouse]:
     """Return the lighthouses of this job that answer, or those of all jobs if `job_id` is None.
 
-    The entries of agents that have ended are removed.
+    Stale entries are removed: that of a lighthouse hosted here if it does not answer, and any other
+    if its agent has ended.
     """
     found: dict[object, LocalLighthouse] = {}
     # Entries are named after ports, so their names begin and end with a digit. The names of reports

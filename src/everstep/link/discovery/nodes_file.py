@@ -92,7 +92,7 @@ class NodesFile:
             raise self._failure("written", error) from error
 
     def _locate(self) -> tuple[Any, str]:
-        # An agent without this file is spared the import.
+        # fsspec is imported late, since an agent without --discovery-dir does not need it here.
         import fsspec
 
         storage, path = fsspec.core.url_to_fs(self.url)

@@ -212,7 +212,7 @@ class LinkClient(Generic[MessageT]):
         self._handler.on_failed(error)
 
     async def _keep_connected(self) -> None:
-        """Connect, and reconnect whenever the link ends. This raises only before the first link."""
+        """Connect, and reconnect whenever the link ends. After the first link, only bugs raise."""
         first_wait = FirstLinkWait(self._target.connect_timeout_s)
         backoff = Backoff()
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)

@@ -17,7 +17,7 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.websocket import auth, codec, pem_files, torchft_lighthouse
 from everstep.settings import addresses
 
-# This covers one try to connect: TCP, TLS and the WebSocket handshake.
+# The timeout of one try to connect a socket. client.py adds `auth.HANDSHAKE_S` for the handshakes.
 CONNECT_TIMEOUT_S = 5.0
 # The ping interval when there are several lighthouses. If no pong arrives within half an interval,
 # the connection is closed, since another lighthouse may lead by then.

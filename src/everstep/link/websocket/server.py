@@ -58,7 +58,8 @@ MessageT = TypeVar("MessageT", contravariant=True)
 class LinkListener(Protocol[MessageT]):
     """The user of the server's links.
 
-    Its methods are called on the loop's thread. Every `on_opened` is followed by one `on_closed`.
+    Its methods are called on the loop's thread. Every `on_opened` is followed by one `on_closed`,
+    unless the whole server is closed first.
     """
 
     def admit(self, job_id: str) -> Refused | None:
