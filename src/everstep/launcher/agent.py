@@ -170,7 +170,6 @@ class Agent:
         self._on_drain = on_drain
         self._is_drained = False
         self._is_ordered_to_end = False
-        self.settings = settings
         numa = settings.options.numa_binding
         self._node = LocalNode(
             settings=settings,
@@ -227,6 +226,11 @@ class Agent:
         self._has_job_yielded = False
         # When to say that this node only waits for the job's end. It is infinite once that is said.
         self._explain_wait_at: float | None = None
+
+    @property
+    def settings(self) -> JobSettings:
+        """This node's settings. Their `replica_groups` change when it moves to another group."""
+        return self._node.settings
 
     # ---- the loop
 
@@ -473,7 +477,8 @@ class Agent:
             log.info("this node is not needed in group %s, so it moves to group %s", old, new)
         self._rendezvous[old].leave("")
         groups = tuple(new if group == old else group for group in self.settings.replica_groups)
-        self.settings = dataclasses.replace(self.settings, replica_groups=groups)
+        settings = dataclasses.replace(self.settings, replica_groups=groups)
+        self._node = dataclasses.replace(self._node, settings=settings)
         moved = self._make_rendezvous(new)
         self._rendezvous = {
             group: moved if group == new else self._rendezvous[group] for group in groups
