@@ -27,6 +27,11 @@ def test_the_command_runs_at_the_start_and_after_each_failure_of_this_node(tmp_p
     assert runs.read_text() == "run\n" * 3
 
 
+def test_a_command_that_cannot_be_started_fails_the_check() -> None:
+    health = NodeHealth("true", 0, {"TOO_LONG_FOR_EXEC": "x" * 2**22})
+    assert health.why_excluded() == "health check: cannot be run: Argument list too long"
+
+
 def test_a_long_output_is_logged_and_its_last_words_are_within_what_the_lighthouse_keeps(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

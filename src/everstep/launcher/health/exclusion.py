@@ -132,7 +132,11 @@ class NodeHealth:
             threading.Thread(
                 target=self._check_in_background, name="everstep-health", daemon=True
             ).start()
-        return _run_command(self._command, self._environment) if self._command else ""
+        try:
+            return _run_command(self._command, self._environment) if self._command else ""
+        except OSError as error:
+            # A node that cannot create a file or start a process could not start its workers.
+            return f"health check: cannot be run: {error.strerror}"
 
     def _has_failed_too_often(self) -> bool:
         if self._failures_max == 0 or len(self._failure_times) < self._failures_max:
