@@ -59,9 +59,10 @@ class LighthouseUnreachable(EverstepError):
 
 
 class GroupFailed(EverstepError):
-    """Another rank of this replica group has exited, so the whole group has failed.
+    """This replica group cannot continue, usually because another of its ranks has exited.
 
-    The launcher restarts the group.
+    It is also raised if the group's script cannot follow the job to its position in the loop. The
+    launcher restarts the group.
     """
 
 
@@ -168,8 +169,9 @@ class ReplicasDiffer(EverstepError, SystemExit):
 class CannotTrain(EverstepError, SystemExit):
     """The job has exceeded `max_skips`, or too many consecutive steps have aborted.
 
-    It is raised in all groups, and the last committed step is saved. If it is not caught, the
-    process exits with code 93 and is not restarted.
+    DiLoCo also raises it after too many non-finite averages in a row. It is raised in all groups,
+    and the last committed step is saved. If it is not caught, the process exits with code 93 and is
+    not restarted.
     """
 
     def __init__(self, message: str) -> None:

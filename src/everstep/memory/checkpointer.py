@@ -55,9 +55,9 @@ class MemoryCheckpointer:
     script resumes by itself.
 
     - `objects`: everything that training changes, by name. Each value has `state_dict()` and
-      `load_state_dict()`, or is a random number generator, or is a dict of plain data and tensors,
-      which is restored in place. Ranks may pass different objects. The global generators of Python,
-      NumPy, torch and CUDA are always saved.
+      `load_state_dict()`, or is a random number generator, or is a dict, a list or a plain object
+      such as a meter. All are restored in place. Ranks may pass different objects. The global
+      generators of Python, NumPy, torch and CUDA are always saved.
     - `every_steps`: the number of optimizer steps between two saves. By default, the interval is
       chosen so that saving takes at most 1 % of the time, or up to 5 % to save every five minutes.
     - `name`: distinguishes the trainings of one job, such as stages or folds. Each needs its own.
@@ -66,7 +66,8 @@ class MemoryCheckpointer:
       SystemExit at the next step boundary. This requires `everstep run`.
     - `write_every_s`: the time between two periodic writes to `directory`.
 
-    Raises ConfigError for any other kind of object, and in a script that has an `es.Manager`.
+    Raises ConfigError for a value that cannot be restored in place, such as a number, and in a
+    script that has an `es.Manager`.
     """
 
     def __init__(

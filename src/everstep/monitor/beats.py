@@ -121,8 +121,9 @@ class Beats:
         """Report to the rank monitor of `everstep run` that this rank is making progress.
 
         Call it once in each iteration. The monitor learns the usual interval between calls, and
-        kills a rank that stays silent for much longer. Any thread may call it. It takes less than a
-        microsecond, and never blocks. Under another launcher it has no effect.
+        kills a rank that stays silent for much longer. Any thread may call it. After the first
+        call, it takes less than a microsecond and never blocks. Under another launcher it has no
+        effect.
         """
         now = clock()
         # The page is written first, since a signal handler may raise in the call to `_note_beat`.

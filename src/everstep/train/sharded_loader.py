@@ -71,7 +71,7 @@ class ShardedLoader(Generic[Shard]):
     after its last committed batch. A plain DataLoader over a map-style dataset skips straight
     there. A loader with `state_dict` and `load_state_dict` continues from a recent state. Any other
     loader reads the shard again from its beginning, and drops the batches that were already trained
-    on. That happens on another thread, while the other groups keep training.
+    on. That happens on another thread, and the other groups usually keep training meanwhile.
 
     A failed read is retried without raising an exception. The job skips only what keeps failing
     while other data can be read: a batch, or else the rest of its shard. If nothing can be read for
