@@ -6,7 +6,7 @@ import pytest
 from everstep.core.ledger import Spent
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.lighthouse.state.releases import OUTLIVED
+from everstep.core.lighthouse.state.releases import STALE_CHECKPOINT
 from everstep.core.messages import (
     Drain,
     Effect,
@@ -111,7 +111,7 @@ def test_a_group_that_has_waited_does_not_begin_anew_from_its_old_checkpoint() -
     job.wait(1.0)
     fresh = job.come("a", NEW)
     job.wait(100.0)
-    assert job.sent(waiter, type(OUTLIVED)) == [OUTLIVED]
+    assert job.sent(waiter, type(STALE_CHECKPOINT)) == [STALE_CHECKPOINT]
     assert [added.id.replica_id for added in job.sent(fresh, Switch)[0].members.added] == ["a"]
 
 

@@ -278,7 +278,7 @@ class AfterLoop(Listener):
         self._note_weights()
         view = self._participant.session.runtime.view()
         # A script that handles SIGTERM itself leaves its loop, too.
-        has_notice = self._participant.has_member_got_notice(view) or saves.has_agent_signalled()
+        has_notice = self._participant.has_preempted_member(view) or saves.has_agent_signalled()
         if is_on_purpose and not has_notice and not view.is_departing:
             self._loop_ends()
 

@@ -59,19 +59,19 @@ class OwnSigtermHandler(Listener):
         runtime.wait_until(self._do_all_know, PASS_ON_TIMEOUT_S)
 
     def _do_all_know(self, view: MemberView) -> bool:
-        return view.is_preemption_known_to_all and self._participant.has_member_got_notice(view)
+        return view.is_preemption_known_to_all and self._participant.has_preempted_member(view)
 
     def script_ends_early(self) -> None:
         """Leave as a drained group does, if a member's SIGTERM may have ended the script."""
         runtime = self._participant.session.runtime
         # `view.preempted` is the member whose notice the lighthouse has passed on last. That notice
         # explains the script's end only if the member is still in the quorum, or took part in the
-        # latest step (`has_member_got_notice`).
+        # latest step (`has_preempted_member`).
         view = runtime.view()
         if (
             view.preempted is None
             or view.is_departing
-            or not self._participant.has_member_got_notice(view)
+            or not self._participant.has_preempted_member(view)
         ):
             return
         runtime.feed(AskToLeave(grace_s=0.0))

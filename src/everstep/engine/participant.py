@@ -196,10 +196,6 @@ class Participant:
         if self.is_catching_up:
             self.session.stepper.catch_up_hooks.drop_out(why, DropOutReason.LATE)
 
-    def pause(self, seconds: float) -> None:
-        """Wait, but no longer than this group is in the job."""
-        self.session.runtime.wait_until(lambda view: view.has_left, seconds)
-
     def whereabouts(self, history: str) -> Whereabouts:
         """Return an object that tells whether another live job uses our checkpoint folder.
 
@@ -303,7 +299,7 @@ class Participant:
         lineage = self.session.runtime.view().lineage
         return "" if lineage is None else lineage.history
 
-    def has_member_got_notice(self, view: MemberView) -> bool:
+    def has_preempted_member(self, view: MemberView) -> bool:
         """Return whether `view.preempted` is still in the quorum, or has made the latest step.
 
         That is a group which has got SIGTERM, and whose script handles the signal itself

@@ -32,7 +32,7 @@ STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
 ROLLED_BACK = "an operator is rolling the job back to a checkpoint"
 DISCARDED = "an operator has discarded the in-memory checkpoints"
-OUTLIVED = "the job has ended while this group hung"
+ENDED_WHILE_HUNG = "the job has ended while this group hung"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
 OUTSIDER_GRACE_SHARE = 0.8
@@ -270,7 +270,7 @@ class Orders:
             # Manager.
             is_computing = row["activity"] not in ("starting", "waiting")
             if row["connected"] and not row["holds_state"] and is_computing:
-                order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)
+                order = Order(OrderKind.END, name, ENDED_WHILE_HUNG, within_s=0.0)
                 self._send(order, self.registry.links_of(name))
 
 

@@ -29,7 +29,7 @@ DECLINES_MAX = 3
 _Stack = tuple[tuple[CodeType, int], ...]
 
 
-class _Passage(enum.Enum):
+class _CallOrder(enum.Enum):
     """The order of the script's iteration starts and forward passes since the last vote."""
 
     NOTHING = enum.auto()
@@ -54,7 +54,7 @@ class IterationStarts:
     """
 
     def __init__(self) -> None:
-        self._passage = _Passage.NOTHING
+        self._call_order = _CallOrder.NOTHING
         # The call stacks of `current_step()` before the script's first forward pass.
         self._condition_stacks: set[_Stack] = set()
         # The script has made neither a forward pass with gradients nor a step yet.
@@ -87,27 +87,27 @@ class IterationStarts:
             if len(self._condition_stacks) < STACKS_MAX:
                 self._condition_stacks.add(_current_stack())
             return True
-        has_entered = self._passage is _Passage.ENTERED and not is_top_ahead
+        has_entered = self._call_order is _CallOrder.ENTERED and not is_top_ahead
         if has_entered or not self._condition_stacks:
             return False
         return _current_stack() in self._condition_stacks
 
     def note_start(self) -> None:
         """Note an iteration start. The script has reduced nothing since the last vote."""
-        if self._passage is _Passage.NOTHING:
-            self._passage = _Passage.ENTERED
-        elif self._passage is _Passage.FORWARD:
-            self._passage = _Passage.FORWARD_THEN_START
+        if self._call_order is _CallOrder.NOTHING:
+            self._call_order = _CallOrder.ENTERED
+        elif self._call_order is _CallOrder.FORWARD:
+            self._call_order = _CallOrder.FORWARD_THEN_START
 
     def note_forward(self) -> None:
         """Note that a forward pass with gradients begins."""
         self._is_before_first_pass = False
-        if self._passage is _Passage.NOTHING:
-            self._passage = _Passage.FORWARD
-        elif self._passage is _Passage.FORWARD_THEN_START:
+        if self._call_order is _CallOrder.NOTHING:
+            self._call_order = _CallOrder.FORWARD
+        elif self._call_order is _CallOrder.FORWARD_THEN_START:
             # This pass follows the iteration start within the same step. So the iteration start was
             # no prefetch.
-            self._passage = _Passage.ENTERED
+            self._call_order = _CallOrder.ENTERED
 
     def step_begins(self) -> None:
         """Note whether the step begins in mid-iteration, for a joiner that copies the state now."""
@@ -120,7 +120,7 @@ class IterationStarts:
     @property
     def _has_passed_start(self) -> bool:
         """Whether any iteration start came since the last vote, even a mere prefetch."""
-        return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_START)
+        return self._call_order in (_CallOrder.ENTERED, _CallOrder.FORWARD_THEN_START)
 
     def declines_entry(self) -> bool:
         """Return whether this joiner should leave the quorum again, and enter at another step.
@@ -142,8 +142,8 @@ class IterationStarts:
         """Count the step that is about to be voted on."""
         # FORWARD_THEN_START does not count. No forward pass has followed that iteration start, so
         # it was a prefetch.
-        began_at_start = self._passage is _Passage.ENTERED
-        self._passage = _Passage.NOTHING
+        began_at_start = self._call_order is _CallOrder.ENTERED
+        self._call_order = _CallOrder.NOTHING
         self._is_before_first_pass = False
         self._began_mid_iteration = False
         if self._loop_has_start is None:

@@ -41,7 +41,7 @@ LOG_AFTER_S = 30.0
 _POLL_S = 0.05
 _READ_BYTES = 1 << 20
 
-OUTLIVED = (
+JOB_RESTARTED = (
     "the job has restarted since this process ran the code before the training loop. It exits, so "
     "that its next attempt reads the newest checkpoint and joins the other groups"
 )
@@ -161,7 +161,7 @@ class Caller:
                 raise ConfigError(_SCRIPTS_DIFFER.format(reply.detail))
             # If the earlier results came from a running job, this host must belong to it too.
             if record.history not in ("", reply.history):
-                raise GroupFailed(OUTLIVED)
+                raise GroupFailed(JOB_RESTARTED)
             record.history = reply.history
             record.add(index, reply.result)
             # A group that has been waited for in vain is not waited for again.
@@ -194,7 +194,7 @@ class Caller:
         # The previous host has died, and the new host lacks results that this group already has.
         while isinstance(reply, Lacking):
             if self._record.history:
-                raise GroupFailed(OUTLIVED)
+                raise GroupFailed(JOB_RESTARTED)
             lacking = Known(reply.index, self._record.results[reply.index])
             reply = _exchange(self._sock, frame(lacking) + request, check)
         return reply

@@ -16,7 +16,7 @@ import torch
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
-from everstep.engine.setup.caller import OUTLIVED, Caller
+from everstep.engine.setup.caller import JOB_RESTARTED, Caller
 from everstep.engine.setup.host import RECORD_BYTES_MAX, VALUES_BYTES_MAX, SetupServer
 from everstep.engine.setup.record import BARRIER, Operation, Record, Result, Value
 from everstep.errors import ConfigError, GroupFailed
@@ -121,7 +121,7 @@ class SetupCollectives:
             return
         self._caller.close()
         if self._record.history not in ("", history) or digest != self.digest:
-            raise GroupFailed(OUTLIVED)
+            raise GroupFailed(JOB_RESTARTED)
         self._record.history = history
 
     def _result_of(self, operation: Operation, value: Value) -> Result:

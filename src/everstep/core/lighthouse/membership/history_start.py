@@ -364,7 +364,7 @@ class HistoryStart:
         for member in outdated:
             self._state.stop_joining(member)
         self._deadline = now + self._state.config.join_timeout_s
-        return list(self._roster.send(releases.OUTLIVED, outdated))
+        return list(self._roster.send(releases.STALE_CHECKPOINT, outdated))
 
     def _choose_first_members(self, joiners: list[Peer]) -> list[Peer]:
         """Choose the joiners that form the first quorum. A test overrides this method."""

@@ -2,8 +2,8 @@
 
 Workers of two releases might reduce, vote or copy state in different ways. So a group whose release
 differs from the quorum's keeps waiting to join, and gets a warning with the reason. It is refused
-only if the members exit while it waits (OUTLIVED). The job's release is the one that its members
-run; the journal does not store it.
+only if the members exit while it waits (STALE_CHECKPOINT). The job's release is the one that its
+members run; the journal does not store it.
 """
 
 import collections
@@ -15,9 +15,9 @@ from everstep.core.messages import Effect, Refused, Waiting
 from everstep.core.types import Log, MemberId, RefusalCode
 
 # Suppose that a joiner loads a checkpoint and is kept out, while the members train on and save
-# newer checkpoints. Then all members go. If the joiner now began a history, the job would fall back
-# to its old checkpoint. So it gets this refusal instead.
-OUTLIVED = Refused(
+# newer checkpoints. Then all members exit. If the joiner now began a history, the job would fall
+# back to its old checkpoint. So it gets this refusal instead.
+STALE_CHECKPOINT = Refused(
     RefusalCode.JOB_ENDED,
     "this group was rejected because the job's workers ran a different release. They have now "
     "exited: restart this group so that it resumes from their newest checkpoint",
@@ -55,7 +55,7 @@ def why_kept_out(peer: Peer, job_releases: tuple[str, ...] | None) -> str:
 def warn_kept_out(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
     """Tell each of these joiners, once, if its release keeps it out.
 
-    If the job trains meanwhile, the joiner is also marked as `may_be_outdated` (see OUTLIVED).
+    If the job trains meanwhile, the joiner is also marked as `may_be_outdated` (see STALE_CHECKPOINT).
     """
     out: list[Effect] = []
     job_releases = of_job(state)
