@@ -184,8 +184,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def _connect(self, ranks: Iterable[int], start: Callable[[TorchGloo], TorchWork]) -> None:
         """Make a lazy group connect to these ranks, by a tiny operation that needs them all.
 
-        So an operation on a caller's tensor uses only connections that are known and can be
-        shut down.
+        A lazy group connects to a peer when an operation first needs it. After this call, an
+        operation on a caller's tensor uses only connections that are known and can be shut down.
         """
 
         def cut_new_connections() -> None:
@@ -231,6 +231,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self._sockets.shut_down_all()
             if self._store_client is not None:
                 self._store_client.shut_down()
+            # A `dup()` of each socket keeps its connection open after the shutdown.
             if is_idle:
                 self._sockets.close_duplicates()
             else:

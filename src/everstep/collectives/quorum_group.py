@@ -51,11 +51,11 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # Before the build, this list holds only our own payload. After Gloo's build it holds all,
-        # by rank.
+        # A payload is the bytes that a member passes to `configure`, for all members to receive.
+        # Before the build, this list holds only our own. After Gloo's build it holds all, by rank.
         self.payloads = [b""]
-        # Plain TCP connections between the members. Beside Gloo they carry the vote on whether a
-        # step commits, and beside NCCL the confirmations of its results.
+        # Plain TCP connections between the members. With Gloo they carry the vote on whether a
+        # step commits, and with NCCL the confirmations of its results.
         self.wires: Wires | None = None
         # This is set whether or not the build has succeeded.
         self.build_ended = threading.Event()

@@ -155,7 +155,7 @@ class RendezvousServer:
         self._shared[job_id].exclusions.admit(node)
 
     def stop_assigning(self, job_id: str, why: str) -> bool:
-        """Tell the rendezvous that assigns groups of the job's stop. Return False if none does.
+        """Stop assigning nodes to groups, as the job stops. Return False if nothing assigns them.
 
         Under `--replica-groups auto`, all nodes meet in one rendezvous that gives each of them the
         number of its replica group. See core/rendezvous/group_assignments.py.

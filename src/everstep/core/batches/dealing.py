@@ -1,4 +1,4 @@
-"""Gives suspect batches to other groups, by letting groups change places (B2).
+"""Gives suspect batches to other groups, by letting groups change places (rule B2 of protocol.md).
 
 After a group has failed with a batch, a retry on another group shows whether the data or the
 machine is at fault.

@@ -1,8 +1,8 @@
 """In-memory checkpoints for Lightning's Trainer.
 
 MemoryCheckpointCallback replaces methods of the Trainer's loops, so that a TrainerSteps (`steps`)
-can save at the start of a step. `steps.target` is the checkpoint's position while a resume is on
-its way there, and otherwise None. A resume loads the state twice: when the optimizers exist, and
+can save at the start of a step. `steps.target` is the checkpoint's position until the loaders
+reach it, and otherwise None. A resume loads the state twice: when the optimizers exist, and
 again at that position, to undo what hooks have changed in between.
 
 Lightning's own resume skips the hooks of the epoch's start, opens the loader before `set_epoch`,
@@ -256,6 +256,7 @@ class _Fit:
         }
         if _overrides(trainer.datamodule, import_lightning().LightningDataModule, "state_dict"):
             objects["datamodule"] = _DataModuleState(trainer.datamodule, self._steps)
+            # After a restart, the data module creates its loaders from restored state.
             self._steps.readers.context.script_start = ScriptStart.RESTORED
         for name, state in self._callbacks.items():
             callback = state.callback
@@ -266,6 +267,7 @@ class _Fit:
             if _overrides(callback, _callbacks.Callback, "state_dict"):
                 objects[name] = state
             else:
+                # Its attributes are not saved, so warn if the training changes them.
                 self._steps.attributes.watch(callback)
         module = trainer.lightning_module
         if not _overrides(module, _Module, "get_extra_state"):
@@ -393,7 +395,8 @@ class _Progress:
             it.on_iteration_done()
         trainer.should_stop = state["should_stop"]
         if self._steps.target is None:
-            # After the first load, GradientAccumulationScheduler would take this for a mistake.
+            # Only the second load sets this, since GradientAccumulationScheduler rejects any value
+            # but 1 when the training starts.
             trainer.accumulate_grad_batches = state["accumulation"]
         frozen = set(state["frozen"])
         for name, parameter in trainer.lightning_module.named_parameters():
