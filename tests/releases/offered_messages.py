@@ -11,6 +11,12 @@ from collections.abc import Iterator
 
 import msgspec
 
+# A record names each message by its class. That name is not sent, so a class can be renamed.
+RENAMED_CLASSES = {
+    "NodeNews": "NodeReport",
+    "MemoryNews": "MemoryReport",
+}
+
 
 @functools.cache
 def offered() -> frozenset[str]:
@@ -38,8 +44,9 @@ def _lines(info: object) -> Iterator[str]:
 
 def why_broken(line: str) -> str:
     """Return why this message of a release and today's do not understand each other, or ""."""
-    name = line.partition(":")[0]
-    today = next((now for now in offered() if now.partition(":")[0] == name), None)
+    kind, name = line.partition(":")[0].split()
+    heading = f"{kind} {RENAMED_CLASSES.get(name, name)}:"
+    today = next((now for now in offered() if now.startswith(heading)), None)
     return "it is gone" if today is None else why_misread(line, today)
 
 

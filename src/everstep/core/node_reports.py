@@ -1,6 +1,6 @@
 """What an agent reports to the lighthouse about its workers, and the orders that it gets back.
 
-Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. Most of their content
+Launched, Stall, StepTimes and NodeReport travel as fields of a node's messages. Most of their content
 is only displayed. But an overdue Stall can make the lighthouse send END_HUNG
 (lighthouse/orders.py), and the rendezvous passes StepTimes on to all nodes for their hang timeouts.
 Launched also shows which messages an agent understands.
@@ -75,7 +75,7 @@ class StepTimes(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     pause_s: Seconds = 0.0
 
 
-class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
+class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
     """A report on the in-memory checkpoints of the current training stage (core/memory/)."""
 
     name: str = ""
@@ -113,7 +113,7 @@ class AttemptReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     repeated: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """An agent's report: the progress of a script without a Manager, or how a group has ended."""
 
     # The workers of this rendezvous round have made this many optimizer steps.
@@ -123,7 +123,7 @@ class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     step_times: StepTimes | None = None
     attempts: tuple[AttemptReport, ...] = ()
     # A report with this field carries nothing else.
-    memory: MemoryNews | None = None
+    memory: MemoryReport | None = None
     # The group has ended on this node, with this exit code and for this reason.
     exit_code: int | None = None
     why: str = ""

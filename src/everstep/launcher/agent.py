@@ -31,7 +31,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.job_mode import WORLD
-from everstep.core.node_reports import NodeNews, Order, OrderKind
+from everstep.core.node_reports import NodeReport, Order, OrderKind
 from everstep.core.rendezvous.node_messages import EndDecision, ExcludeNode, FailedAttempt, Incident
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
@@ -784,7 +784,7 @@ class Agent:
             why,
         )
         if not self._is_restarting_as_groups:
-            lighthouse_knows = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
+            lighthouse_knows = self._rendezvous[group].tell(NodeReport(exit_code=code, why=why))
             self._notifier.group_ended(code, why, is_known=lighthouse_knows)
             has_trained = group == WORLD and self._earlier_runs.has_noted_step
             if has_trained and lighthouse_knows and self._rendezvous[group].round.rank == 0:

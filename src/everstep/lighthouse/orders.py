@@ -19,7 +19,7 @@ from typing import Any
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
-from everstep.core.node_reports import NodeNews, Order, OrderKind
+from everstep.core.node_reports import NodeReport, Order, OrderKind
 from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.summary import stall_of_members
 
@@ -61,7 +61,7 @@ class Orders:
         if self._job_ended_timer is not None:
             self._job_ended_timer.cancel()
 
-    def on_report(self, link: int, report: NodeNews) -> None:
+    def on_report(self, link: int, report: NodeReport) -> None:
         """Record an agent's report. If its node is to blame for a hang, answer with END_HUNG."""
         now = time.monotonic()
         self.registry.record_report(link, report, now)

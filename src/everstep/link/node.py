@@ -21,7 +21,7 @@ from typing import Any
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.compat.releases import round_store, takes_close_scope
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
-from everstep.core.node_reports import NodeNews, Order, StepTimes
+from everstep.core.node_reports import NodeReport, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
     EndOrder,
@@ -397,7 +397,7 @@ class NodeClient:
         with self._changed:
             self._machine.note_step_times(times)
 
-    def tell(self, news: NodeNews) -> bool:
+    def tell(self, news: NodeReport) -> bool:
         """Send a report for the job's status, such as the workers' steps or the group's exit code.
 
         Unlike `report`, this does not keep the message while the link is down: it drops it, and

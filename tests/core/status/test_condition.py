@@ -8,7 +8,7 @@ import pytest
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.ledger import Account
 from everstep.core.member.stopwatch import Stopwatch
-from everstep.core.node_reports import Launched, NodeNews, Stall
+from everstep.core.node_reports import Launched, NodeReport, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
 from everstep.core.status.node_registry import NodeRegistry
@@ -83,7 +83,7 @@ def test_a_job_that_is_well_says_so():
 def test_a_group_that_is_no_longer_restarted_gets_the_whole_command_and_a_restart_while_its_agent_lives():
     for one_agent in (True, False):
         registry = registry_of("0", "1", one_agent=one_agent)
-        registry.record_report(1, NodeNews(exit_code=93, why="boom"), 0.0)
+        registry.record_report(1, NodeReport(exit_code=93, why="boom"), 0.0)
         text = explanation.of_job(
             seen(job(member("0"), agents=registry.status(0.0)), *no_longer_restarted("1")), HERE
         )
@@ -111,8 +111,8 @@ def test_of_several_nodes_that_stall_the_one_with_the_odd_rank_is_named_and_ende
     registry = registry_of("", "", one_agent=False)
     common = Stall(for_s=70.0, where="all", line="train.py:21", ranks=8, is_overdue=True)
     odd = Stall(for_s=70.0, where="rank 9 hangs", line="train.py:17", ranks=1, is_overdue=True)
-    registry.record_report(0, NodeNews(steps=50, stall=common), 1.0)
-    registry.record_report(1, NodeNews(steps=50, stall=odd), 1.0)
+    registry.record_report(0, NodeReport(steps=50, stall=common), 1.0)
+    registry.record_report(1, NodeReport(steps=50, stall=odd), 1.0)
     shown = seen(job(pace=NO_STATS, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
     assert (shown["state"], shown["step"]) == ("stalled", 50)
     assert shown["why"] == "no step for 70 s: on gpu01, rank 9 hangs"
@@ -123,16 +123,16 @@ def test_of_nodes_with_equally_odd_ranks_the_one_with_fewer_steps_is_ended():
     registry = registry_of("", "", one_agent=False)
     for link, steps in enumerate((30, 29)):
         stall = Stall(for_s=70.0, where="", line=f"a.py:{link}", steps=steps, is_overdue=True)
-        registry.record_report(link, NodeNews(steps=steps, stall=stall), 1.0)
+        registry.record_report(link, NodeReport(steps=steps, stall=stall), 1.0)
     assert registry.link_of_hung(0, 1.0) == ("", 1)
 
 
 def test_a_node_that_waits_for_a_busy_one_ends_nobody():
     registry = registry_of("", "", one_agent=False)
     busy = Stall(for_s=70.0, where="rank 0 is busy", line="train.py:40", ranks=1, is_busy=True)
-    registry.record_report(0, NodeNews(steps=50, stall=busy), 1.0)
+    registry.record_report(0, NodeReport(steps=50, stall=busy), 1.0)
     registry.record_report(
-        1, NodeNews(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0
+        1, NodeReport(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0
     )
     assert registry.link_of_hung(1, 1.0) is None
     shown = seen(job(pace=NO_STATS, agents=registry.status(1.0), expected_groups=0), WORLD_RUNS)
@@ -148,7 +148,7 @@ def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_
         if code is None:
             registry.remove_node(0, 0.0)
         else:
-            registry.record_report(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+            registry.record_report(0, NodeReport(exit_code=code, why="the reason"), 0.0)
         return seen(job(agents=registry.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
 
     assert ending(1) == {"outcome": "failed", "why": "the reason"}
@@ -186,10 +186,10 @@ def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
     def why(last_step):
         registry = registry_of("")
         stall = Stall(for_s=70.0, where="rank 1 hangs at train.py:10")
-        registry.record_report(0, NodeNews(steps=50, stall=stall), 1.0)
+        registry.record_report(0, NodeReport(steps=50, stall=stall), 1.0)
         registry.is_stopped = by_operator
-        registry.record_report(0, NodeNews(steps=last_step), 2.0)
-        registry.record_report(0, NodeNews(exit_code=92, why="SIGTERM"), 3.0)
+        registry.record_report(0, NodeReport(steps=last_step), 2.0)
+        registry.record_report(0, NodeReport(exit_code=92, why="SIGTERM"), 3.0)
         return seen(job(agents=registry.status(3.0), expected_groups=0), WORLD_RUNS)["ending"][
             "why"
         ]
@@ -307,7 +307,7 @@ def test_a_first_step_of_minutes_is_no_stall(silence_s, waited_s, is_stalled):
 def ended_with(code, saved_s_ago):
     """The job has trained for 40 s without a loss, and its last group has died 7 s later."""
     registry = registry_of("0")
-    registry.record_report(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+    registry.record_report(0, NodeReport(exit_code=code, why="the reason"), 0.0)
     stats = STATS | {"step_s_ago": 10.0, "saved_s_ago": saved_s_ago}
     stats["time"] = stats["time"] | {"missing_s": 0.0}
     return seen(job(agents=registry.status(0.0), pace=stats), died("0"))
@@ -350,11 +350,11 @@ def job_without_manager(registry, *events, now=1.0):
 
 def test_the_steps_of_an_earlier_attempt_are_no_evidence():
     registry = registry_of("")
-    registry.record_report(0, NodeNews(round="1", steps=60), 0.5)
+    registry.record_report(0, NodeReport(round="1", steps=60), 0.5)
     assert "The job is healthy" in explanation.of_job(
         job_without_manager(registry, WORLD_RUNS), HERE
     )
-    registry.record_report(0, NodeNews(round="2"), 0.9)
+    registry.record_report(0, NodeReport(round="2"), 0.9)
     assert "No step of the running workers" in explanation.of_job(
         job_without_manager(registry, WORLD_RUNS), HERE
     )
@@ -362,7 +362,7 @@ def test_the_steps_of_an_earlier_attempt_are_no_evidence():
 
 def test_a_new_lighthouse_knows_that_an_unchanged_script_runs():
     registry = registry_of("")
-    registry.record_report(0, NodeNews(round="1", steps=60), 0.5)
+    registry.record_report(0, NodeReport(round="1", steps=60), 0.5)
     assert job_without_manager(registry)["state"] == "running"
 
 
@@ -370,10 +370,10 @@ def test_a_node_without_steps_hangs_only_while_no_other_is_through_its_start():
     registry = registry_of("", "", one_agent=False)
     waits = Stall(for_s=99.0, where="waits", is_overdue=True)
     hangs = Stall(for_s=99.0, where="hangs", line="train.py:9", is_overdue=True)
-    registry.record_report(0, NodeNews(round="2", steps=1, stall=waits), 0.5)
-    registry.record_report(1, NodeNews(round="2", stall=hangs), 0.5)
+    registry.record_report(0, NodeReport(round="2", steps=1, stall=waits), 0.5)
+    registry.record_report(1, NodeReport(round="2", stall=hangs), 0.5)
     assert registry.link_of_hung(1, 1.0) == ("", 1)
-    registry.record_report(0, NodeNews(round="2", steps=50), 0.6)
+    registry.record_report(0, NodeReport(round="2", steps=50), 0.6)
     assert registry.link_of_hung(1, 1.0) is None
     assert job_without_manager(registry, WORLD_RUNS)["why"] == ""
 
@@ -398,7 +398,7 @@ def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
 def test_the_metrics_show_a_stalled_script_as_down():
     registry = registry_of("")
     registry.record_report(
-        0, NodeNews(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5
+        0, NodeReport(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5
     )
     status = job(doors=[]) | {"summary": job_without_manager(registry, WORLD_RUNS)}
     assert 'everstep_group_up{job="night",job_id="night",group=""} 0' in exposition(

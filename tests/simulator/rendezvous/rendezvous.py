@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from everstep.core.events import Publish
 from everstep.core.messages import Close, Effect, SendToNodes
-from everstep.core.node_reports import NodeNews, StepTimes
+from everstep.core.node_reports import NodeReport, StepTimes
 from everstep.core.rendezvous.node import NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeHeartbeat, NodeSpec, ToNode
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
@@ -405,7 +405,7 @@ class SpareWorld(RendezvousWorld):
             learned = StepTimes(pauses=pauses, startup_s=60.0)
             for node in self._members():
                 node.machine.note_step_times(learned)
-                node.send([NodeHeartbeat(NodeNews(step_times=learned))])
+                node.send([NodeHeartbeat(NodeReport(step_times=learned))])
             self._until(self.clock.now + 1.0)
             lost.append(self._lose_one())
             self._until(self.clock.now + 3 * SILENT_S)

@@ -22,7 +22,7 @@ import msgspec
 
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.import_plan import ImportPlan
-from everstep.core.node_reports import Launched, NodeNews, Order, StepTimes
+from everstep.core.node_reports import Launched, NodeReport, Order, StepTimes
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
 
@@ -256,7 +256,7 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     """The node is alive. `report` serves the job's status and the detection of hangs."""
 
-    report: NodeNews | None = msgspec.field(default=None, name="news")
+    report: NodeReport | None = msgspec.field(default=None, name="news")
     # This is sent only while a collective is stuck.
     ranks: NodeRanks | None = None
     # What the node's workers import. A spare asks for that instead, and is sent JobImports.

@@ -26,7 +26,7 @@ import math
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.failure_detector import Suspicion
 from everstep.core.messages import Close, Effect, LinkClosed, SendToNodes
-from everstep.core.node_reports import NodeNews, StepTimes
+from everstep.core.node_reports import NodeReport, StepTimes
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
@@ -318,7 +318,7 @@ class RendezvousMachine:
                 return self._on_leave(node, reason[:REASON_CHARS_MAX], now)
             case CloseRendezvous():
                 return self._on_close(node, message)
-            case NodeHeartbeat(NodeNews(step_times=StepTimes() as times)):
+            case NodeHeartbeat(NodeReport(step_times=StepTimes() as times)):
                 self._round.note_step_times(times)
             case RankReport():
                 return [event_of(message, node_id, self._config.group)]

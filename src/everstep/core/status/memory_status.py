@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.node_reports import MemoryNews
+from everstep.core.node_reports import MemoryReport
 from everstep.core.status.explanation import span
 from everstep.core.types import BoundedDict, BoundedSet
 
@@ -19,7 +19,7 @@ class MemoryStatus:
     """
 
     def __init__(self) -> None:
-        self._latest: MemoryNews | None = None
+        self._latest: MemoryReport | None = None
         self._saved_at: float | None = None
         self._stored_at: float | None = None
         self._round = ""
@@ -29,7 +29,7 @@ class MemoryStatus:
         self._repeated_steps = 0
         self._warnings: BoundedSet[str] = BoundedSet(WARNINGS_MAX)
 
-    def record_report(self, round_: str, report: MemoryNews, now: float) -> None:
+    def record_report(self, round_: str, report: MemoryReport, now: float) -> None:
         """Take in a node's report from rendezvous round `round_`, unless a newer one is known.
 
         Its `generation` grows each time that the ranks start or resume a *stage*: the training of

@@ -19,7 +19,7 @@ import msgspec
 from everstep.core.hangs.inquiry import HangNotice, Inquiry, NodeRanks
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.messages import Heartbeat
-from everstep.core.node_reports import Launched, NodeNews, Stall
+from everstep.core.node_reports import Launched, NodeReport, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.attempts import Attempts
@@ -43,11 +43,11 @@ class _Node:
 
     group: str
     spec: NodeSpec
-    report: NodeNews = dataclasses.field(default_factory=NodeNews)
+    report: NodeReport = dataclasses.field(default_factory=NodeReport)
     last_seen_at: float = -math.inf
     # The last report with a stall. It is kept until the next step or rendezvous round, because the
     # reports no longer show the stall once the workers have ended.
-    last_stall_report: NodeNews | None = None
+    last_stall_report: NodeReport | None = None
 
 
 @dataclasses.dataclass
@@ -59,7 +59,7 @@ class _Group:
     # a HangNotice, and finds the rank that the others wait for.
     inquiry: Inquiry = dataclasses.field(default_factory=Inquiry)
     # How the group has ended, and the ids of the nodes that have reported its end.
-    ended: NodeNews | None = None
+    ended: NodeReport | None = None
     ended_on: BoundedSet[str] = dataclasses.field(
         default_factory=lambda: BoundedSet(NODES_KEPT_MAX)
     )
@@ -148,7 +148,7 @@ class NodeRegistry:
         self._steps = 0
         self._earlier_steps = 0
 
-    def record_report(self, link: int, report: NodeNews, now: float) -> None:
+    def record_report(self, link: int, report: NodeReport, now: float) -> None:
         """Note an agent's report: of steps and stalls or, with an exit code, of the group's end."""
         node = self._nodes.get(link)
         group = self._groups.get(node.group) if node is not None else None
@@ -174,7 +174,7 @@ class NodeRegistry:
         # Keep the first report of a failure, which has the cause. The group's other nodes end only
         # because of that failure.
         if group.ended is None or group.ended.exit_code == CODE_OK:
-            group.ended = NodeNews(exit_code=report.exit_code, why=report.why[:TEXT_CHARS_MAX])
+            group.ended = NodeReport(exit_code=report.exit_code, why=report.why[:TEXT_CHARS_MAX])
         group.ended_on.add(node.spec.node_id)
         # `remove_node` clears `_ended_last`, so it must be called first.
         self.remove_node(link, now)
@@ -194,7 +194,7 @@ class NodeRegistry:
         launches = {it: self._nodes[it].spec.launched for it in group.links}
         return notice, [it for it, launch in launches.items() if launch and launch.reports_ranks]
 
-    def _note_stall(self, node: _Node, report: NodeNews) -> None:
+    def _note_stall(self, node: _Node, report: NodeReport) -> None:
         before = node.last_stall_report
         # A stall has no limit before the first step, unless an earlier attempt has timed the
         # startup. Such a report only says where the ranks are.
@@ -214,7 +214,7 @@ class NodeRegistry:
         stall = self._group_stall(group, stalls, now)
         return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
-    def _note_attempts(self, link: int, group: str, report: NodeNews, now: float) -> None:
+    def _note_attempts(self, link: int, group: str, report: NodeReport, now: float) -> None:
         for attempt in report.attempts:
             self._attempts.record_report(attempt, now)
         latest = self._attempts.latest
@@ -297,7 +297,7 @@ class NodeRegistry:
             return None
         return node.group, _most_to_blame(self._groups[node.group], stalls, now)
 
-    def _fresh_reports(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
+    def _fresh_reports(self, links: Iterable[int], now: float) -> dict[int, NodeReport]:
         """Return the recent reports of a group's nodes, by link.
 
         Once a node is through its startup, the nodes without a step are excluded. Their ranks may

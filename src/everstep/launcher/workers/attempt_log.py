@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.memory.history import StagePhase
-from everstep.core.node_reports import AttemptReport, NodeNews
+from everstep.core.node_reports import AttemptReport, NodeReport
 from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.monitor.progress_file import RankProgress
 from everstep.monitor.step_probe import CountedSteps
@@ -122,11 +122,11 @@ class AttemptLog:
         self._repeat_at = time.monotonic() + REPEAT_S
         return tuple(timer.report for timer in timers)
 
-    def take_idle_report(self) -> NodeNews | None:
+    def take_idle_report(self) -> NodeReport | None:
         """Return a report if one is due while the node has no workers, and so no StepWatch."""
         if not self._timers or time.monotonic() < self._repeat_at:
             return None
         latest = self._timers[-1].report
         if latest.exited_s is None:
             return None
-        return NodeNews(round=latest.round, attempts=self.take_reports())
+        return NodeReport(round=latest.round, attempts=self.take_reports())

@@ -26,7 +26,7 @@ from everstep.core.memory.messages import (
     LogOnce,
     Update,
 )
-from everstep.core.node_reports import MemoryNews, NodeNews
+from everstep.core.node_reports import MemoryReport, NodeReport
 from everstep.core.status.explanation import span
 
 # An unchanged report is repeated at this interval, for a lighthouse that has restarted.
@@ -43,7 +43,7 @@ class MemoryLog:
         self._lock = threading.Lock()
         self._round = ""
         self._logged: set[str] = set()
-        self._report: MemoryNews | None = None
+        self._report: MemoryReport | None = None
         self._saved_at: dict[str, float] = {}
         self._report_due_at = 0.0
         self._stored_at: float | None = None
@@ -69,7 +69,7 @@ class MemoryLog:
         self._stored_at = time.monotonic() - max(0.0, age_s)
         self._report_due_at = 0.0
 
-    def take_report(self) -> NodeNews | None:
+    def take_report(self) -> NodeReport | None:
         """Return what the lighthouse should be told now, if anything."""
         now = time.monotonic()
         with self._lock:
@@ -80,7 +80,7 @@ class MemoryLog:
             report = msgspec.structs.replace(
                 self._report, age_s=self.age_s(self._report.name), stored_age_s=stored_age_s
             )
-            return NodeNews(round=self._round, memory=report)
+            return NodeReport(round=self._round, memory=report)
 
     def note(self, name: str, update: Update) -> None:
         with self._lock:
@@ -117,7 +117,7 @@ class MemoryLog:
         if step is not None:
             self.repeated_steps = (self.repeated_steps or 0) + repeated
         warnings = self._report.warnings if self._report is not None else ()
-        self._report = MemoryNews(name=name, generation=choice.generation, warnings=warnings)
+        self._report = MemoryReport(name=name, generation=choice.generation, warnings=warnings)
         self._update_report(name, step=step, resumed_at=step, repeated=repeated)
         match choice.action:
             case ResumeAction.RESUME:
@@ -144,7 +144,7 @@ class MemoryLog:
         self._logged.add(text)
         log.log(logging.WARNING if line.is_warning else logging.INFO, "%s", text)
         if line.is_warning:
-            report = self._report = self._report or MemoryNews(name=name)
+            report = self._report = self._report or MemoryReport(name=name)
             self._update_report(report.name, warnings=(*report.warnings, text)[-WARNINGS_MAX:])
 
     def _update_report(self, name: str, **fields: object) -> None:

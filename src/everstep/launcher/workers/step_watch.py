@@ -24,7 +24,7 @@ import msgspec
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stalls import LastStep, StallDetector, StallPolicy, main_stacks
-from everstep.core.node_reports import NodeNews, Stall
+from everstep.core.node_reports import NodeReport, Stall
 from everstep.core.rendezvous.node_messages import RankHealth, RankReport, RoundInfo
 from everstep.core.status.stall_descriptions import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
@@ -274,7 +274,7 @@ class StepWatch:
         if any(map(self._has_connected_manager, running.values())):
             if self._stall is not None:
                 self._stall = None
-                self._client.tell(NodeNews(round=str(self._round.round)))
+                self._client.tell(NodeReport(round=str(self._round.round)))
             return
         stepped = {name: self._last_step_of(rank) for name, rank in running.items()}
         # Skip the ranks whose script has ended (`at` is then 0).
@@ -330,7 +330,7 @@ class StepWatch:
         self.counted_steps = max(self.counted_steps, steps)
         self._client.note_step_times(self._detector.times)
         attempts = self._attempts.take_reports() if self._time_attempt() else ()
-        report = NodeNews(
+        report = NodeReport(
             round=str(self._round.round),
             steps=steps,
             stall=None if self._have_all_ended else self._stall,
