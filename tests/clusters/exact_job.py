@@ -7,9 +7,9 @@ from pathlib import Path
 
 import torch
 
-PACED = Path(__file__).with_name("paced.py")
+RUN_SLOWLY = Path(__file__).with_name("run_slowly.py")
 EXAMPLE = Path(__file__).parents[2] / "examples/restart/fsdp_in_memory.py"
-# At the slow pace this lasts longer than any test.
+# When it runs slowly, this lasts longer than any test.
 EPOCHS = "--epochs=30"
 STEPS = 960
 DEADLINE_S = 240.0

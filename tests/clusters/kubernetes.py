@@ -13,7 +13,7 @@ from everstep.link.operate import lighthouse_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.control_plane import ControlPlane
-from tests.clusters.exact_job import EXAMPLE, PACED
+from tests.clusters.exact_job import EXAMPLE, RUN_SLOWLY
 from tests.clusters.kubelet import Kubelet
 from tests.clusters.pod import NAMESPACE, Pod
 from tests.support.waiting import wait_until
@@ -106,13 +106,13 @@ class Kubernetes:
 def kubernetes_cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
     """Give the control plane its nodes and three volumes, and empty it again after the block.
 
-    Every image has the scripts of the Containerfile, and paced.py.
+    Every image has the scripts of the Containerfile, and run_slowly.py.
     """
     script = (EXAMPLES / "train.py").read_text()
     assert script.count(END_OF_STEP) == 1
     (plane.folder / "app").mkdir(exist_ok=True)
     (plane.folder / "app/train.py").write_text(script.replace(END_OF_STEP, END_OF_STEP + PAUSE))
-    for path in (EXAMPLE, PACED):
+    for path in (EXAMPLE, RUN_SLOWLY):
         shutil.copy(path, plane.folder / "app")
     volumes = [("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "100Gi"), ("ReadWriteMany", "100Gi")]
     for number, (mode, size) in enumerate(volumes):

@@ -11,7 +11,7 @@ from tests.clusters.kubernetes import EXAMPLES, NODES
 pytestmark = pytest.mark.extra
 
 FOLDER = EXAMPLES / "kubernetes"
-COMMAND = ["/app/paced.py", "/app/fsdp_in_memory.py", EPOCHS]
+COMMAND = ["/app/run_slowly.py", "/app/fsdp_in_memory.py", EPOCHS]
 JOB = "demo-nodes"
 
 

@@ -8,7 +8,7 @@ from tests.clusters.exact_job import (
     DEADLINE_S,
     EPOCHS,
     EXAMPLE,
-    PACED,
+    RUN_SLOWLY,
     STEPS,
     assert_same_weights,
     steps_in,
@@ -18,7 +18,7 @@ from tests.clusters.slurm import slurm_cluster, submit
 pytestmark = pytest.mark.extra
 
 SBATCH = str(Path(__file__).parents[2] / "examples/slurm/in_memory.sbatch")
-TRAIN = (str(PACED), str(EXAMPLE), EPOCHS)
+TRAIN = (str(RUN_SLOWLY), str(EXAMPLE), EPOCHS)
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def train_some_steps(job):
 
 def second_training_node(slurm, job):
     nodes = slurm.run("scontrol", "show", "hostnames", job.ask("NodeList")).split()
-    return next(node for node in nodes[1:] if slurm.processes(node, f"-u {PACED}"))
+    return next(node for node in nodes[1:] if slurm.processes(node, f"-u {RUN_SLOWLY}"))
 
 
 def finish(slurm, job):

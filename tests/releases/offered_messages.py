@@ -15,6 +15,7 @@ import msgspec
 RENAMED_CLASSES = {
     "NodeNews": "NodeReport",
     "MemoryNews": "MemoryReport",
+    "FullPace": "FullSpeed",
 }
 
 

@@ -14,22 +14,22 @@ STEPS_MIN = 3
 SECONDS_MIN = 3.0
 
 
-class FullPace(msgspec.Struct, frozen=True, array_like=True):
+class FullSpeed(msgspec.Struct, frozen=True, array_like=True):
     """The job's full speed: its steps with the most groups so far, and the time they took."""
 
     groups: int = 0
     steps: int = 0
     seconds: Seconds = 0.0
 
-    def after(self, groups: int, took_s: float) -> "FullPace":
+    def after(self, groups: int, took_s: float) -> "FullSpeed":
         """Return the totals after one more step, which `groups` groups have made in `took_s`."""
         if groups > self.groups:
             # The job has more groups than ever, so begin again from zero. This step is not counted,
             # since its time includes the job's start or a group's join.
-            return FullPace(groups)
+            return FullSpeed(groups)
         if groups < self.groups:
             return self
-        return FullPace(groups, self.steps + 1, self.seconds + took_s)
+        return FullSpeed(groups, self.steps + 1, self.seconds + took_s)
 
     @property
     def steps_per_s(self) -> float | None:

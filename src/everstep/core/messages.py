@@ -24,7 +24,7 @@ from everstep.core.batches.anomalies import Troubles
 from everstep.core.batches.evidence import Death
 from everstep.core.branches import Branch, Gap
 from everstep.core.events import Publish
-from everstep.core.full_speed import FullPace
+from everstep.core.full_speed import FullSpeed
 from everstep.core.ledger import JobTime, Spent
 from everstep.core.pause import Pause
 from everstep.core.recovery import RecoveryReport
@@ -311,7 +311,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None
     # The job's speed at full size. Only steps with the highest number of groups so far count.
-    full_speed: FullPace = msgspec.field(default=FullPace(), name="full_pace")
+    full_speed: FullSpeed = msgspec.field(default=FullSpeed(), name="full_pace")
     # By its schedule, the job should have a checkpoint that is at most this old. 0 means unknown.
     save_expected_s_ago: Seconds = 0.0
     # As `Hello.serves_at`, from a member that has allowed catching up only after its first Hello.

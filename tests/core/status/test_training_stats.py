@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from everstep.core.full_speed import FullPace
+from everstep.core.full_speed import FullSpeed
 from everstep.core.messages import Heartbeat
 from everstep.core.status.training_stats import POINTS_MAX, TrainingStats
 
@@ -133,7 +133,7 @@ def test_a_job_that_stalls_misses_no_checkpoint() -> None:
 
 
 def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_seen_all() -> None:
-    before = FullPace()
+    before = FullSpeed()
     for groups, took_s in [(2, 9.0), (3, 9.0), *[(3, 0.25)] * 40, *[(2, 1.0)] * 40]:
         before = before.after(groups, took_s)
     stats = TrainingStats()

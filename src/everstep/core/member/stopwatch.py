@@ -15,7 +15,7 @@ values that belong together are kept in a tuple, which is replaced in one assign
 
 import dataclasses
 
-from everstep.core.full_speed import FullPace
+from everstep.core.full_speed import FullSpeed
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.ledger import Account, JobTime, Ledger
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
@@ -50,7 +50,7 @@ class Stopwatch:
     # engine/member/job_time.py keeps it up to date.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
     # The job's speed with all its groups. engine/member/job_time.py keeps it up to date too.
-    full_speed: FullPace = dataclasses.field(default_factory=FullPace)
+    full_speed: FullSpeed = dataclasses.field(default_factory=FullSpeed)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False
     # How long the latest failure has held this member up. It is set once the member trains again.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.full_speed import FullPace
+from everstep.core.full_speed import FullSpeed
 from everstep.core.ledger import JobTime
 from everstep.core.messages import Heartbeat
 from everstep.core.status.job_anomalies import JobAnomalies
@@ -72,7 +72,7 @@ class TrainingStats:
         # Each member reports how fast it has seen the job step with all its groups. This is the
         # best of those reports: the one with the most groups, and among those the one that was
         # measured over the most steps.
-        self._full_speed = FullPace()
+        self._full_speed = FullSpeed()
         self.saves = Saves()
         self.anomalies = JobAnomalies()
         self._position = LoopPosition()
@@ -144,7 +144,7 @@ class TrainingStats:
                     beat.job_time, began_at=began_at, until=until
                 )
 
-    def _note_full_speed(self, reported: FullPace) -> None:
+    def _note_full_speed(self, reported: FullSpeed) -> None:
         best = self._full_speed
         if reported.steps_per_s and (reported.groups, reported.steps) > (best.groups, best.steps):
             self._full_speed = reported

@@ -1,4 +1,4 @@
-"""`paced.py SCRIPT ARGUMENTS` runs an unchanged script slowly, until there is a file `hurry`.
+"""`run_slowly.py SCRIPT ARGUMENTS` runs an unchanged script slowly, until there is a file `hurry`.
 
 Rank 0 prints each step.
 """
