@@ -16,6 +16,7 @@ RENAMED_CLASSES = {
     "NodeNews": "NodeReport",
     "MemoryNews": "MemoryReport",
     "FullPace": "FullSpeed",
+    "Troubles": "Anomalies",
 }
 
 

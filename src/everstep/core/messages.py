@@ -20,7 +20,7 @@ import enum
 
 import msgspec
 
-from everstep.core.batches.anomalies import Troubles
+from everstep.core.batches.anomalies import Anomalies
 from everstep.core.batches.evidence import Death
 from everstep.core.branches import Branch, Gap
 from everstep.core.events import Publish
@@ -319,7 +319,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
     # Irregularities in the training, such as skipped steps (core/batches/anomalies.py).
-    anomalies: Troubles = msgspec.field(default=Troubles(), name="troubles")
+    anomalies: Anomalies = msgspec.field(default=Anomalies(), name="troubles")
     # How long the latest failure of another group has held this member up.
     pause: Pause | None = None
     # This process has resumed from a checkpoint that `everstep rollback` has chosen.

@@ -3,7 +3,7 @@
 import msgspec
 
 
-class Troubles(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Anomalies(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The anomalies that one member has seen."""
 
     # The number of the step that has aborted most recently, and the reason.

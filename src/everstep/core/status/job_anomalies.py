@@ -1,13 +1,13 @@
 """Works out from the members' heartbeats what the job has aborted or skipped, and if it diverged.
 
 The lighthouse keeps this for the job's status. *Diverged* means that the weights are not finite.
-`Troubles` is one member's report of its aborted steps, skipped batches and divergence.
+`Anomalies` is one member's report of its aborted steps, skipped batches and divergence.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.batches.anomalies import Troubles
+from everstep.core.batches.anomalies import Anomalies
 from everstep.core.types import MemberId
 
 TEXT_CHARS_MAX = 1000
@@ -20,12 +20,12 @@ class JobAnomalies:
 
     def __init__(self) -> None:
         self._last_abort: tuple[int, str] | None = None
-        self._latest = Troubles()
+        self._latest = Anomalies()
         self._diverged_at = 0
         # The groups that have reported that divergence, and whether it has begun with each.
         self._witnesses: dict[MemberId, bool] = {}
 
-    def record(self, member: MemberId, anomalies: Troubles) -> None:
+    def record(self, member: MemberId, anomalies: Anomalies) -> None:
         abort = anomalies.last_abort
         if abort is not None and (self._last_abort is None or abort[0] >= self._last_abort[0]):
             self._last_abort = abort

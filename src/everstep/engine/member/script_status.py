@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.core.batches.anomalies import Troubles
+from everstep.core.batches.anomalies import Anomalies
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat, LoopProgress
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.monitor import saves
@@ -32,7 +32,7 @@ class ScriptStatus:
         self._final_step = 0
         self._saves_to = ""
         self._is_rolled_back = False
-        self._anomalies = Troubles()
+        self._anomalies = Anomalies()
         self._loss: tuple[int, float] | None = None
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
