@@ -6,11 +6,11 @@ A worker is called `a/1`: the process of actor a, the first that was started.
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import Effect, LinkClosed, SendToNodes
 from everstep.core.rendezvous.node_messages import (
+    AskProcessState,
     Fence,
     FromAgent,
+    ProcessState,
     ToNode,
-    Vouched,
-    VouchFor,
     WorkerEnded,
     WorkersFailed,
     WorkersRunning,
@@ -82,8 +82,8 @@ class AgentStage(Stage):
 
     def _receive(self, name: str, message: ToNode) -> None:
         state = self._states.get(name, "S")
-        if isinstance(message, VouchFor) and state != "unknown":
-            self._say(name, Vouched(message.worker, "" if state == "gone" else state))
+        if isinstance(message, AskProcessState) and state != "unknown":
+            self._say(name, ProcessState(message.worker, "" if state == "gone" else state))
 
     def _say(self, name: str, message: FromAgent) -> None:
         self._write(f"agent of {name} -> {_described(message)}")
@@ -95,8 +95,8 @@ def _described(message: object) -> str:
     match message:
         case WorkersRunning(workers):
             return f"{kind} {' '.join(workers)}"
-        case Vouched(worker, state):
+        case ProcessState(worker, state):
             return f"{kind} {worker}: {state or 'gone'}"
-        case WorkerEnded(worker) | VouchFor(worker) | Fence(worker):
+        case WorkerEnded(worker) | AskProcessState(worker) | Fence(worker):
             return f"{kind} {worker}"
     return kind

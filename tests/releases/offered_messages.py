@@ -17,6 +17,8 @@ RENAMED_CLASSES = {
     "MemoryNews": "MemoryReport",
     "FullPace": "FullSpeed",
     "Troubles": "Anomalies",
+    "VouchFor": "AskProcessState",
+    "Vouched": "ProcessState",
 }
 
 

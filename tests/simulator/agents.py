@@ -12,13 +12,13 @@ from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
+    AskProcessState,
     Fence,
     FromAgent,
     FromNode,
     NodeSpec,
+    ProcessState,
     ToNode,
-    Vouched,
-    VouchFor,
     WorkerEnded,
 )
 from tests.simulator.network import Channel
@@ -97,8 +97,8 @@ class Agent:
         if link != self._link:
             return
         match message:
-            case VouchFor(worker):
-                self._say([Vouched(worker, self._state_of(worker))])
+            case AskProcessState(worker):
+                self._say([ProcessState(worker, self._state_of(worker))])
             case Fence(worker):
                 self._kill(worker)
 

@@ -24,6 +24,7 @@ from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.node_reports import NodeReport, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
+    AskProcessState,
     EndOrder,
     EndReport,
     Fence,
@@ -34,12 +35,11 @@ from everstep.core.rendezvous.node_messages import (
     NodeHeartbeat,
     NodeSpec,
     NodeWelcome,
+    ProcessState,
     RendezvousClosed,
     RoundInfo,
     ShowLogs,
     ToNode,
-    Vouched,
-    VouchFor,
     WorkerEnded,
 )
 from everstep.core.types import RendezvousRound, worker_name
@@ -436,11 +436,11 @@ class NodeClient:
 
     def on_message(self, message: ToNode) -> None:
         match message:
-            case VouchFor(worker, spare_s):
+            case AskProcessState(worker, spare_s):
                 if spare_s:
                     self.on_spare(self._local_names.get(worker, worker), spare_s)
                 process_state = self.vouch(self._local_names.get(worker, worker))
-                self._client.send(Vouched(worker, process_state))
+                self._client.send(ProcessState(worker, process_state))
             case Fence(worker, why):
                 if why:
                     self.on_cause(self._local_names.get(worker, worker), why)

@@ -470,8 +470,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     is_node_lost: bool = False
 
 
-class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
-    """The node answers VouchFor with the state of the worker's process."""
+class ProcessState(msgspec.Struct, frozen=True, tag="vouched"):
+    """The node answers AskProcessState with the state of the worker's process."""
 
     worker: str
     # The state's letter in /proc: R, S or D if alive, T if stopped, or "" if the process is gone.
@@ -620,7 +620,7 @@ class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):
     nodes: tuple[ExcludedNode, ...]
 
 
-class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
+class AskProcessState(msgspec.Struct, frozen=True, tag="vouch_for"):
     """The lighthouse asks whether this worker's process lives, as its group is silent or slow."""
 
     worker: str
@@ -670,7 +670,7 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     has_job_trained: bool = False
 
 
-FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched
+FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | ProcessState
 _RendezvousRequest = (
     NodeHello
     | JoinRound
@@ -684,5 +684,7 @@ FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundMessage = (
     HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
 )
-_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
+_ToAgent = (
+    AskProcessState | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
+)
 ToNode = NodeWelcome | _RoundMessage | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

@@ -28,10 +28,10 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Close, Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import (
+    AskProcessState,
     Fence,
     FromAgent,
-    Vouched,
-    VouchFor,
+    ProcessState,
     WorkerEnded,
     WorkersFailed,
     WorkersRunning,
@@ -114,7 +114,7 @@ class Agents:
                 return kill_on_reconnect(self._state, self._registry, workers)
             case WorkerEnded():
                 return self._on_worker_ended(message, now)
-            case Vouched(worker, process_state):
+            case ProcessState(worker, process_state):
                 return self._handle_process_state(worker, process_state, now)
 
     # ---- a worker has ended
@@ -220,7 +220,7 @@ class Agents:
             agent_link = self._registry.agent_of.get(worker)
             if agent_link is None:
                 return []
-            questions.append(SendToNodes(VouchFor(worker), (agent_link,)))
+            questions.append(SendToNodes(AskProcessState(worker), (agent_link,)))
         peer.unconfirmed_workers = OrderedSet(peer.hello.workers)
         return questions
 

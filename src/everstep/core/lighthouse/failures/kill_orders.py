@@ -15,7 +15,7 @@ from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, SendToNodes
-from everstep.core.rendezvous.node_messages import Fence, VouchFor
+from everstep.core.rendezvous.node_messages import AskProcessState, Fence
 from everstep.core.types import Cause, Log, MemberId
 
 # Members that are evicted for these causes are not killed. One that has LEFT ends by itself. The
@@ -97,7 +97,9 @@ def suspend_learned_timeouts(
 ) -> list[Effect]:
     """Have agents suspend these workers' learned timeouts. The lighthouse decides on the kill."""
     return [
-        SendToNodes(VouchFor(worker, seconds + SUSPENSION_MARGIN_S), (registry.agent_of[worker],))
+        SendToNodes(
+            AskProcessState(worker, seconds + SUSPENSION_MARGIN_S), (registry.agent_of[worker],)
+        )
         for worker in workers
         if worker in registry.agent_of
     ]
