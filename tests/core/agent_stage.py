@@ -7,8 +7,8 @@ from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import Effect, LinkClosed, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     AskProcessState,
-    Fence,
     FromAgent,
+    KillWorker,
     ProcessState,
     ToNode,
     WorkerEnded,
@@ -97,6 +97,6 @@ def _described(message: object) -> str:
             return f"{kind} {' '.join(workers)}"
         case ProcessState(worker, state):
             return f"{kind} {worker}: {state or 'gone'}"
-        case WorkerEnded(worker) | AskProcessState(worker) | Fence(worker):
+        case WorkerEnded(worker) | AskProcessState(worker) | KillWorker(worker):
             return f"{kind} {worker}"
     return kind

@@ -19,6 +19,7 @@ RENAMED_CLASSES = {
     "Troubles": "Anomalies",
     "VouchFor": "AskProcessState",
     "Vouched": "ProcessState",
+    "Fence": "KillWorker",
 }
 
 

@@ -19,7 +19,7 @@ import everstep as es
 from everstep import local_lighthouses
 from everstep.compat.releases import say_outdated
 from everstep.core.node_messages import CloseScope, NodeSpec
-from everstep.core.rendezvous.node_messages import Fence
+from everstep.core.rendezvous.node_messages import KillWorker
 from everstep.core.types import worker_name
 from everstep.launcher.config import command_line, options
 from everstep.launcher.config.settings import settings_of
@@ -192,9 +192,9 @@ def test_a_worker_that_was_started_with_its_pid_is_called_by_its_token(
     node, killed = nodes[0], []
     node.on_fence = killed.append
     node.worker_started("token", 42)
-    node.on_message(Fence(worker_name("token", 42)))
+    node.on_message(KillWorker(worker_name("token", 42)))
     node.worker_ended("token", "SIGKILL")
-    node.on_message(Fence(worker_name("token", 42)))
+    node.on_message(KillWorker(worker_name("token", 42)))
     assert killed == ["token", worker_name("token", 42)]
 
 

@@ -13,9 +13,9 @@ from everstep.core.messages import LinkClosed
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
     AskProcessState,
-    Fence,
     FromAgent,
     FromNode,
+    KillWorker,
     NodeSpec,
     ProcessState,
     ToNode,
@@ -99,7 +99,7 @@ class Agent:
         match message:
             case AskProcessState(worker):
                 self._say([ProcessState(worker, self._state_of(worker))])
-            case Fence(worker):
+            case KillWorker(worker):
                 self._kill(worker)
 
     def _say(self, messages: list[FromNode]) -> None:

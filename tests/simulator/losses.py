@@ -30,7 +30,7 @@ from everstep.core.messages import (
     SendToNodes,
     Switch,
 )
-from everstep.core.rendezvous.node_messages import Fence
+from everstep.core.rendezvous.node_messages import KillWorker
 from everstep.core.types import Lineage, MemberId, QuorumId, RefusalCode, Report
 from tests.simulator.checkers import Violation
 
@@ -84,7 +84,7 @@ class LossWatch:
                 case Send(Refused(code, _, member), links) if code in TAKE_THE_STATE:
                     for link in links:
                         self._check_refusal(link, member)
-                case SendToNodes(Fence(worker)):
+                case SendToNodes(KillWorker(worker)):
                     self._check_kill_order(worker)
                 case Persist(record):
                     self._check_record(record)

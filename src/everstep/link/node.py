@@ -27,9 +27,9 @@ from everstep.core.rendezvous.node_messages import (
     AskProcessState,
     EndOrder,
     EndReport,
-    Fence,
     FromNode,
     Incident,
+    KillWorker,
     LogsShown,
     NodeHealth,
     NodeHeartbeat,
@@ -441,7 +441,7 @@ class NodeClient:
                     self.on_spare(self._local_names.get(worker, worker), spare_s)
                 process_state = self.vouch(self._local_names.get(worker, worker))
                 self._client.send(ProcessState(worker, process_state))
-            case Fence(worker, why):
+            case KillWorker(worker, why):
                 if why:
                     self.on_cause(self._local_names.get(worker, worker), why)
                 self.on_fence(self._local_names.get(worker, worker))

@@ -629,7 +629,7 @@ class AskProcessState(msgspec.Struct, frozen=True, tag="vouch_for"):
     spare_s: Seconds = 0.0
 
 
-class Fence(msgspec.Struct, frozen=True, tag="fence"):
+class KillWorker(msgspec.Struct, frozen=True, tag="fence"):
     """Kill this worker. Unless `why` gives another reason, its group has been evicted."""
 
     worker: str
@@ -685,6 +685,6 @@ _RoundMessage = (
     HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
 )
 _ToAgent = (
-    AskProcessState | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
+    AskProcessState | KillWorker | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports
 )
 ToNode = NodeWelcome | _RoundMessage | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

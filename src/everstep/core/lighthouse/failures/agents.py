@@ -29,8 +29,8 @@ from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Close, Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     AskProcessState,
-    Fence,
     FromAgent,
+    KillWorker,
     ProcessState,
     WorkerEnded,
     WorkersFailed,
@@ -255,7 +255,9 @@ class Agents:
             agents = (
                 (worker, self._registry.agent_of.get(worker)) for worker in peer.hello.workers
             )
-            return [SendToNodes(Fence(it, why), (link,)) for it, link in agents if link is not None]
+            return [
+                SendToNodes(KillWorker(it, why), (link,)) for it, link in agents if link is not None
+            ]
         # If the member was computing or evaluating, assume that this activity continues. Otherwise
         # assume that the member began to compute when it was last heard.
         if beat.activity in SCRIPT_ACTIVITIES:

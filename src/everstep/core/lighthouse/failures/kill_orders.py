@@ -1,6 +1,6 @@
 """Has agents kill the processes of a member that the others have continued without.
 
-This is rule G7a of docs/internals/protocol.md. The order is the message `Fence`. It is meant for a
+This is rule G7a of docs/internals/protocol.md. The order is the message `KillWorker`. It is meant for a
 silent or stuck member, which may not end by itself. A stuck member first gets its grace period. If
 it says Hello meanwhile, it enforces that deadline itself. A member that cannot, because a call
 holds the GIL, is killed from here.
@@ -15,7 +15,7 @@ from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, SendToNodes
-from everstep.core.rendezvous.node_messages import AskProcessState, Fence
+from everstep.core.rendezvous.node_messages import AskProcessState, KillWorker
 from everstep.core.types import Cause, Log, MemberId
 
 # Members that are evicted for these causes are not killed. One that has LEFT ends by itself. The
@@ -111,7 +111,7 @@ def _send_kill_orders(registry: WorkerRegistry, workers: Iterable[str]) -> list[
         link = registry.agent_of.get(worker)
         if link is not None:
             out += [
-                SendToNodes(Fence(worker), (link,)),
+                SendToNodes(KillWorker(worker), (link,)),
                 Log("killing evicted worker", {"worker": worker}),
             ]
     return out
