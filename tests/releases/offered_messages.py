@@ -20,6 +20,9 @@ RENAMED_CLASSES = {
     "VouchFor": "AskProcessState",
     "Vouched": "ProcessState",
     "Fence": "KillWorker",
+    "Seat": "GroupAssignment",
+    "SeatWish": "GroupRequest",
+    "Seated": "GroupAssigned",
 }
 
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from everstep.core.commands import shell_command
-from everstep.core.rendezvous.node_messages import Seat
+from everstep.core.rendezvous.node_messages import GroupAssignment
 from everstep.errors import ConfigError
 from everstep.launcher.config import automatic_groups, command_line
 from everstep.launcher.config.endpoints import DEFAULT_PORTS, Failover
@@ -93,7 +93,7 @@ def _derive(options: ParsedOptions, machine: Machine) -> tuple[_Values, _Values]
         in_groups = settings
     elif automatic_groups.has_several_nodes(settings):
         # Only the lighthouse knows this node's group, and how many groups there are.
-        in_groups = automatic_groups.group_of_node(settings, Seat(number=0, groups=0))
+        in_groups = automatic_groups.group_of_node(settings, GroupAssignment(number=0, groups=0))
     else:
         in_groups = automatic_groups.groups_of_workers(settings)
     at_start = in_groups if settings.has_automatic_groups else settings

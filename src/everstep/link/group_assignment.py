@@ -1,4 +1,4 @@
-"""Asks the lighthouse which replica group this node runs. The protocol calls the answer a `Seat`.
+"""Asks the lighthouse which replica group this node runs.
 
 This serves `--replica-groups auto`, where each node is a group. A node keeps its assignment only
 while it is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's
@@ -8,7 +8,7 @@ side is core/rendezvous/group_assignments.py.
 import logging
 import time
 
-from everstep.core.rendezvous.node_messages import Incident, NodeSpec, Seat, SeatWish
+from everstep.core.rendezvous.node_messages import GroupAssignment, GroupRequest, Incident, NodeSpec
 from everstep.errors import RendezvousEnded
 from everstep.link.node import NodeClient
 from everstep.link.node_advice import WAITING_PREFIX
@@ -31,7 +31,7 @@ class AssignmentClient(NodeClient):
         self, target: LinkTarget, world: str, spec: NodeSpec, preferred: int | None
     ) -> None:
         super().__init__(target, world, spec)
-        self._machine.wish = SeatWish(preferred)
+        self._machine.group_request = GroupRequest(preferred)
         # The incident with which the lighthouse has ended the job, if it has.
         self.job_failure: Incident | None = None
         self.on_incident = self._note_incident
@@ -43,12 +43,12 @@ class AssignmentClient(NodeClient):
                 self._changed.notify_all()
 
     @property
-    def assignment(self) -> Seat | None:
+    def assignment(self) -> GroupAssignment | None:
         """The assignment that this node was given last, or None if it has not been given one."""
-        wish = self._machine.wish
-        return None if wish is None else wish.assignment
+        group_request = self._machine.group_request
+        return None if group_request is None else group_request.assignment
 
-    def wait_for_assignment(self) -> Seat:
+    def wait_for_assignment(self) -> GroupAssignment:
         """Block until this node has a group assignment. Raises as `next_round` does."""
         has_said = False
         quiet_until = self._end_of_usual_wait()

@@ -3,6 +3,7 @@
 from everstep.core.messages import SendToNodes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
+    GroupRequest,
     JoinRound,
     LeaveRendezvous,
     NodeHeartbeat,
@@ -10,7 +11,6 @@ from everstep.core.rendezvous.node_messages import (
     NodeRefused,
     NodeSpec,
     RendezvousClosed,
-    SeatWish,
     StoreHosted,
 )
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
@@ -65,7 +65,7 @@ def test_the_join_timeout_does_not_pass_while_a_nodes_request_waits_to_be_read()
 
 def test_the_join_timeout_does_not_pass_while_a_wish_for_a_group_waits_to_be_read():
     nodes = Nodes(2)
-    nodes.hello(1, wish=SeatWish())
+    nodes.hello(1, group_request=GroupRequest())
     nodes.tick_after(PAUSE_S)
     assert NodeRefused not in nodes.told
 

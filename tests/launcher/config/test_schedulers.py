@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.rendezvous.node_messages import RankPolicy, Seat
+from everstep.core.rendezvous.node_messages import GroupAssignment, RankPolicy
 from everstep.errors import ConfigError
 from everstep.launcher.config.automatic_groups import group_of_node
 from everstep.launcher.config.settings import settings_of
@@ -207,5 +207,5 @@ def test_workers_are_told_how_many_groups_slurm_has_started(options, environ, mo
 def test_workers_of_automatic_groups_are_told_the_most_nodes():
     options = f"{AT_A_LIGHTHOUSE} --replica-groups auto --nnodes 3:8"
     world = settings_of([*options.split(), __file__], {})
-    variables = common_environment(group_of_node(world, Seat(1, 3)))
+    variables = common_environment(group_of_node(world, GroupAssignment(1, 3)))
     assert (variables["NUM_REPLICA_GROUPS"], variables["EVERSTEP_MAX_REPLICA_GROUPS"]) == ("3", "8")

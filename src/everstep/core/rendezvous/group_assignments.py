@@ -5,20 +5,20 @@ keeps its assignment while it lives. A node that comes later, or comes back, get
 the job has the same groups whichever machines run them. If all `max_nodes` groups are taken, it
 waits as a spare.
 
-A node asks the lighthouse with a `SeatWish`, and `Seated` answers with its assignment, a `Seat`.
+A node asks the lighthouse with a `GroupRequest`, and gets its assignment in `GroupAssigned`.
 Nothing is written to disk: after a restart of the lighthouse, the nodes report their assignments.
 """
 
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.barrier import Barrier, Turnout, too_few
 from everstep.core.rendezvous.node_messages import (
+    GroupAssigned,
+    GroupAssignment,
+    GroupRequest,
     NodeRefusal,
     NodeRefused,
     NodeSpec,
     RendezvousClosed,
-    Seat,
-    Seated,
-    SeatWish,
 )
 from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
 
@@ -50,27 +50,27 @@ class GroupAssignments:
     def has_ended(self) -> bool:
         return self._end is not None
 
-    def add_node(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
+    def add_node(self, spec: NodeSpec, group_request: GroupRequest) -> list[Effect]:
         """Handle a node that connects: it keeps its earlier group if that is free, or waits."""
         node_id = spec.node_id
-        self._preferred[node_id] = wish.preferred
+        self._preferred[node_id] = group_request.preferred
         if self._end is not None:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
         if node_id in self._group_of:
             return [self._assign_group(node_id, self._group_of[node_id])]
-        # `wish.assignment` is the one that the node believes it holds. It also tells a restarted
+        # `group_request.assignment` is the one that the node believes it holds. It also tells a restarted
         # lighthouse that the job has begun, and with how many groups.
-        if wish.assignment is not None:
-            self._initial_groups = self._initial_groups or wish.assignment.groups
-            if self._is_free(wish.assignment.number, spec):
+        if group_request.assignment is not None:
+            self._initial_groups = self._initial_groups or group_request.assignment.groups
+            if self._is_free(group_request.assignment.number, spec):
                 self._barrier.remove(node_id)
-                return [self._assign_group(node_id, wish.assignment.number)]
+                return [self._assign_group(node_id, group_request.assignment.number)]
         self._barrier.arrive(node_id)
-        if wish.assignment is None:
+        if group_request.assignment is None:
             return []
         # The node's old group is not free. Tell the node, so that it forgets that group. Otherwise
         # it would claim the group again after a restart of the lighthouse.
-        return [SendToNodes(Seated(None), self._roster.links([node_id]))]
+        return [SendToNodes(GroupAssigned(None), self._roster.links([node_id]))]
 
     def remove_node(self, node_id: str) -> None:
         """Free the group of a node that is dead or has left."""
@@ -145,5 +145,6 @@ class GroupAssignments:
         self._group_of[node_id] = number
         self._taken.add(number)
         return SendToNodes(
-            Seated(Seat(number, self._initial_groups)), self._roster.links([node_id])
+            GroupAssigned(GroupAssignment(number, self._initial_groups)),
+            self._roster.links([node_id]),
         )

@@ -15,6 +15,8 @@ from everstep.core.rendezvous.node_messages import (
     ExcludedNode,
     ExcludeNode,
     FromNode,
+    GroupAssigned,
+    GroupRequest,
     HostStore,
     JoinRound,
     LeaveRendezvous,
@@ -33,8 +35,6 @@ from everstep.core.rendezvous.node_messages import (
     RoundComplete,
     RoundDissolved,
     RoundInfo,
-    Seated,
-    SeatWish,
     StoreHosted,
     ToNode,
     WorkerEnded,
@@ -101,7 +101,7 @@ class NodeMachine:
         # Under `--replica-groups auto`, this is the node's request to be a replica group of its own
         # (group_assignments.py). It travels in the hello, so it must be set before the first link
         # opens.
-        self.wish: SeatWish | None = None
+        self.group_request: GroupRequest | None = None
 
         # These are resent on each new link.
         self._running_workers: OrderedSet[str] = OrderedSet()
@@ -160,13 +160,13 @@ class NodeMachine:
                 self.missed_count += 1
             case NodesWaiting(count):
                 self.waiting = count
-            case Seated(assignment) if self.wish is not None:
-                # The assignment is kept in the wish, so that the next hello reports it to a
+            case GroupAssigned(assignment) if self.group_request is not None:
+                # The assignment is kept in the request, so that the next hello reports it to a
                 # lighthouse that may have restarted.
-                self.wish = SeatWish(self.wish.preferred, assignment)
-            case RendezvousClosed(restarts_as_groups=True) if self.wish is not None:
+                self.group_request = GroupRequest(self.group_request.preferred, assignment)
+            case RendezvousClosed(restarts_as_groups=True) if self.group_request is not None:
                 # The rendezvous is closed only so that each node becomes a replica group of its
-                # own. This node has asked for just that with its SeatWish, so it carries on.
+                # own. This node has asked for just that in its GroupRequest, so it continues.
                 pass
             case RendezvousClosed():
                 self.closed = message
@@ -211,7 +211,7 @@ class NodeMachine:
             is_closed=self.closed is not None,
             restarts=self.restarts,
             excluded=self.excluded,
-            wish=self.wish,
+            group_request=self.group_request,
             step_times=self.step_times,
         )
 

@@ -166,23 +166,20 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
     failure: str = ""
 
 
-class Seat(msgspec.Struct, frozen=True, array_like=True):
-    """A group assignment: the number of a node's group, and how many groups the job began with.
-
-    Seat, SeatWish and Seated keep the names that they have in the released protocol.
-    """
+class GroupAssignment(msgspec.Struct, frozen=True, array_like=True):
+    """The number of a node's group, and how many groups the job began with."""
 
     number: int
     groups: int
 
 
-class SeatWish(msgspec.Struct, frozen=True, array_like=True):
+class GroupRequest(msgspec.Struct, frozen=True, array_like=True):
     """A node asks to be assigned a replica group of its own. It joins no round of the world."""
 
     # The node gets this number, such as its --node-rank, unless another node has it.
     preferred: int | None = None
     # The node holds this assignment, as far as it knows.
-    assignment: Seat | None = msgspec.field(default=None, name="seat")
+    assignment: GroupAssignment | None = msgspec.field(default=None, name="seat")
 
 
 # ---- node to lighthouse
@@ -206,7 +203,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     restarts: int = 0
     # The list from the last NodesExcluded. The lighthouse uses it only if it has restarted since.
     excluded: tuple[ExcludedNode, ...] = ()
-    wish: SeatWish | None = None
+    group_request: GroupRequest | None = msgspec.field(default=None, name="wish")
     step_times: StepTimes = StepTimes()
 
 
@@ -595,14 +592,14 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     wants_job_ranks: bool = False
 
 
-class Seated(msgspec.Struct, frozen=True, tag="seated"):
-    """The lighthouse answers a SeatWish: it assigns the node a group, or denies it its old one.
+class GroupAssigned(msgspec.Struct, frozen=True, tag="seated"):
+    """The lighthouse answers a GroupRequest: it assigns the node a group, or denies it its old one.
 
     A node that was declared dead may get another assignment than it had.
     """
 
-    # This is None if the group in the wish is taken. The node then waits for a free group.
-    assignment: Seat | None = msgspec.field(name="seat")
+    # This is None if the requested group is taken. The node then waits for a free group.
+    assignment: GroupAssignment | None = msgspec.field(name="seat")
 
 
 class NodeRefused(msgspec.Struct, frozen=True, tag="node_refused"):
@@ -682,7 +679,7 @@ _RendezvousRequest = (
 )
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundMessage = (
-    HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
+    HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | GroupAssigned
 )
 _ToAgent = (
     AskProcessState | KillWorker | ShowLogs | Incident | Order | EndOrder | HangNotice | JobImports

@@ -377,9 +377,11 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # Only a node that wants an assignment sends a `wish`. `wish.assignment` is the one that it
+        # Only a node that wants an assignment sends a `group_request`. `group_request.assignment` is the one that it
         # holds already, if any.
-        wants_new_assignment = hello.wish is not None and hello.wish.assignment is None
+        wants_new_assignment = (
+            hello.group_request is not None and hello.group_request.assignment is None
+        )
         out = self._group_exclusions.on_hello(
             hello, now, is_from_before_restart=self._is_from_before_restart(hello)
         )
@@ -436,14 +438,16 @@ class RendezvousMachine:
             self._reconnect_window.note_restart(now)
             # A node that never had a round or a group was a spare. It may replace a lost node at
             # once, and `_spare_count` would then never show it.
-            has_assignment = hello.wish is not None and hello.wish.assignment is not None
+            has_assignment = (
+                hello.group_request is not None and hello.group_request.assignment is not None
+            )
             self._has_had_spares |= hello.last is None and not has_assignment
-        if hello.wish is None:
+        if hello.group_request is None:
             return out + self._restore_node(node, hello, now)
         # The node wants an assignment. The first such node turns the world into replica groups.
         out += self._restart_as_groups()
         assert self._assignments is not None
-        return out + self._assignments.add_node(spec, hello.wish)
+        return out + self._assignments.add_node(spec, hello.group_request)
 
     def _wait_for_the_others(self, reconnected: Node, hello: NodeHello, now: float) -> None:
         """Keep the places of lost nodes, now that one is back. An outage may just have ended."""
@@ -451,7 +455,7 @@ class RendezvousMachine:
         # If the node is a spare, the groups that seem to lack a node may be about to reconnect too.
         reconnected.stays_until = until
         is_first_back = len(self._roster.nodes) == 1
-        may_assigned_nodes_reconnect = hello.wish is not None and is_first_back
+        may_assigned_nodes_reconnect = hello.group_request is not None and is_first_back
         if may_assigned_nodes_reconnect or self._restoration.may_nodes_reconnect:
             self._reconnect_window.wait_until(until)
 

@@ -4,7 +4,7 @@ The command line is torchrun's, so the settings first describe a *world*: a job 
 groups. This module converts them into settings for replica groups. The agent also uses this module
 when a script that was started as a world asks for replica groups.
 
-With several nodes, the lighthouse gives each node its group assignment (a `Seat`).
+With several nodes, the lighthouse gives each node its group assignment.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from types import FrameType
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import RankPolicy, Seat
+from everstep.core.rendezvous.node_messages import GroupAssignment, RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import JobSettings
@@ -46,7 +46,7 @@ def groups_of_workers(world: JobSettings) -> JobSettings:
     return _as_groups(world, tuple(map(str, range(workers))), ranks=1, total=workers)
 
 
-def group_of_node(world: JobSettings, assignment: Seat) -> JobSettings:
+def group_of_node(world: JobSettings, assignment: GroupAssignment) -> JobSettings:
     """Return the settings for a node whose workers together form one replica group."""
     ranks = world.node.local_world_size
     return _as_groups(world, (str(assignment.number),), ranks=ranks, total=assignment.groups)

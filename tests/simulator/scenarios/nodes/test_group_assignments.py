@@ -15,11 +15,11 @@ from everstep.core.messages import Close, SendToNodes
 from everstep.core.rendezvous.group_assignments import GroupAssignments
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
+    GroupAssignment,
+    GroupRequest,
     NodeHeartbeat,
     NodeRefusal,
     NodeSpec,
-    Seat,
-    SeatWish,
 )
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopAssigning
@@ -35,11 +35,11 @@ class Node:
     connects_at: float = 0.0
     # It was disconnected for so long that the lighthouse may have given its group to another.
     was_declared_dead: bool = False
-    first_assignment: Seat | None = None
+    first_assignment: GroupAssignment | None = None
 
     @property
     def assignment(self):
-        return self.machine.wish.assignment if self.machine.wish else None
+        return self.machine.group_request.assignment if self.machine.group_request else None
 
 
 class World:
@@ -61,7 +61,7 @@ class World:
         if as_world:
             machine.join()
         else:
-            machine.wish = SeatWish(preferred)
+            machine.group_request = GroupRequest(preferred)
         self.nodes.append(Node(machine, connects_at=self.now))
         return self.nodes[-1]
 
@@ -112,7 +112,7 @@ class World:
         if machine.closed is not None and machine.closed.restarts_as_groups:
             self.say(node, machine.leave(""))
             node.machine, node.link = NodeMachine("", machine.spec), 0
-            node.machine.wish = SeatWish()
+            node.machine.group_request = GroupRequest()
         if not node.link and self.now >= node.connects_at:
             node.link = next(self._numbers)
             self.say(node, node.machine.link_up())
@@ -167,8 +167,8 @@ def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs()
 
 
 class ForgetsWhatNodesHold(GroupAssignments):
-    def add_node(self, spec, wish):
-        return super().add_node(spec, SeatWish(wish.preferred))
+    def add_node(self, spec, group_request):
+        return super().add_node(spec, GroupRequest(group_request.preferred))
 
 
 class NeverFreesAGroup(GroupAssignments):
@@ -284,7 +284,11 @@ def test_no_node_begins_before_as_many_are_here_as_torchrun_would_wait_for():
     assert world.assigned() == []
     world.start(preferred=1)
     world.wait(TICK_S)
-    assert [node.assignment for node in world.nodes] == [Seat(2, 3), Seat(0, 3), Seat(1, 3)]
+    assert [node.assignment for node in world.nodes] == [
+        GroupAssignment(2, 3),
+        GroupAssignment(0, 3),
+        GroupAssignment(1, 3),
+    ]
 
 
 def test_nodes_that_stay_too_few_are_told_so():
@@ -301,7 +305,7 @@ def test_an_elastic_job_takes_later_nodes_up_to_its_most_and_keeps_the_rest_as_s
     world.wait(6.0)
     third, spare = world.start(), world.start()
     world.wait(1.0)
-    assert (third.assignment, spare.assignment) == (Seat(2, 2), None)
+    assert (third.assignment, spare.assignment) == (GroupAssignment(2, 2), None)
     world.say(third, third.machine.close("the training is complete"))
     assert spare.machine.closed.was_spare
 
