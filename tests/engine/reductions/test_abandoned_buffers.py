@@ -117,28 +117,28 @@ def test_a_bucket_keeps_one_buffer_from_pass_to_pass_and_step_to_step(
     assert len({operation.tensor.data_ptr() for operation in group.operations}) == 1
 
 
-def test_a_released_buffer_has_no_memory_unless_a_borrower_may_still_read_it(parameter):
+def test_a_released_buffer_has_no_memory_unless_another_operation_may_still_read_it(parameter):
     bucket, group = Bucket([parameter]), TransportOfOne()
-    for is_lent in (False, True):
+    for is_shared in (False, True):
         reduction = reduction_of(bucket, 2.0)
         reduction.issue(group, ALONE).has_ended = True
-        if is_lent:
-            reduction.lend_result()
+        if is_shared:
+            reduction.share_result()
         reduction.release()
-        assert bool(group.operations[-1].tensor.untyped_storage().nbytes()) == is_lent
+        assert bool(group.operations[-1].tensor.untyped_storage().nbytes()) == is_shared
 
 
 @pytest.mark.parametrize("fate", ["handed over", "reduced again", "aborted"])
-def test_a_lent_result_is_final_only_if_that_very_result_was_handed_over(parameter, fate):
+def test_a_shared_result_is_final_only_if_that_very_result_was_handed_over(parameter, fate):
     reduction, group = reduction_of(Bucket([parameter]), 2.0), TransportOfOne()
-    reduction._may_lend_later = True
+    reduction._may_share_later = True
     reduction.issue(group, ALONE).has_ended = True
-    reduction.lend_result()
+    reduction.share_result()
     if fate == "reduced again":
         reduction.issue(group, ALONE)
     if fate != "aborted":
         reduction.hand_over()
-    assert reduction.take_result_back() == (fate == "handed over")
+    assert reduction.stop_sharing() == (fate == "handed over")
 
 
 def test_a_second_pass_into_a_view_is_reduced_again_from_what_the_script_has_left(parameter):

@@ -49,7 +49,7 @@ class RankWatch(GradientWatch, Protocol):
 class _RowReduction(GradientReduction):
     """Part 2 for one bucket in one pass."""
 
-    _may_lend_later = True
+    _may_share_later = True
 
     def __init__(self, rows: Rows, watch: GradientWatch | None) -> None:
         super().__init__(rows.own_bucket, watch)
@@ -199,7 +199,7 @@ class CopiedGradients:
                 rows = reduction.rows
                 reduction.writes_at_gather = rows.scripts_writes()
                 # While a failure is being handled, there is no result. The others still expect one.
-                average, work = reduction.lend_result() or (rows.own_row, None)
+                average, work = reduction.share_result() or (rows.own_row, None)
                 this.early_gathers.append(group.gather_early(rows.as_real, average, after=work))
 
     def distrust_early_gathers(self) -> None:
@@ -234,11 +234,10 @@ class CopiedGradients:
         early = this.reductions[: len(this.early_gathers)]
         if not early:
             return 0
-        # `lend_result` gave the early gather the result of part 2. `take_result_back` returns False
+        # `share_result` gave the early gather the result of part 2. `stop_sharing` returns False
         # if that result has been replaced since, as after a failure.
         are_final = [
-            it.take_result_back() and it.writes_at_gather == it.rows.scripts_writes()
-            for it in early
+            it.stop_sharing() and it.writes_at_gather == it.rows.scripts_writes() for it in early
         ]
         own_count = _count_leading(are_final) if this.trusts_early_gathers else 0
         # Each rank scales the rows that it has received, so all must use the same factors.

@@ -249,8 +249,8 @@ class GradientReduction:
     `.grad = None`. If a parameter's gradients were sparse on all members, its average is sparse.
     """
 
-    # Whether `lend_result` may follow `hand_over`. The borrower then has to call `release`.
-    _may_lend_later = False
+    # Whether `share_result` may follow `hand_over`. Its caller then has to call `release`.
+    _may_share_later = False
 
     def __init__(
         self, bucket: Bucket, watch: GradientWatch | None = None, *, gives_views: bool = False
@@ -265,8 +265,8 @@ class GradientReduction:
         self._carries_header = False
         self._buffer: _Buffer | None = None
         self._work: Work | None = None
-        # Whether an operation of somebody else's reads the buffer (see `lend_result`).
-        self._is_lent = False
+        # Whether an operation of somebody else's reads the buffer (see `share_result`).
+        self._is_shared = False
         self._is_handed_over = False
         # `hand_over` sets this factor. It turns the average over the members into one over all
         # their batches.
@@ -316,22 +316,22 @@ class GradientReduction:
         """Whether the operation has ended, with or without an error."""
         return self._work is not None and self._work.is_completed()
 
-    def lend_result(self) -> tuple[torch.Tensor, Work] | None:
+    def share_result(self) -> tuple[torch.Tensor, Work] | None:
         """Return the tensor that will hold the average, and its operation, if one is issued.
 
         That average is not final, and lacks the factor `scale`. It may be read until
-        `take_result_back`.
+        `stop_sharing`.
         """
         if self._buffer is None or self._work is None:
             return None
-        self._is_lent = True
+        self._is_shared = True
         return self._buffer.gradients, self._work
 
-    def take_result_back(self) -> bool:
-        """Return whether the average that was lent has become the final one."""
-        # Whatever replaces the result calls `release` first, which ends the loan.
-        is_final = self._is_lent and self._is_handed_over
-        self._is_lent = False
+    def stop_sharing(self) -> bool:
+        """Return whether the average that was shared has become the final one."""
+        # Whatever replaces the result calls `release` first, which ends the sharing.
+        is_final = self._is_shared and self._is_handed_over
+        self._is_shared = False
         return is_final
 
     def hand_over(self) -> None:
@@ -354,7 +354,7 @@ class GradientReduction:
                 for gradient in self._gradients():
                     if gradient is not None:
                         gradient.mul_(self.scale)
-        if not self._may_lend_later:
+        if not self._may_share_later:
             self.release()
 
     def _give_views(self, buffer: _Buffer) -> None:
@@ -388,12 +388,12 @@ class GradientReduction:
                 local_part(parameter.grad).copy_(view)
 
     def release(self) -> None:
-        """Return the buffer to the pool, unless an aborted operation or a borrower may use it."""
-        if self._buffer is not None and self.has_ended and not self._is_lent:
+        """Return the buffer to the pool, unless an aborted operation or another reader may use it."""
+        if self._buffer is not None and self.has_ended and not self._is_shared:
             self.bucket.give_back(self._buffer)
         self._buffer = None
         self._work = None
-        self._is_lent = False
+        self._is_shared = False
 
     def _gradients(self) -> list[torch.Tensor | None]:
         gradients = [parameter.grad for parameter in self.bucket.parameters]
