@@ -1,7 +1,7 @@
 """What an agent reports to the lighthouse about its workers, and the orders that it gets back.
 
-Launched, Stall, StepTimes and NodeReport travel as fields of a node's messages. Most of their content
-is only displayed. But an overdue Stall can make the lighthouse send END_HUNG
+Launched, Stall, StepTimes and NodeReport travel as fields of a node's messages. Most of their
+content is only displayed. But an overdue Stall can make the lighthouse send END_HUNG
 (lighthouse/orders.py), and the rendezvous passes StepTimes on to all nodes for their hang timeouts.
 Launched also shows which messages an agent understands.
 """

@@ -58,7 +58,7 @@ class GroupAssignments:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
         if node_id in self._group_of:
             return [self._assign_group(node_id, self._group_of[node_id])]
-        # `group_request.assignment` is the one that the node believes it holds. It also tells a restarted
+        # The request has the assignment that the node believes it holds. It also tells a restarted
         # lighthouse that the job has begun, and with how many groups.
         if group_request.assignment is not None:
             self._initial_groups = self._initial_groups or group_request.assignment.groups

@@ -377,8 +377,8 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # Only a node that wants an assignment sends a `group_request`. `group_request.assignment` is the one that it
-        # holds already, if any.
+        # Only a node that wants an assignment sends a `group_request`. The request has the
+        # assignment that the node holds already, if any.
         wants_new_assignment = (
             hello.group_request is not None and hello.group_request.assignment is None
         )

@@ -1,7 +1,7 @@
 """Works out from the members' heartbeats what the job has aborted or skipped, and if it diverged.
 
 The lighthouse keeps this for the job's status. *Diverged* means that the weights are not finite.
-`Anomalies` is one member's report of its aborted steps, skipped batches and divergence.
+Each member's heartbeats report its own `Anomalies`.
 """
 
 from collections.abc import Mapping

@@ -17,7 +17,7 @@ No reduction ever runs in memory that the script can reach, so its input survive
 
 An average is *final* once no failure can make the members reduce it again. If a group's ranks hold
 copies of the model, each reduces a slice, and they all-gather the results. To overlap that with the
-backward pass, the all-gather *borrows* an average before it is final (ranks/copied_gradients.py).
+backward pass, the all-gather reads an average before it is final (ranks/copied_gradients.py).
 """
 
 import itertools
@@ -388,7 +388,7 @@ class GradientReduction:
                 local_part(parameter.grad).copy_(view)
 
     def release(self) -> None:
-        """Return the buffer to the pool, unless an aborted operation or another reader may use it."""
+        """Return the buffer to the pool, unless it is shared or an aborted operation may use it."""
         if self._buffer is not None and self.has_ended and not self._is_shared:
             self.bucket.give_back(self._buffer)
         self._buffer = None
