@@ -110,8 +110,8 @@ _TOO_LATE = "the other nodes have finished the job while this one was starting"
 _SEPARATE_MODELS = (
     "the replica groups do NOT train one model: none has created an es.Manager, so each has its "
     "own model. Convert a DDP script as `everstep help convert` shows, and start it with "
-    "--job-ranks. For a trainer, see `everstep help trainers`. To run the script as it is, remove "
-    "--job-ranks and --replica-groups"
+    "--job-ranks. For a trainer, see `everstep help trainers`. To run the script as it is, or "
+    "with in-memory checkpoints, remove --job-ranks and --replica-groups"
 )
 _LIGHTHOUSE_LACKS_TIMEOUT = (
     "the lighthouse is older than release 0.6, and would never stop a job whose groups all keep "
