@@ -1,4 +1,4 @@
-"""How long a failure has held a surviving member up, and the words that tell people of it.
+"""Records how long a failure has paused a surviving member, and formats that for the log.
 
 Only a member can measure that. The lighthouse sees just the failure round, which takes
 milliseconds. Before it, the member may have waited seconds for a silent peer. After it, the member
@@ -31,6 +31,6 @@ def how_others_continued(pause_s: float | None) -> str:
     return f"others went on after {pause}, 0 steps lost"
 
 
-def afterword(group: str, pause_s: float) -> str:
+def follow_up_line(group: str, pause_s: float) -> str:
     """Return the line that adds the pause to a failure which was logged without it."""
     return f"without group {group}, {how_others_continued(pause_s)}"

@@ -515,8 +515,8 @@ class Agent:
         is_new = self._failure_reporter.log_incident(incident)
         if not is_new:
             return
-        # An afterword only adds to the text of an earlier incident, and is no new failure.
-        if not incident.is_afterword:
+        # A follow-up only adds to the text of an earlier incident, and is no new failure.
+        if not incident.is_follow_up:
             self._queue.put(
                 IncidentAnnounced(group=incident.group, others_train=incident.others_train)
             )

@@ -390,7 +390,7 @@ class RendezvousServer:
             number=next(self._numbers),
             group=group,
             # The job's state machine announces a replica group's failure. This line names the node.
-            is_afterword=bool(group),
+            is_follow_up=bool(group),
         )
         assert self._server is not None
         self._server.send(incident, [link for each in everyone for link in each.open_links])

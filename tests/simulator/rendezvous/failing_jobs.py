@@ -176,7 +176,7 @@ class _Node(Agent):
         if isinstance(message, Incident) and message.ends_with:
             self._world.check_end(message)
             self._tell(events.Closed.with_code(self._name, message.ends_with, message.text))
-        elif isinstance(message, Incident) and not message.is_afterword:
+        elif isinstance(message, Incident) and not message.is_follow_up:
             self._tell(
                 events.IncidentAnnounced(group=message.group, others_train=message.others_train)
             )

@@ -658,7 +658,7 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     # The job can train without the failed group.
     others_train: bool = False
     # The line tells of no new failure, and only adds to an earlier line.
-    is_afterword: bool = False
+    is_follow_up: bool = msgspec.field(default=False, name="is_afterword")
     # The group that has failed. Release 0.4 does not name it.
     group: str | None = None
     # Only agents of release 0.5 read these: whether the job has made progress since that group's

@@ -21,7 +21,7 @@ from everstep.core.member.log_records import (
     RoundOpened,
 )
 from everstep.core.member.replica import Replica
-from everstep.core.pause import Pause, afterword, how_others_continued
+from everstep.core.pause import Pause, follow_up_line, how_others_continued
 from everstep.core.status.event_sentences import PLAIN_CAUSES
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog, announce
@@ -125,5 +125,5 @@ class MemberLog:
     def write_pause(self, pause: Pause) -> None:
         """Log how long the failures that were logged last have held this group up."""
         if self._lost:
-            self._log.info("%s", afterword(", ".join(self._lost), pause.seconds))
+            self._log.info("%s", follow_up_line(", ".join(self._lost), pause.seconds))
             self._lost.clear()

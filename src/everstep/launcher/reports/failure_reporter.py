@@ -93,6 +93,6 @@ class FailureReporter:
         # step has been spelled out already, and the agent's final report follows at once.
         is_left_to_final_report = bool(incident.ends_with and self._reported_causes)
         if incident.text != self._logged_failure and not is_left_to_final_report:
-            # `is_afterword` means that the line adds to an earlier one, and has no new failure.
-            log.log(logging.INFO if incident.is_afterword else logging.WARNING, "%s", incident.text)
+            # `is_follow_up` means that the line adds to an earlier one, and has no new failure.
+            log.log(logging.INFO if incident.is_follow_up else logging.WARNING, "%s", incident.text)
         return True

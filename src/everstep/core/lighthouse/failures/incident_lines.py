@@ -2,7 +2,7 @@
 
 A survivor knows its pause only when it trains again (core/pause.py). With short steps that happens
 almost at once, so the lighthouse holds the line back. Otherwise the line goes out without the
-pause, and a second line, the *afterword*, adds it.
+pause, and a follow-up line adds it.
 """
 
 import collections
@@ -13,13 +13,13 @@ import msgspec
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_registry import WorkerRegistry
 from everstep.core.messages import Effect, FailedRun, SendToNodes
-from everstep.core.pause import Pause, afterword, how_others_continued
+from everstep.core.pause import Pause, follow_up_line, how_others_continued
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
 
 # A line waits this long for the pause. People read it, so this does not grow with the step time.
 HOLD_S = 2.0
-# The pauses of this many rounds are kept, and at most this many lines wait for an afterword.
+# The pauses of this many rounds are kept, and at most this many lines wait for a follow-up.
 KEPT_MAX = 200
 # Each group of each node has a link of its own.
 AGENTS_MAX = 20_000
@@ -78,8 +78,8 @@ class IncidentLines:
         for line in list(self._sent_without_pause):
             if line.round is not None and line.round in self.pauses:
                 self._sent_without_pause.remove(line)
-                text = afterword(line.failed.group, self.pauses[line.round])
-                out.append(self._send(Incident(text, is_afterword=True)))
+                text = follow_up_line(line.failed.group, self.pauses[line.round])
+                out.append(self._send(Incident(text, is_follow_up=True)))
         return out + self.send_due(now)
 
     def send_due(self, now: float) -> list[Effect]:
