@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
+from everstep.launcher.truncated_checkpoint import advice_on_truncated_checkpoint
 from tests.converted_scripts.jobs import DEADLINE_S
 from tests.kit.agents import script
 from tests.support.waiting import wait_until
@@ -97,7 +97,7 @@ def test_only_a_file_that_lacks_its_end_is_called_cut_short(tmp_path, share):
     path.write_bytes(whole[: int(share * len(whole))])
     with pytest.raises(Exception) as raised:
         torch.load(path, weights_only=True)
-    assert bool(advice_on_cut_checkpoint(raised.value)) == (share < 1)
+    assert bool(advice_on_truncated_checkpoint(raised.value)) == (share < 1)
 
 
 @pytest.mark.parametrize(

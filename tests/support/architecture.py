@@ -304,7 +304,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "engine/default_group.py": "warns only of collectives that are not torch's own",
         "inspection/script_variables.py": "names the state that nobody has registered",
         "inprocess/restart_log.py": "shows a traceback without our frames",
-        "launcher/cut_checkpoint.py": "torch.load's errors do not name the file",
+        "launcher/truncated_checkpoint.py": "torch.load's errors do not name the file",
         "monitor/agent_notes.py": "shows equal tracebacks once",
         "monitor/error_file.py": "the stack of a hang, and argparse's message",
         "monitor/flight_recorder.py": "says where a rank is that the others wait for",

@@ -37,10 +37,10 @@ from typing import Any, NoReturn
 
 from everstep.core.commands import shell_command
 from everstep.core.import_plan import EMPTY_PLAN, ImportPlan
-from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
 from everstep.launcher.import_recorder import ImportRecorder
 from everstep.launcher.main_first import cover_other_groups
 from everstep.launcher.standby import Standby
+from everstep.launcher.truncated_checkpoint import advice_on_truncated_checkpoint
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.debugger import excuse_sessions
 from everstep.monitor.error_file import shown_frames, write_error
@@ -397,7 +397,7 @@ def _show_with_traceback(
     # This imports modules. Within the hook, that would make Python forget that a KeyboardInterrupt
     # must end the process by SIGINT.
     is_repeated = sys.stderr is sys.__stderr__ and was_shown_before(error)
-    advice = advice_on_cut_checkpoint(error)
+    advice = advice_on_truncated_checkpoint(error)
     script_traceback = shown_frames(error, script_traceback)
 
     def hook(

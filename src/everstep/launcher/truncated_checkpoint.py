@@ -27,7 +27,7 @@ _WITHOUT_GROUPS = (
 )
 
 
-def advice_on_cut_checkpoint(error: BaseException) -> str:
+def advice_on_truncated_checkpoint(error: BaseException) -> str:
     """Return what to tell the user, or "" unless `torch.load` has raised this for such a file."""
     # These imports would slow down the start of every worker.
     import traceback
