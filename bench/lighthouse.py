@@ -36,7 +36,7 @@ from everstep.core.messages import (
     Switch,
     Welcome,
 )
-from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, genesis
+from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, initial_lineage
 from everstep.link.websocket import codec
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget, dial
@@ -111,7 +111,9 @@ class Member:
                 case Switch():
                     self.quorum_id = message.quorum_id
                     self.lineage = (
-                        genesis("bench") if message.first_lineage is None else message.first_lineage
+                        initial_lineage("bench")
+                        if message.first_lineage is None
+                        else message.first_lineage
                     )
                     self.bench.switched += 1
                 case Notice(round):

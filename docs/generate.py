@@ -27,7 +27,15 @@ from everstep.core.member import replica
 from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
-from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
+from everstep.core.types import (
+    Action,
+    LineageEntry,
+    MemberId,
+    Phase,
+    QuorumId,
+    Report,
+    initial_lineage,
+)
 from everstep.launcher.config.command_line import SHOW_INTRODUCTION
 from everstep.launcher.config.option_declaration import Option
 from everstep.launcher.config.option_table import OPTIONS
@@ -189,7 +197,7 @@ def _resolutions() -> Iterator[str]:
 def _standings() -> list[tuple[str, Report]]:
     """What a survivor may report while the highest step is 1 and the highest attempt at it is 1."""
     quorum = QuorumId(1, 1)
-    before = genesis("h")
+    before = initial_lineage("h")
     last = LineageEntry(1, 0, quorum, 3)
     here = before.extended(last)
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from everstep.core.types import genesis
+from everstep.core.types import initial_lineage
 from tests.checkers.history import History, entry_of
 
 MEMBERS = ("0#1", "1#2")
@@ -18,7 +18,7 @@ def recorded(steps: int = 4) -> list[History]:
         ]
         for number, member in enumerate(MEMBERS)
     ]
-    lineage = genesis("h")
+    lineage = initial_lineage("h")
     for step in range(1, steps + 1):
         attempt = int(step == 2)
         entry = {

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from everstep.core.types import Lineage, LineageEntry, LocalProtocolError, QuorumId, genesis
+from everstep.core.types import Lineage, LineageEntry, LocalProtocolError, QuorumId, initial_lineage
 
 _QUORUM = re.compile(r"^(?:switched in|granted|adopted) .*?quorum=(\d+)\.(\d+)")
 _SETTLED = re.compile(r"^settled quorum=(\S+) .*?members=(\S+)")
@@ -130,7 +130,7 @@ def _lineages_are_the_chain_of_their_entries(histories: list[History]) -> list[s
         before = (
             lineage_of(lineages[step - 1])
             if step > 1
-            else genesis(lineages[step].partition(":")[0])
+            else initial_lineage(lineages[step].partition(":")[0])
         )
         try:
             is_chained = before.extended(entry_of(entry)) == lineage_of(lineages[step])

@@ -14,8 +14,8 @@ from everstep.core.types import (
     MemberId,
     Quorum,
     QuorumId,
-    genesis,
     in_rank_order,
+    initial_lineage,
 )
 
 MEMBERS = st.builds(
@@ -46,10 +46,10 @@ def test_quorum_ids_grow_by_epoch_first() -> None:
 
 
 def test_equal_steps_in_equal_order_give_equal_lineages() -> None:
-    start = genesis("h")
-    assert start.extended(entry(1)).extended(entry(2)) == genesis("h").extended(entry(1)).extended(
-        entry(2)
-    )
+    start = initial_lineage("h")
+    assert start.extended(entry(1)).extended(entry(2)) == initial_lineage("h").extended(
+        entry(1)
+    ).extended(entry(2))
 
 
 @pytest.mark.parametrize(
@@ -58,19 +58,19 @@ def test_equal_steps_in_equal_order_give_equal_lineages() -> None:
     ids=str,
 )
 def test_whatever_differs_in_a_step_differs_for_ever(other: LineageEntry) -> None:
-    one, two = genesis("h").extended(entry(1)), genesis("h").extended(other)
+    one, two = initial_lineage("h").extended(entry(1)), initial_lineage("h").extended(other)
     assert one != two
     assert one.extended(entry(2)) != two.extended(entry(2))
 
 
 def test_histories_never_share_a_lineage() -> None:
-    assert genesis("h").extended(entry(1)) != genesis("g").extended(entry(1))
-    assert genesis("h", 5) != genesis("h", 0)
+    assert initial_lineage("h").extended(entry(1)) != initial_lineage("g").extended(entry(1))
+    assert initial_lineage("h", 5) != initial_lineage("h", 0)
 
 
 @pytest.mark.parametrize("step", [0, 1, 3])
 def test_only_the_very_next_step_extends_a_lineage(step: int) -> None:
-    lineage = genesis("h").extended(entry(1))
+    lineage = initial_lineage("h").extended(entry(1))
     with pytest.raises(LocalProtocolError):
         lineage.extended(entry(step))
 
@@ -87,7 +87,7 @@ def test_a_difference_applied_to_its_base_gives_the_new_list(
 
 @given(st.lists(st.booleans(), min_size=1))
 def test_every_joiner_gets_a_source_that_holds_the_state(holds: list[bool]) -> None:
-    lineage = genesis("h")
+    lineage = initial_lineage("h")
     claims = [Claim(lineage if has else None, 0) for has in holds]
     if not any(holds):
         with pytest.raises(LocalProtocolError):
@@ -112,7 +112,8 @@ def test_every_joiner_gets_a_source_that_holds_the_state(holds: list[bool]) -> N
 @pytest.mark.parametrize(("holders", "groups"), [(1, 4), (1, 1000), (3, 10), (40, 300)])
 def test_many_joiners_form_a_shallow_tree_in_which_nobody_serves_many(holders, groups) -> None:
     claims = [
-        Claim(genesis("h") if rank < holders else None, 0, can_relay=True) for rank in range(groups)
+        Claim(initial_lineage("h") if rank < holders else None, 0, can_relay=True)
+        for rank in range(groups)
     ]
     plan = plan_recovery(claims)
     states_sent = [0.0] * groups
@@ -130,7 +131,7 @@ def test_many_joiners_form_a_shallow_tree_in_which_nobody_serves_many(holders, g
 def test_no_joiner_is_a_relay_in_every_try() -> None:
     def sources(attempt: int) -> set[int]:
         joiners = [Claim(None, 0, can_relay=True)] * 99
-        plan = plan_recovery([Claim(genesis("h"), attempt, can_relay=True), *joiners])
+        plan = plan_recovery([Claim(initial_lineage("h"), attempt, can_relay=True), *joiners])
         return set(plan.source_of.values())
 
     assert set.intersection(*map(sources, range(8))) == {0}
@@ -138,4 +139,4 @@ def test_no_joiner_is_a_relay_in_every_try() -> None:
 
 def test_holders_that_disagree_are_a_bug() -> None:
     with pytest.raises(LocalProtocolError, match="start from"):
-        plan_recovery([Claim(genesis("h"), 0), Claim(genesis("h"), 1)])
+        plan_recovery([Claim(initial_lineage("h"), 0), Claim(initial_lineage("h"), 1)])

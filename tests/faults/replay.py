@@ -25,7 +25,15 @@ from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import ReduceOp, nothing
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
+from everstep.core.types import (
+    Lineage,
+    LineageEntry,
+    Member,
+    MemberId,
+    Quorum,
+    QuorumId,
+    initial_lineage,
+)
 from everstep.engine.api import EngineApi
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.buckets import GradientReduction
@@ -188,7 +196,7 @@ class Rank:
         )
         self._dataset = make_dataset()
         self._is_current = True
-        self._lineage: Lineage = genesis(course.history)
+        self._lineage: Lineage = initial_lineage(course.history)
 
     def run(self, store: str, output: HistoryFile | None) -> None:
         group = ProcessGroupWithVotes(GlooProcessGroup(bind_host=HOST, threads=2))

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, genesis
+from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, initial_lineage
 
 # A *receiver* is a joiner that fetches the state. It uses at most this many donors.
 DONORS_MAX = 8
@@ -184,7 +184,7 @@ def _may_catch_up(claims: Sequence[Claim], lineage: Lineage, holder_count: int) 
     """
     if _needs_tree(claims, len(claims) - holder_count, holder_count):
         return False
-    is_before_first_step = lineage == genesis(lineage.history, lineage.step)
+    is_before_first_step = lineage == initial_lineage(lineage.history, lineage.step)
     are_too_few = holder_count < max(claim.min_replicas for claim in claims)
     risks_only_backup = holder_count == 1 and any(claim.has_older_state for claim in claims)
     if is_before_first_step or are_too_few or risks_only_backup:

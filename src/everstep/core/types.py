@@ -272,13 +272,13 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_before_first_step(self) -> bool:
         """Whether no step has committed since the history began, at step 0 or at a checkpoint."""
-        return self == genesis(self.history, self.step)
+        return self == initial_lineage(self.history, self.step)
 
     def __str__(self) -> str:
         return f"{self.history}:{self.step}:{self.digest.hex()[:8]}"
 
 
-def genesis(history: str, step: int = 0) -> Lineage:
+def initial_lineage(history: str, step: int = 0) -> Lineage:
     """Return the lineage before the first committed step of a history.
 
     `step` is above 0 if the history continues from a checkpoint.

@@ -30,7 +30,7 @@ from everstep.core.types import (
     MemberId,
     Quorum,
     QuorumId,
-    genesis,
+    initial_lineage,
 )
 
 A, B, C = MemberId("a", 1), MemberId("b", 2), MemberId("c", 3)
@@ -92,8 +92,8 @@ def joined(**settings: object) -> Driver:
 def settled(**settings: object) -> Driver:
     """A member of the first quorum at step 0, past the barrier."""
     replica = joined(**settings)
-    replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
-    replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
+    replica.tell(Switch(FIRST.id, full_list(FIRST), initial_lineage("h"), A))
+    replica.tell(BarrierEnded(FIRST.id, (Claim(initial_lineage("h"), 0), Claim(None, 0))))
     return replica
 
 

@@ -8,7 +8,7 @@ from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import BarrierEnded, Leave, LinkUp, ReadyToJoin
 from everstep.core.messages import Notice, Switch, full_list
 from everstep.core.recovery import Claim
-from everstep.core.types import Action, genesis
+from everstep.core.types import Action, initial_lineage
 from tests.core.member.member import FIRST, LATER, ROUND, A, grant, voting, welcome
 
 NOW = 1.0
@@ -36,9 +36,11 @@ def test_a_leader_enters_its_quorum_only_while_the_followers_still_listen(have_l
     """The last quorum decides who writes the last checkpoint, so all ranks must agree on it."""
     leader = Leader(ReplicaConfig(replica_id="a", nonce="n"), 2, NOW)
     both_ranks_report(leader, ReadyToJoin())
-    for event in (LinkUp(), welcome(), Switch(FIRST.id, full_list(FIRST), genesis("h"), A)):
+    for event in (LinkUp(), welcome(), Switch(FIRST.id, full_list(FIRST), initial_lineage("h"), A)):
         leader.receive(event, NOW)
-    both_ranks_report(leader, BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
+    both_ranks_report(
+        leader, BarrierEnded(FIRST.id, (Claim(initial_lineage("h"), 0), Claim(None, 0)))
+    )
     leader.receive(Notice(ROUND), NOW)
     if have_left:
         both_ranks_report(leader, Leave())

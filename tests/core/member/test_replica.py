@@ -51,7 +51,7 @@ from everstep.core.types import (
     Phase,
     QuorumId,
     RefusalCode,
-    genesis,
+    initial_lineage,
 )
 from tests.core.member.member import (
     FIRST,
@@ -107,8 +107,8 @@ def test_t1_without_the_state_it_recovers_from_the_planned_source_first() -> Non
     replica = joined()
     replica.tell(Switch(FIRST.id, full_list(FIRST)))
     assert replica.next_move() == Build(FIRST, Claim(None, 0))
-    replica.tell(BarrierEnded(FIRST.id, (Claim(None, 0), Claim(genesis("h"), 2))))
-    assert replica.next_move() == Recover(FIRST, 1, genesis("h"), (1,))
+    replica.tell(BarrierEnded(FIRST.id, (Claim(None, 0), Claim(initial_lineage("h"), 2))))
+    assert replica.next_move() == Recover(FIRST, 1, initial_lineage("h"), (1,))
     assert replica.report().is_unsettled
     assert not replica.report().has_state
     replica.tell(StateRecovered(FIRST.id))
@@ -120,9 +120,9 @@ def test_t1_who_was_given_fewer_results_has_received_the_missing_ones_when_the_b
 ):
     replica = reduced()
     replica.tell(Notice(ROUND), grant(Action.CONTINUE, quorum=GROWN))
-    assert replica.next_move() == Build(GROWN, Claim(genesis("h"), 0, 1))
+    assert replica.next_move() == Build(GROWN, Claim(initial_lineage("h"), 0, 1))
     replica.tell(
-        BarrierEnded(GROWN.id, tuple(Claim(genesis("h"), 0, units) for units in (1, 2, 0)))
+        BarrierEnded(GROWN.id, tuple(Claim(initial_lineage("h"), 0, units) for units in (1, 2, 0)))
     )
     assert replica.units == 2
 
@@ -162,7 +162,9 @@ def test_t3_the_vote_carries_the_highest_proposal_or_the_quorum_itself() -> None
 def test_t3_a_vote_never_changes() -> None:
     replica = voting()
     replica.tell(
-        Notice(ROUND), grant(Action.CONTINUE), BarrierEnded(LATER.id, (Claim(genesis("h"), 0, 1),))
+        Notice(ROUND),
+        grant(Action.CONTINUE),
+        BarrierEnded(LATER.id, (Claim(initial_lineage("h"), 0, 1),)),
     )
     assert replica.cast_vote(NO) == VoteCast(LATER.id, True, LATER.id)
 
@@ -179,7 +181,7 @@ def test_t4_a_vote_of_all_commits() -> None:
     tag = replica.tag
     assert tag is not None
     replica.tell(VoteEnded(FIRST.id, True, FIRST.id, FIRST.id))
-    assert replica.lineage == genesis("h").extended(tag)
+    assert replica.lineage == initial_lineage("h").extended(tag)
     assert (replica.step, replica.attempt, replica.phase, replica.vote) == (
         1,
         0,
@@ -366,7 +368,7 @@ def test_alone_the_followers_hear_of_no_history_before_the_step_that_it_begins_a
     )
     assert isinstance(told, View)
     assert told.quorum == leader.quorum
-    assert told.lineage == genesis("h", 4)
+    assert told.lineage == initial_lineage("h", 4)
 
 
 def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None:
@@ -383,8 +385,8 @@ def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None
 
 def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:
     replica = joined(proactive_recovery=False)
-    replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
-    replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
+    replica.tell(Switch(FIRST.id, full_list(FIRST), initial_lineage("h"), A))
+    replica.tell(BarrierEnded(FIRST.id, (Claim(initial_lineage("h"), 0), Claim(None, 0))))
     effects = replica.tell(Notice(ROUND))
     assert isinstance(sent(effects)[-1], Ready)
     assert not [effect for effect in effects if isinstance(effect, AbortCollectives)]

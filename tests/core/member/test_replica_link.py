@@ -38,7 +38,7 @@ from everstep.core.types import (
     Quorum,
     QuorumId,
     RefusalCode,
-    genesis,
+    initial_lineage,
 )
 from tests.core.member.member import (
     FIRST,
@@ -131,7 +131,7 @@ def test_l2_a_late_commit_appends_the_entry_of_the_vote() -> None:
     tag = replica.tag
     assert tag is not None
     replica.tell(Notice(ROUND), grant(Action.CONTINUE, step=1))
-    assert replica.lineage == genesis("h").extended(tag)
+    assert replica.lineage == initial_lineage("h").extended(tag)
 
 
 def test_l2_a_grant_is_taken_only_while_frozen_and_of_that_round() -> None:
@@ -247,7 +247,7 @@ def test_l6_without_the_state_it_leaves_its_group_first() -> None:
         UnitReduced(FIRST.id, 1),
         VoteEnded(FIRST.id, True, FIRST.id, FIRST.id),
         VoteEnded(FIRST.id, False, FIRST.id, FIRST.id),
-        BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))),
+        BarrierEnded(FIRST.id, (Claim(initial_lineage("h"), 0), Claim(None, 0))),
         CollectiveFailed(FIRST.id, 1, "aborted"),
         Compared(FIRST.id, Difference.HERE),
     ],

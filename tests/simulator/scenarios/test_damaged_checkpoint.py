@@ -8,7 +8,7 @@ import dataclasses
 import pytest
 
 from everstep.core.member.replica_events import ReadyToJoin
-from everstep.core.types import genesis
+from everstep.core.types import initial_lineage
 from tests.simulator.budgets import Faults, Trigger
 from tests.simulator.process import Process
 from tests.simulator.world import World
@@ -25,7 +25,7 @@ class FindsDamage(Process):
 
     def _build(self, quorum, claim):
         lineage = claim.lineage
-        if lineage is None or lineage != genesis(lineage.history, DAMAGED_STEP):
+        if lineage is None or lineage != initial_lineage(lineage.history, DAMAGED_STEP):
             super()._build(quorum, claim)
             return
         self._world.faults.reached("Reading", self)

@@ -114,7 +114,7 @@ from everstep.core.types import (
     Quorum,
     QuorumId,
     RefusalCode,
-    genesis,
+    initial_lineage,
     number_in_name,
 )
 
@@ -256,12 +256,12 @@ class Replica(ReplicaState):
         if self.lineage is not None:
             # The member has begun a history already. That history's start can still move, because
             # this method is called only before the first commit.
-            self.lineage = genesis(self.lineage.history, step)
+            self.lineage = initial_lineage(self.lineage.history, step)
 
     def _train_alone(self, history: str) -> None:
         """Begin the history in a quorum of one, since there is no lighthouse."""
         self.member = MemberId(self.config.replica_id, 1)
-        self.lineage = genesis(history, self.config.start_step)
+        self.lineage = initial_lineage(history, self.config.start_step)
         me = Member(self.member, self.config.store, self.config.recovery)
         self._enter(Quorum(QuorumId(epoch=0, seq=1), (me,), self.config.store))
 

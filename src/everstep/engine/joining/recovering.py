@@ -19,7 +19,7 @@ import msgspec
 from everstep.collectives.membership import Membership
 from everstep.core.member.replica_events import BarrierEnded
 from everstep.core.recovery import Claim, RecoveryPlan
-from everstep.core.types import NO_ROUND, Quorum, genesis
+from everstep.core.types import NO_ROUND, Quorum, initial_lineage
 from everstep.engine.joining.fetching import Fetcher
 from everstep.engine.joining.first_weights import FirstWeights
 from everstep.engine.joining.held_state import HeldState
@@ -264,7 +264,7 @@ class Recovery:
             snapshot_for_relays if plan.is_tree else Snapshot.lend,
             trained=trained_tensors(self._state.registry),
         )
-        is_before_first_step = lineage == genesis(lineage.history, lineage.step)
+        is_before_first_step = lineage == initial_lineage(lineage.history, lineage.step)
         if is_before_first_step and not self._state.rank_values.is_rerun:
             # There is no training to lose yet, so an error here is simply raised.
             return make_snapshot(self._state.save())

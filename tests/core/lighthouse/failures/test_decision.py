@@ -26,7 +26,7 @@ from everstep.core.types import (
     Quorum,
     QuorumId,
     Report,
-    genesis,
+    initial_lineage,
 )
 
 NAMES = [MemberId(f"m{i}", 1) for i in range(4)]
@@ -37,9 +37,9 @@ def entry(step: int, attempt: int, sample: bytes) -> LineageEntry:
     return LineageEntry(step, attempt, CURRENT, 3, sample)
 
 
-ONE = genesis("h").extended(entry(1, 0, b"x"))
-OTHER = genesis("h").extended(entry(1, 0, b"y"))
-LINEAGES = [genesis("h"), ONE, ONE.extended(entry(2, 0, b"x")), OTHER]
+ONE = initial_lineage("h").extended(entry(1, 0, b"x"))
+OTHER = initial_lineage("h").extended(entry(1, 0, b"y"))
+LINEAGES = [initial_lineage("h"), ONE, ONE.extended(entry(2, 0, b"x")), OTHER]
 TAGS = [
     entry(step, attempt, sample)
     for step in (1, 2, 3)

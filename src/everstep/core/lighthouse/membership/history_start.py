@@ -21,7 +21,7 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.messages import Activity, Close, Effect, Refused, Send, Switch, Waiting
-from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, genesis
+from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, initial_lineage
 
 BROADCAST_INTERVAL_S = 1.0
 # If the groups are numbered, this one has rank 0.
@@ -392,7 +392,7 @@ class HistoryStart:
         self._is_advice_withheld = False
         # The job may later begin again with fewer groups.
         self._reset_group_counts()
-        lineage = genesis(state.quorums.history, start_step)
+        lineage = initial_lineage(state.quorums.history, start_step)
         out: list[Effect] = [state.persist()]
         source = furthest if init_sync else None
         # Switch tells the members to enter the quorum. With `base=None` it lists all the members.
