@@ -412,9 +412,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
             sender.start()
             self._id_sender = sender
         else:
-            backends.put_nccl_id(store, self._value_of_rank_0(b""))
+            backends.put_nccl_id(store, self._broadcast_from_rank_0(b""))
 
-    def _value_of_rank_0(self, own_value: bytes) -> bytes:
+    def _broadcast_from_rank_0(self, own_value: bytes) -> bytes:
         if self.wires is not None:
             return self.wires.all_gather("nccl", own_value)[0]
         return self._gather("nccl", own_value, wanted=(0,))[0]
@@ -423,7 +423,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         nccl_id = backends.wait_for_nccl_id(store, self.build_ended_or_condemned)
         if nccl_id is not None:
             try:
-                self._value_of_rank_0(nccl_id)
+                self._broadcast_from_rank_0(nccl_id)
             except StepInterrupted as error:
                 self.abort_with(error)
 

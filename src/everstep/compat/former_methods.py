@@ -13,7 +13,7 @@ import torch
 from everstep.compat.releases import takes_before_step
 from everstep.core.loop.kinds import DRAWS
 from everstep.core.loop.step_kinds import BY_SCRIPT
-from everstep.engine.api import EngineApi, Voice
+from everstep.engine.api import EngineApi, WarningRanks
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.reductions.sample_sources import Samples
@@ -104,7 +104,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.advice.warn_of_overruled(what)
 
     def say_undecided(self, passes: int) -> None:
-        self._api.warn_once(PASSES_WITHOUT_STEP, passes, by=Voice.EACH_GROUP)
+        self._api.warn_once(PASSES_WITHOUT_STEP, passes, by=WarningRanks.EACH_GROUP)
 
     def say_same_batches(self) -> None:
         if self._engine.participant.is_main():

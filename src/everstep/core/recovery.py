@@ -108,7 +108,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(receiver for receiver in self.source_of if rank in self.donors_of(receiver))
 
 
-def is_crowd(joiner_count: int, holder_count: int) -> bool:
+def are_too_many_joiners(joiner_count: int, holder_count: int) -> bool:
     """Return whether the joiners are too many for the holders to serve them all."""
     return joiner_count > FAN_OUT * holder_count
 
@@ -157,7 +157,9 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
 
 
 def _needs_tree(claims: Sequence[Claim], joiner_count: int, holder_count: int) -> bool:
-    return is_crowd(joiner_count, holder_count) and all(claim.can_relay for claim in claims)
+    return are_too_many_joiners(joiner_count, holder_count) and all(
+        claim.can_relay for claim in claims
+    )
 
 
 def _tree_of(holders: list[int], joiners: list[int], step: int, attempt: int) -> dict[int, int]:

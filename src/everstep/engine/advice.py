@@ -24,7 +24,7 @@ class SkipReason(str, enum.Enum):
     BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
 
-class Voice(enum.Enum):
+class WarningRanks(enum.Enum):
     """Which ranks log a warning whose cause all ranks detect."""
 
     MAIN_RANK = enum.auto()
@@ -89,15 +89,17 @@ class Advice:
     def _warn(self, text: str, *values: object) -> None:
         self._participant.session.runtime.log.warning(text, *values)
 
-    def warn_once(self, text: str, *values: object, by: Voice = Voice.MAIN_RANK) -> None:
+    def warn_once(
+        self, text: str, *values: object, by: WarningRanks = WarningRanks.MAIN_RANK
+    ) -> None:
         """Log `text % values`, unless this process has called this with `text` before."""
         if text in self._given:
             return
         self._given.add(text)
         participant = self._participant
-        if by is Voice.EACH_GROUP:
+        if by is WarningRanks.EACH_GROUP:
             speaks = participant.group_place()[0] == 0
-        elif by is Voice.FIRST_RANK_PRESENT:
+        elif by is WarningRanks.FIRST_RANK_PRESENT:
             speaks = participant.is_first_rank_present()
         else:
             speaks = participant.is_main()

@@ -20,7 +20,7 @@ from everstep.collectives.torch_private.group_timeout import default_group_timeo
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.batches.evidence import Objection
 from everstep.core.loop.step_kinds import BY_SCRIPT, FIRST_OPTIMIZER
-from everstep.engine.advice import Voice as Voice
+from everstep.engine.advice import WarningRanks as WarningRanks
 from everstep.engine.batch_loop import Reader
 from everstep.engine.engine import Engine
 from everstep.engine.files_of_ranks import explain_missing_file

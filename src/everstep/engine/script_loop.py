@@ -227,7 +227,7 @@ class ScriptLoop:
         self._tell(Listener.may_save)
         # Note which schedulers the script has dropped, so that the last checkpoint lacks them.
         # Later that cannot be told, since a function that returns drops all of its schedulers.
-        self._live_state.look_for_more()
+        self._live_state.discover_objects()
         self._tell(Listener.loop_runs_out, kind)
 
     @contextlib.contextmanager

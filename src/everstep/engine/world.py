@@ -232,7 +232,7 @@ class World:
         self._session.runtime.note_patience(self._timeout_s)
 
     def loader_seeks(self) -> None:
-        self._streams.release_reseeded()
+        self._streams.forget_reseeded()
 
     def loop_ends(self) -> None:
         self._session.runtime.note_patience(TIMEOUT_AFTER_LOOP_S)

@@ -24,7 +24,7 @@ from everstep.fault_injection.checker.exact import UNDISTURBED_FOLDERS
 from everstep.fault_injection.checker.recipe import Recipe
 from everstep.fault_injection.checker.records import Intervention, read
 from everstep.fault_injection.checker.run_result import UNDISTURBED_RUNS, retrain
-from everstep.fault_injection.job import Finished, Job, Ruined, Stalled
+from everstep.fault_injection.job import Finished, Job, Stalled, WeightsNotFinite
 from everstep.fault_injection.machines import Machines
 from everstep.fault_injection.plan import Contender, Plan
 from everstep.fault_injection.results import Results
@@ -110,7 +110,7 @@ def _put_through_failures(
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
             job.record(Intervention(time.monotonic(), "the script ended early; give it more steps"))
-        except Ruined:
+        except WeightsNotFinite:
             job.record(Intervention(time.monotonic(), _RUINED))
         except Stalled as stalled:
             if job.steps_seen == 0:

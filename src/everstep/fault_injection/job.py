@@ -43,7 +43,7 @@ class Finished(Exception):
     """The script has come to its end."""
 
 
-class Ruined(Exception):
+class WeightsNotFinite(Exception):
     """A NaN of the campaign has reached the weights, so further failures would show nothing."""
 
 
@@ -232,7 +232,7 @@ class Job:
             steps += _contributed_steps(self._new_lines(file))
         for step in sorted(steps, key=lambda it: it.at):
             if step.is_ruined:
-                raise Ruined
+                raise WeightsNotFinite
             self._last_step_of[step.node, step.local_rank] = step
             # Every worker reports each step. To count it once, recognize it by `after`, the digest
             # of the new weights. Each part of a sharded model has its own digest, so use part 0.

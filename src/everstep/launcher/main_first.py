@@ -44,7 +44,7 @@ _block_numbers = itertools.count()
 Block = Callable[..., contextlib.AbstractContextManager[None]]
 
 
-def cover_other_groups() -> None:
+def extend_main_process_first() -> None:
     """Have the libraries' methods wrapped. Outside of a replica group this does nothing."""
     group, _ = group_and_rank()
     if not group:

@@ -38,11 +38,11 @@ from typing import Any, NoReturn
 from everstep.core.commands import shell_command
 from everstep.core.import_plan import EMPTY_PLAN, ImportPlan
 from everstep.launcher.import_recorder import ImportRecorder
-from everstep.launcher.main_first import cover_other_groups
+from everstep.launcher.main_first import extend_main_process_first
 from everstep.launcher.standby import Standby
 from everstep.launcher.truncated_checkpoint import advice_on_truncated_checkpoint
 from everstep.monitor.agent_notes import was_shown_before
-from everstep.monitor.debugger import excuse_sessions
+from everstep.monitor.debugger import pause_timeouts_in_pdb
 from everstep.monitor.error_file import shown_frames, write_error
 from everstep.monitor.life_mutex import hold_for_life
 from everstep.monitor.lost_peer import line_for_lost_peer
@@ -242,8 +242,7 @@ def run(
         faulthandler.enable(file=STDERR_FD)
         # The agent waits on this mutex, and so notices this process's death at once.
         hold_for_life()
-        # Timeouts pause while pdb is open.
-        excuse_sessions()
+        pause_timeouts_in_pdb()
     with contextlib.suppress(OSError):
         channel.send(STARTED)
     if run_as == COMMAND:
@@ -312,7 +311,7 @@ def run(
 
 
 def _prepare_for_other_groups() -> None:
-    cover_other_groups()
+    extend_main_process_first()
     if do_ranks_span_groups():
         # This import would slow down the start of every other worker.
         from everstep.launcher.unconverted import watch_for_torchs_group

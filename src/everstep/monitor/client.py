@@ -23,7 +23,7 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
 from everstep.errors import EverstepError
 from everstep.monitor.agent_pipe import send_request, send_timeouts
 from everstep.monitor.beats import Beats, attach, here, warn_once
-from everstep.monitor.debugger import excuse_sessions
+from everstep.monitor.debugger import pause_timeouts_in_pdb
 from everstep.monitor.events import WorkloadControlRequest
 from everstep.settings.checks import one_or_several
 
@@ -114,7 +114,7 @@ class RankMonitorClient:
         if self.is_initialized:
             raise RankMonitorClientError("RankMonitorClient is already initialized")
         self.is_initialized = True
-        excuse_sessions()
+        pause_timeouts_in_pdb()
         if not attach():
             warn_once(
                 "this process has no rank monitor: heartbeats and sections are recorded, but not "

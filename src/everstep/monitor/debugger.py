@@ -23,7 +23,7 @@ section_openers: list[Callable[[str], contextlib.AbstractContextManager[None]]] 
 
 
 @functools.cache  # It runs only once.
-def excuse_sessions() -> None:
+def pause_timeouts_in_pdb() -> None:
     """Make hang timeouts pause at pdb's prompt, once the script has imported pdb."""
     after_import("pdb", _wrap_interaction)
 

@@ -136,7 +136,7 @@ class _Counter:
     def start_thread(self) -> None:
         """Start the thread that dumps the stacks. A script may hang before its first step."""
         page.show_stacks_on_request()
-        debugger.excuse_sessions()
+        debugger.pause_timeouts_in_pdb()
         # The page's path is in the agent's /proc/PID/fd, and so is the pipe.
         agent_fds = os.path.dirname(self._page_path)
         # Without the thread, the agent reports a stall without the stacks.

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from everstep.compat.former_methods import FormerMethods
 from everstep.compat.guesses import Guesses
 from everstep.core.batches.evidence import Objection
-from everstep.engine.api import EngineApi, Trait, Unit, Voice
+from everstep.engine.api import EngineApi, Trait, Unit, WarningRanks
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.step_result import StepResult as StepResult
@@ -551,7 +551,7 @@ class Manager(FormerMethods):
         engine = engine_of(self)
         groups = engine.num_participants()
         if groups == 0 and not engine.has_joined:
-            engine.warn_once(_NO_PARTICIPANTS_YET, by=Voice.EACH_GROUP)
+            engine.warn_once(_NO_PARTICIPANTS_YET, by=WarningRanks.EACH_GROUP)
         return groups
 
     def participating_rank(self) -> int | None:

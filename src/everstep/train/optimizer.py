@@ -127,7 +127,7 @@ class Optimizer(torch.optim.Optimizer):
                 self._state_for_joiners,
                 self._load_as_joiner,
                 self,
-                look_for_more=self._scheduler_states.refresh,
+                discover_objects=self._scheduler_states.refresh,
             )
         )
         # The step kind tells the engine which of the script's optimizers is stepping.

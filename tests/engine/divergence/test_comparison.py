@@ -141,7 +141,7 @@ def test_each_parameter_is_compared_once_and_has_a_name_for_people() -> None:
     alone = nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([*model.parameters(), alone])
     comparison = comparing(model, optimizer=optimizer, scheduler=object(), values=None)
-    names = [watched.name for watched in comparison._parameters.look_again().watched]
+    names = [watched.name for watched in comparison._parameters.rebuild_layout().watched]
     assert names == [
         "0.weight of 'model'",
         "0.bias of 'model'",

@@ -29,7 +29,7 @@ def test_draws_are_undone_and_a_seed_of_the_ranks_own_stays(name, is_reseeded):
         seed(1001)
     for _ in range(2000):
         draw()
-    streams.release_reseeded()
+    streams.forget_reseeded()
     draw()
     streams.restore_shared()
     assert (draw() != donors_next) == is_reseeded

@@ -17,7 +17,7 @@ The rules are P1 and P3 in docs/internals/protocol.md.
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
-from everstep.core.recovery import is_crowd
+from everstep.core.recovery import are_too_many_joiners
 from everstep.core.types import MemberId, Quorum
 
 
@@ -46,7 +46,7 @@ def expected_stages(
     The guess holds from the adoption until the new quorum's first collective, which tells for sure.
     """
     staying = sum(map(proposal.is_member, full_members))
-    if staying < min_replicas or is_crowd(len(proposal.members) - staying, staying):
+    if staying < min_replicas or are_too_many_joiners(len(proposal.members) - staying, staying):
         # No step could commit without the joiners, or they are too many. So they fetch the whole
         # state first, and nobody is a learner (P1).
         return {}

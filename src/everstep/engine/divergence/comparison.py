@@ -148,7 +148,7 @@ class Comparison:
         )
 
     def parameters(self) -> list[Tensor]:
-        return [watched.parameter for watched in self._parameters.look_again().watched]
+        return [watched.parameter for watched in self._parameters.rebuild_layout().watched]
 
     # ---- full comparisons, for checkpoints, joiners and the training's end
 
@@ -201,7 +201,7 @@ class Comparison:
 
         Unlike `investigate`, it exchanges two numbers, however many members and weights there are.
         """
-        layout = self._parameters.look_again()
+        layout = self._parameters.rebuild_layout()
         pieces = (piece for index in range(len(layout.watched)) for piece in layout.whole(index))
         digest = Digest(pieces, seed=layout.digest).value() if self._within_steps else NOTHING
         if not are_equal(*group.least("all weights", extremes(digest))):
@@ -283,7 +283,7 @@ class Comparison:
 
         `joined_at` is the step at which this member got the job's state.
         """
-        layout = self._parameters.look_again()
+        layout = self._parameters.rebuild_layout()
         # For weights on a device, the vote has carried the digest of the previous step.
         digest_step = step if layout.is_on_host else step - 1
         steps = [self._first_step, self._last_compared_step(step), self._levelled_at]
@@ -373,7 +373,7 @@ class Comparison:
         """
         own = [
             f"{watched.name} {'trained' if watched.parameter.requires_grad else 'frozen'}"
-            for watched in self._parameters.look_again().watched
+            for watched in self._parameters.rebuild_layout().watched
         ]
         names = [member.replica_id for member in members]
         own.append(f"{operation} next")
@@ -399,7 +399,7 @@ class Comparison:
         It needs `piece_bytes` of scratch memory. If a peer is gone it raises StepInterrupted or
         PeerLost. Some pieces then have the values of `source`, and the others are unchanged.
         """
-        for watched in self._parameters.look_again().watched:
+        for watched in self._parameters.rebuild_layout().watched:
             values = local_values(watched.parameter)
             if values is None:
                 continue

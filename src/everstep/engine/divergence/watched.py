@@ -47,15 +47,15 @@ class WatchedParameters:
         layout = self._layout
         if layout is not None and self._is_unchanged() and layout.is_current(step % layout.parts):
             return layout
-        return self.look_again()
+        return self.rebuild_layout()
 
     def watched(self) -> tuple[Watched, ...]:
         """Return the current parameters, wherever their values are. It is as cheap as `layout`."""
         if self._layout is not None and self._is_unchanged():
             return self._layout.watched
-        return self.look_again().watched
+        return self.rebuild_layout().watched
 
-    def look_again(self) -> Layout:
+    def rebuild_layout(self) -> Layout:
         """Collect all parameters again, and return their new layout."""
         self._tables = [
             table for module in self._registry.modules.values() for table in tables_of(module)

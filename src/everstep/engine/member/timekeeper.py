@@ -37,7 +37,7 @@ class Timekeeper:
 
     def begin(self) -> None:
         self.stopwatch.ledger.begin(time.monotonic())
-        debugger.excuse_sessions()
+        debugger.pause_timeouts_in_pdb()
         debugger.section_openers.append(self._not_stuck)
 
     def end(self) -> None:

@@ -347,13 +347,13 @@ class LiveState:
         """Give the recovered state to the parts that have not loaded it yet."""
         while self._pending_loads:
             self.load_if_late(next(iter(self._pending_loads)))
-        self.look_for_more()
+        self.discover_objects()
 
-    def look_for_more(self) -> None:
+    def discover_objects(self) -> None:
         """Let the parts find the objects that the script has made for them, such as schedulers."""
         for part in self._parts.values():
-            if part.look_for_more is not None:
-                part.look_for_more()
+            if part.discover_objects is not None:
+                part.discover_objects()
 
     def load_if_late(self, name: str) -> None:
         """Give this part its recovered state, if it has not loaded that yet."""

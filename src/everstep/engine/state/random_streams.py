@@ -68,7 +68,7 @@ class RandomStreams:
         self._loaded_seed = torch.initial_seed()
         self._has_checked_seeds = False
 
-    def release_reseeded(self) -> None:
+    def forget_reseeded(self) -> None:
         """Stop restoring each generator that the script may have reseeded since the load.
 
         Call this before the loader seeks, which may draw any amount of numbers.
@@ -92,7 +92,7 @@ class RandomStreams:
         Those states already include what the script draws at the start of the epoch, and what its
         loader draws up to the job's batch.
         """
-        self.release_reseeded()
+        self.forget_reseeded()
         for name, generator in current_generators().items():
             if name in self._loaded:
                 set_generator_state(generator, self._loaded[name])

@@ -39,7 +39,7 @@ class Part:
     is_compared: bool = True
     # This looks for objects that the script makes without registering them, as an optimizer does
     # for its schedulers. `LiveState.load_late` calls it.
-    look_for_more: Callable[[], None] | None = None
+    discover_objects: Callable[[], None] | None = None
     # The script has registered this itself, as opposed to wrapping it.
     is_scripts: bool = False
 

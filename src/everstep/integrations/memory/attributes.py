@@ -115,5 +115,5 @@ def _is_of_script(kind: type) -> bool:
     The objects of installed libraries, such as loggers and progress bars, change all the time.
     """
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    is_ours = kind.__module__.partition(".")[0] in _LIBRARIES
-    return file is not None and not is_ours and not any(it in file for it in _INSTALLED)
+    is_known_library = kind.__module__.partition(".")[0] in _LIBRARIES
+    return file is not None and not is_known_library and not any(it in file for it in _INSTALLED)

@@ -27,7 +27,7 @@ from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.streams import current_stream
 from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
-from everstep.engine.api import EngineApi, Voice
+from everstep.engine.api import EngineApi, WarningRanks
 from everstep.engine.ranks.copied_gradients import CopiedGradients, with_new_gradients
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import (
@@ -508,7 +508,7 @@ class Reducer:
             self._reduce_next(backward)
         self.passes += 1
         if self.passes == WARN_AFTER_PASSES:
-            self._engine.warn_once(PASSES_WITHOUT_STEP, self.passes, by=Voice.EACH_GROUP)
+            self._engine.warn_once(PASSES_WITHOUT_STEP, self.passes, by=WarningRanks.EACH_GROUP)
 
     def _reduce_next(self, backward: BackwardPass) -> None:
         for stream in backward.streams:

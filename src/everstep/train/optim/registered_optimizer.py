@@ -49,7 +49,13 @@ def register_optimizer(
     # A Part is one named entry of the state. The engine refreshes the schedulers during the loop,
     # and treats the optimizer as one that the script has registered rather than wrapped.
     part = Part(
-        name, save, load, optimizer, is_compared, look_for_more=schedulers.refresh, is_scripts=True
+        name,
+        save,
+        load,
+        optimizer,
+        is_compared,
+        discover_objects=schedulers.refresh,
+        is_scripts=True,
     )
     # If this group has fetched the job's state already, load the optimizer's entry before its use.
     engine.register(part, loads_at_once=True)

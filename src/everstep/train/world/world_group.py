@@ -17,7 +17,7 @@ from torch import Tensor
 
 from everstep.collectives.torch_private.group_registry import describe_group
 from everstep.collectives.torch_private.tracing import untraced
-from everstep.engine.api import EngineApi, Voice
+from everstep.engine.api import EngineApi, WarningRanks
 from everstep.engine.step.script_reductions import AllReduce
 from everstep.engine.world import World
 from everstep.errors import ConfigError
@@ -110,7 +110,7 @@ class WorldGroup(MembersGroup):
         """Return the lowest available rank, which broadcasts in the place of `source`."""
         self._break_off_whole_call()
         lowest = self.lowest_rank()
-        self._engine.warn_once(_STAND_IN, source, lowest, by=Voice.FIRST_RANK_PRESENT)
+        self._engine.warn_once(_STAND_IN, source, lowest, by=WarningRanks.FIRST_RANK_PRESENT)
         return lowest
 
     def lowest_rank(self) -> int:
@@ -127,7 +127,7 @@ class WorldGroup(MembersGroup):
     def miss_scatter(self, source: int) -> None:
         """Warn and abort the step, because the source of a scatter is down."""
         self._break_off_whole_call()
-        self._engine.warn_once(_NO_SCATTER, source, by=Voice.FIRST_RANK_PRESENT)
+        self._engine.warn_once(_NO_SCATTER, source, by=WarningRanks.FIRST_RANK_PRESENT)
         self._engine.report_error(
             RuntimeError(f"rank {source}, which is the source of the scatter, is down")
         )
@@ -156,7 +156,8 @@ class WorldGroup(MembersGroup):
         reduced, groups = self._world.reduce(tensor, op, name)
         if groups < ranks.num_groups and name in _RULES:
             self._engine.warn_once(
-                f"while ranks are down, dist.{name}() {_RULES[name]}", by=Voice.FIRST_RANK_PRESENT
+                f"while ranks are down, dist.{name}() {_RULES[name]}",
+                by=WarningRanks.FIRST_RANK_PRESENT,
             )
             if op == "sum" and name in ("all_reduce", "reduce_scatter"):
                 reduced = _scaled(reduced, ranks.num_groups, groups)

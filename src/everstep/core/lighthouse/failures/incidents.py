@@ -36,7 +36,7 @@ PENDING_FAILURES_MAX = 100
 GROUPS_MAX = 10_000
 
 
-class _Aftermath(NamedTuple):
+class _EvictedGroup(NamedTuple):
     """What is noted of a group that a Grant evicts, until its agent reports the failure."""
 
     # The round of that Grant.
@@ -61,7 +61,7 @@ class Incidents:
         # This is kept across histories, since an attempt may die before it reports its checkpoint.
         self._knows_checkpoint = False
         # The key is the failed group's name.
-        self._aftermaths: dict[str, _Aftermath] = {}
+        self._evicted_groups: dict[str, _EvictedGroup] = {}
         # For each group, the job's history and step at the group's latest failure.
         self._failed_at: dict[str, tuple[str, int]] = BoundedDict(GROUPS_MAX)
 
@@ -85,7 +85,7 @@ class Incidents:
             return
         agent_of = self._registry.agent_of
         link = next((agent_of[name] for name in worker_names if name in agent_of), None)
-        self._aftermaths[group] = _Aftermath(self._state.suspicions.granted_round, link)
+        self._evicted_groups[group] = _EvictedGroup(self._state.suspicions.granted_round, link)
         # No connected agent runs these workers, and no agent has reported their end.
         is_agent_missing = link is None and not self._registry.why_ended(worker_names)
         if is_agent_missing and self._missing_agent_means_dead_node(member):
@@ -118,8 +118,8 @@ class Incidents:
 
     def link_closed(self, closed: int) -> None:
         """Report a node as lost if its agent's link closes before that agent has reported."""
-        for group, aftermath in self._aftermaths.items():
-            if aftermath.agent_link == closed:
+        for group, evicted in self._evicted_groups.items():
+            if evicted.agent_link == closed:
                 self._report_node_lost(group)
 
     def note_hello(self, group: str) -> None:
@@ -127,8 +127,8 @@ class Incidents:
 
         From now on, a disconnect of its old agent is not reported as the group's death.
         """
-        if group in self._aftermaths:
-            self._aftermaths[group] = self._aftermaths[group]._replace(agent_link=None)
+        if group in self._evicted_groups:
+            self._evicted_groups[group] = self._evicted_groups[group]._replace(agent_link=None)
 
     # ---- the announcement
 
@@ -156,7 +156,7 @@ class Incidents:
         }
         may_rejoin = {*not_reconnected, *awaited_groups(self._state, now)} - failed_groups
         for failed in self._pending_failures:
-            survived_round = self._aftermaths.pop(failed.group, _Aftermath()).round
+            survived_round = self._evicted_groups.pop(failed.group, _EvictedGroup()).round
             about_others = ""
             is_other_group_connected = bool(connected - {failed.group})
             # A round that is still open has turned out undecidable (see `_is_outcome_known`).
@@ -194,7 +194,7 @@ class Incidents:
             if culprit is None or failed.group != culprit.group
         ]
         self._pending_failures.clear()
-        self._aftermaths.clear()
+        self._evicted_groups.clear()
         self._registry.no_longer_restarted.clear()
         out: list[Effect] = []
         for failed in others:
