@@ -24,7 +24,7 @@ def storage_error_in(error: BaseException, outer: BaseException | None = None) -
         # A reader gets EINVAL when it seeks to an offset that a damaged file does not have.
         if not isinstance(each, OSError) or each.errno == errno.EINVAL:
             continue
-        if classify_error(each) is ErrorKind.MAY_PASS:
+        if classify_error(each) is ErrorKind.TRANSIENT:
             return each
     return None
 

@@ -41,7 +41,7 @@ def http_error(status, words):
 
 EIO = OSError(errno.EIO, "Input/output error", "/data/corrupt decoder")
 CALLS = {
-    ErrorKind.MAY_PASS: {
+    ErrorKind.TRANSIENT: {
         "a device": raises(EIO),
         "a full disk": raises(OSError(errno.ENOSPC, "No space left on device")),
         "no permission": raises(PermissionError(errno.EACCES, "Permission denied")),
@@ -121,4 +121,4 @@ def test_causes_that_form_a_cycle_are_read_once():
 
 @pytest.mark.parametrize("text", ["", "no data", "\n\n  ^^^"])
 def test_text_that_is_no_traceback_is_transient(text):
-    assert classify_error(text) is ErrorKind.MAY_PASS
+    assert classify_error(text) is ErrorKind.TRANSIENT

@@ -1,7 +1,7 @@
 """Classifies exceptions, both for restarts and for data that cannot be read.
 
 This file has a short list of errors that are permanent: a second try would meet them again.
-Everything else counts as transient (MAY_PASS), so the list needs no network or storage errors.
+Everything else counts as transient (TRANSIENT), so the list needs no network or storage errors.
 
 An exception proves no more than the least conclusive of its causes. fsspec, for example, reports a
 server's 503 as a FileNotFoundError, and only that error's cause tells the difference.
@@ -21,7 +21,7 @@ class ErrorKind(enum.IntEnum):
     """What an exception says about its cause. The kinds are ordered by how much they prove."""
 
     # The error may be transient, so another try may succeed. Unknown errors get this kind.
-    MAY_PASS = 0
+    TRANSIENT = 0
     # A decoder's input has ended early. The file may be truncated, but a download that fails or
     # breaks off looks the same, for example if it is read through a pipe.
     TRUNCATED = 1
@@ -97,7 +97,7 @@ _MISMATCHED_TENSORS = (
 _SIGNS = (
     _Sign(ErrorKind.BAD_DATA, r"FileNotFoundError|.*\.NoSuchKey"),
     _Sign(ErrorKind.BAD_DATA, _ANY, r"(?is)\A\D*\b404\b.*not found"),
-    _Sign(ErrorKind.MAY_PASS, _ANY, r"\[[Ee]rrno -?\d+\]|\(os error \d+\)"),
+    _Sign(ErrorKind.TRANSIENT, _ANY, r"\[[Ee]rrno -?\d+\]|\(os error \d+\)"),
     _Sign(ErrorKind.TRUNCATED, "EOFError"),
     _Sign(ErrorKind.TRUNCATED, _ANY, _ENDS_EARLY),
     # The text of a JSON error does not say whether its position is the end of the input.
@@ -107,7 +107,7 @@ _SIGNS = (
     _Sign(ErrorKind.BAD_DATA, _DECODERS),
     _Sign(ErrorKind.BAD_DATA, "OSError|RuntimeError", _UNDECODABLE),
     # Some errors of the network are a ValueError too.
-    _Sign(ErrorKind.MAY_PASS, "OSError"),
+    _Sign(ErrorKind.TRANSIENT, "OSError"),
     _Sign(ErrorKind.OUT_OF_GPU_MEMORY, r".*\.OutOfMemoryError"),
     _Sign(ErrorKind.OUT_OF_GPU_MEMORY, _ANY, r"\A(CUDA|HIP|XPU)( error:)? out of memory"),
     _Sign(ErrorKind.CANNOT_START, r"(Syntax|Indentation|Tab|Import|ModuleNotFound)Error"),
@@ -200,7 +200,7 @@ def _kind_of(cause: _Cause) -> ErrorKind:
         has_class = any(re.fullmatch(sign.classes, name) for name in cause.classes)
         if has_class and re.search(sign.message, cause.message):
             return sign.kind
-    return ErrorKind.MAY_PASS
+    return ErrorKind.TRANSIENT
 
 
 def _causes_of(error: BaseException) -> Iterator[_Cause]:

@@ -156,7 +156,7 @@ def told_of(kind, steps, note, budget=AUTOMATIC):
         # A storage that is down causes these.
         (ErrorKind.WRONG_VALUE, 0, IN_LOOP, False, False),
         (ErrorKind.BAD_DATA, 50, IN_LOOP, False, False),
-        (ErrorKind.MAY_PASS, 50, IN_LOOP, False, False),
+        (ErrorKind.TRANSIENT, 50, IN_LOOP, False, False),
     ],
 )
 def test_what_a_node_tells_the_lighthouse_of_an_exception(
@@ -205,7 +205,7 @@ def test_a_plain_script_with_a_number_of_restarts_gets_them_all_as_under_torchru
 
 @pytest.mark.parametrize(("ran_s", "is_progress"), [(3599.0, False), (3600.0, True)])
 def test_an_hour_of_a_plain_script_counts_as_progress(ran_s, is_progress):
-    told = plain_script(AUTOMATIC).receive(plain_failure(ErrorKind.MAY_PASS), ran_s)[0]
+    told = plain_script(AUTOMATIC).receive(plain_failure(ErrorKind.TRANSIENT), ran_s)[0]
     assert told.attempt.is_progress == is_progress
 
 

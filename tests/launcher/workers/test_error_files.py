@@ -39,8 +39,8 @@ def kind_in_file(writer, source, folder):
     ("source", "kind"),
     [
         ("object().wieght", ErrorKind.PROGRAMMING),
-        (OWN_CLASS, ErrorKind.MAY_PASS),
-        ("try: raise TimeoutError\nexcept OSError: raise TypeError from None", ErrorKind.MAY_PASS),
+        (OWN_CLASS, ErrorKind.TRANSIENT),
+        ("try: raise TimeoutError\nexcept OSError: raise TypeError from None", ErrorKind.TRANSIENT),
         (
             "import sys\ntry: import no_such\nexcept ImportError: sys.exit(1)",
             ErrorKind.CANNOT_START,
@@ -57,7 +57,7 @@ def test_a_worker_classifies_its_own_exception(source, kind, tmp_path):
     ("source", "kind"),
     [
         ("object().wieght", ErrorKind.PROGRAMMING),
-        ("raise TypeError('no data') from ConnectionResetError()", ErrorKind.MAY_PASS),
+        ("raise TypeError('no data') from ConnectionResetError()", ErrorKind.TRANSIENT),
     ],
 )
 def test_the_agent_classifies_the_file_of_torchs_record(source, kind, tmp_path):

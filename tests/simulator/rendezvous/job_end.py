@@ -41,7 +41,7 @@ HOW_IT_ENDS = {
     "killed": {"signal": 9},
     "killed in the loop": {"signal": 9},
     "exits with 3": {"code": 3, "has_raised": True, "is_deliberate": True},
-    "outage": {"code": 1, "has_raised": True, "error": ErrorKind.MAY_PASS},
+    "outage": {"code": 1, "has_raised": True, "error": ErrorKind.TRANSIENT},
     "typo": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
     "lacks a variable": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
 }

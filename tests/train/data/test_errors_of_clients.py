@@ -139,7 +139,7 @@ def classify_read_error(raised, read, url, folder, pipe):
 def test_only_a_missing_file_is_certain(read, fault, raised, url, tmp_path):
     with Forked(classify_read_error, raised, read, url, tmp_path) as process:
         kind, text = process.receive()
-    assert kind is (ErrorKind.BAD_DATA if fault == 404 else ErrorKind.MAY_PASS), text
+    assert kind is (ErrorKind.BAD_DATA if fault == 404 else ErrorKind.TRANSIENT), text
 
 
 def damaged_parquet(path, damage):

@@ -6,7 +6,7 @@ The check runs in the lighthouse, and ends a job whose restarts do not advance t
 A script with an es.Manager reports its committed `steps`, and leaves a `note` on where it was
 (script_note.py). For any other script, the agent counts the optimizer's steps (`counted_steps`).
 Such a script resumes by itself, so only a count that recurs shows that it gets no further.
-An error of the kind MAY_PASS is transient, and so does not count as the script's own.
+An error of the kind TRANSIENT is transient, and so does not count as the script's own.
 """
 
 import msgspec
@@ -36,7 +36,7 @@ def describe_attempt(group: GroupState, exited: WorkerExited, now: float) -> Att
         steps=group.steps if counts_steps(group, exited) else None,
         # The step alone would not do: a converted script that resumes forgets its earlier steps.
         position=(*exited.note.place, group.reached) if group.steps else NOWHERE,
-        has_own_error=exited.error is not None and exited.error.kind is not ErrorKind.MAY_PASS,
+        has_own_error=exited.error is not None and exited.error.kind is not ErrorKind.TRANSIENT,
         has_new_count=exited.counted_steps not in (0, *group.earlier_counts),
         has_highest_count=exited.counted_steps > max(group.earlier_counts, default=0),
     )
@@ -89,7 +89,7 @@ def _without_manager(
 ) -> FailedAttempt:
     """Complete the report for a script without a Manager, where any failed rank stops the job."""
     kind = exited.error.kind if exited.error is not None else None
-    if kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY):
+    if kind in (ErrorKind.TRANSIENT, ErrorKind.OUT_OF_GPU_MEMORY):
         # Such a script may have made steps that nobody has counted.
         attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
     return msgspec.structs.replace(

@@ -34,7 +34,7 @@ def is_transient_error(error: BaseException, source: str) -> bool:
         # A file system knows where a file ends. Any other source may be a download that has failed.
         # In a chained URL of fsspec's, such as "gzip://a::/data/a.gz", the file comes last.
         return not is_readable_file(source.rpartition("::")[2].removeprefix("file://"))
-    return kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY)
+    return kind in (ErrorKind.TRANSIENT, ErrorKind.OUT_OF_GPU_MEMORY)
 
 
 def free_frames(error: BaseException) -> None:

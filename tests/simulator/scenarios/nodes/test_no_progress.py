@@ -11,7 +11,7 @@ from tests.simulator.rendezvous.failing_jobs import BUDGET, TIMEOUT_S, FailingJo
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
 SEEDS = [range(1), pytest.param(range(1, 60), marks=pytest.mark.soak)]
-TYPO, OUTAGE = ErrorKind.PROGRAMMING, ErrorKind.MAY_PASS
+TYPO, OUTAGE = ErrorKind.PROGRAMMING, ErrorKind.TRANSIENT
 OTHERS = ("g0", "g1")
 WITH_LONG_TIMEOUT = dataclasses.replace(BUDGET, no_progress_s=10 * TIMEOUT_S)
 
