@@ -5,9 +5,14 @@ take some hundreds of milliseconds, so a helper thread makes it. The aborted ker
 in their output, and in that of other members. So a result counts only once all members have
 *confirmed* it (confirmation.py), over plain TCP connections called the *wires*.
 
-A group ends in four stages (quorum_group.py): `condemn` lets no more operations start, `cut` makes
-the running ones fail, `drain` waits until they no longer touch their tensors, and `take_down` frees
-the threads and sockets.
+A quorum also has a Gloo group, whose TCP connections carry the votes. The members use those to open
+the wires, and call `confirm_results` once they know that all run a release that has it. A
+communicator among the ranks of one replica group (within_group.py) has no such Gloo group. It is
+built through the store, and confirms nothing.
+
+A group ends in four stages (quorum_group.py): `condemn` lets no more operations start and confirms
+no more results, `cut` makes the running ones fail, `drain` waits until they no longer touch their
+tensors, and `take_down` frees the threads and sockets.
 
 The survivors of a failure build a whole new communicator. torch's two ways to keep the old one do
 not serve (torch 2.14 and 2.16):
@@ -97,6 +102,7 @@ class NcclWork:
         self._number = group.confirmations.add(self._has_kernel_ended)
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
+        """Block until the result counts, and call `meanwhile` while waiting."""
         group = self._group
         if not group.confirmations.wait(self._number, group.membership.timeout_s, meanwhile):
             # If the group has failed already, it keeps that failure. The kernel may still be
@@ -145,7 +151,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
     """The NCCL communicator of one quorum."""
 
     def __init__(self, membership: Membership, gpu: Gpu, votes: Wires | None = None) -> None:
-        """`votes` are the Gloo group's TCP connections. With them, the build needs no store."""
+        """`votes` are the connections of the quorum's Gloo group, if there is one (see above)."""
         super().__init__(membership)
         self._votes = votes
         if votes is not None:
@@ -267,7 +273,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
         with self._abort_lock:
             nccl = self._nccl
             if not self._abort_done.is_set() and nccl is not None and not isinstance(nccl, Alone):
-                # Another thread may have condemned the group, and not have come this far yet.
+                # Confirmations must stop before the abort, or garbage could be confirmed. The
+                # thread that has condemned the group may not have stopped them yet.
                 self.confirmations.stop()
                 self._abort_between_operations(nccl)
             self._abort_done.set()
@@ -275,6 +282,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def _abort_between_operations(self, nccl: TorchNccl) -> None:
         quorum_id = self.membership.quorum_id
         began_at = time.monotonic()
+        # Wait for an operation that is being issued. The group is condemned, so no other follows.
         if self._issue_lock.acquire(timeout=_ISSUE_GRACE_S):
             self._issue_lock.release()
         try:
@@ -286,9 +294,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
         _log.info("quorum %s: communicator aborted in %.1f ms", quorum_id, took_ms)
 
     def drain(self, deadline: float) -> bool:
-        """Raise LocalProtocolError if an operation is stuck, since a GPU cannot abandon one.
+        """Wait until no operation touches its tensor any more.
 
-        A kernel that never ends blocks the GPU, and with it all of the script's later work.
+        Raise LocalProtocolError if one is stuck, since a GPU cannot abandon it. A kernel that never
+        ends blocks the GPU, and with it all of the script's later work.
         """
         if not super().drain(deadline):
             raise LocalProtocolError(
@@ -312,8 +321,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
             # watchdog, which sleeps for a minute after an error.
             last_reference = [self._nccl]
             self._nccl = None
-            # If the thread came back from torch's destructor while Python exits, the process would
-            # end with SIGABRT.
+            # Wait for that thread briefly. If it left torch's destructor while Python exits, the
+            # process would end with SIGABRT.
             _run_on_helper(last_reference.clear, wait_s=_FREE_TIMEOUT_S)
 
     def fds(self) -> list[int]:
@@ -341,6 +350,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         try:
             with self.gpu.select(self.gpu.device):
                 self.stream = self.gpu.new_stream(self.gpu.device)
+                # This raises if the GPU has failed already.
                 self.stream.query()
         except RuntimeError as error:
             # This is not a lost peer. CUDA errors are sticky, so only a new process can fix it.
@@ -382,8 +392,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self._share_id(store)
         self._raise_if_condemned()
         nccl.eager_connect_single_device(gpu.device)
-        # From torch 2.15 on, the communicator connects only during its first operation. So that
-        # operation's error must reach `_build` as it is.
+        # From torch 2.15 on, the communicator connects only during its first operation. `_build`
+        # must get that error unchanged, so this calls `_issue` and not `allreduce`.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
         self._issue(lambda: nccl.allreduce([present], _OPTIONS[ReduceOp.SUM])).wait()
         count = int(present.item())

@@ -14,7 +14,8 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
     STARTED   to the agent    The script is about to begin.
     PLAN      to the agent    The script has imported torch, or a further library. The message says
                               what a standby may import for it (import_recorder.py).
-    REFUSED   to the agent    This standby must not import one of its modules, and exits.
+    REFUSED   to the agent    This standby exits, since one of its imports does what only a worker
+                              may do, such as starting CUDA (standby.py).
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -107,11 +108,16 @@ def main() -> None:
         if not message:
             os._exit(CODE_NOT_RUN)
         work = _adopt_launch(fds)
+        # GO has replaced the environment. Set the variables again that the preloaded modules set.
         os.environ.update(standby.variables)
+        # Fail if a preloaded file has changed meanwhile. The agent then starts another interpreter.
         standby.check_files()
     except (OSError, ImportError) as error:
         send_problem(channel, str(error))
         os._exit(CODE_NOT_RUN)
+    # The recorder tells the agent what the script imports, for later standbys. It watches other
+    # libraries than torch only with `records_libraries`. `standby.patches` shows it whether the
+    # script has replaced a library's functions, which a later import could depend on.
     report = functools.partial(_send_plan if rest else _send_imported, channel)
     records_libraries = work.get("records_libraries", False)
     recorder = ImportRecorder(
@@ -301,6 +307,7 @@ def run(
     except BaseException as error:
         script_traceback = error.__traceback__.tb_next if error.__traceback__ else None
         write_error(error, script_traceback)
+        # Exit handlers read this, since Python does not show them a SystemExit.
         SCRIPT_END.note(error)
         _show_with_traceback(error, script_traceback)
         raise
@@ -311,6 +318,11 @@ def run(
 
 
 def _prepare_for_other_groups() -> None:
+    """Handle two calls of the script that would overlook the job's other replica groups.
+
+    Hugging Face's `main_process_first()` is extended to all groups. Under `--job-ranks`, torch's
+    `init_process_group()` is rejected, since it would wait for ranks that it cannot reach.
+    """
     extend_main_process_first()
     if do_ranks_span_groups():
         # This import would slow down the start of every other worker.
@@ -393,8 +405,8 @@ def _show_with_traceback(
     if isinstance(error, SystemExit):
         return
     original_hook = getattr(sys, "excepthook", sys.__excepthook__)
-    # This imports modules. Within the hook, that would make Python forget that a KeyboardInterrupt
-    # must end the process by SIGINT.
+    # These calls may import modules, so they come before the hook. An import within the hook would
+    # make Python forget that a KeyboardInterrupt must end the process by SIGINT.
     is_repeated = sys.stderr is sys.__stderr__ and was_shown_before(error)
     advice = advice_on_truncated_checkpoint(error)
     script_traceback = shown_frames(error, script_traceback)

@@ -4,6 +4,8 @@ Two agents of a job each rewrite a small file, their *claim*, every second. Befo
 the directory, its worker calls `wait_until_free`, which watches whether such files change. That
 needs neither equal clocks nor file locks, which some shared file systems apply only within one
 node.
+
+The agents are those of rank 0 and of its replica, so a claim remains if one node is lost.
 """
 
 import contextlib
@@ -32,7 +34,7 @@ class _Renewal(msgspec.Struct, frozen=True):
 
     count: int
     holder: str
-    # The agent exits as soon as it has written its checkpoint.
+    # Whether the agent is shutting down, and will exit once it has written its checkpoint.
     is_leaving: bool
 
 
@@ -56,7 +58,7 @@ class DirectoryClaim:
         self._thread.join(RELEASE_TIMEOUT_S)
 
     def check(self) -> None:
-        """Raise OSError if another job has taken this one for dead, as after a suspension."""
+        """Raise OSError if another job has deleted this claim as expired, as after a suspension."""
         if self._was_made and not self._is_lost:
             claims = _claims(self._path.parent)
             has_other_job = any(job != self._job for job in claims.values())
@@ -70,7 +72,8 @@ class DirectoryClaim:
             # The DirectoryWriter reports storage errors, so they are ignored here.
             with contextlib.suppress(OSError):
                 self.check()
-                # Overwriting the file in place also works on a full disk.
+                # Overwriting the file in place also works on a full disk. The file is not
+                # truncated, so the padding covers what a longer renewal has left.
                 with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
                     renewal = _Renewal(count, holder, self.is_leaving)
                     file.write(msgspec.json.encode(renewal).ljust(200))
@@ -88,7 +91,7 @@ def wait_until_free(directory: Path, job: str, report_wait: Callable[[str], None
     this job, since they may be writing the newest checkpoint.
     """
     seen: dict[Path, tuple[_Renewal | None, float]] = {}
-    # Only the sleeps count. While the storage stalls, a live agent cannot renew its claim either.
+    # Time is measured as the sum of the sleeps, so that a storage stall does not expire a claim.
     slept_s = 0.0
     while True:
         claims = _claims(directory)

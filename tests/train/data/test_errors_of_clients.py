@@ -1,4 +1,4 @@
-"""What real clients raise for an outage may pass, and what they raise for a missing file does not.
+"""What real clients raise for an outage is transient, and what they raise for a missing file is not.
 
 Each client reads from a server of this test's own, directly and in a DataLoader's worker.
 """

@@ -2,6 +2,7 @@
 
 A script may call into Everstep while one of those is active. The private names are
 `_disable_dynamo`, `_are_functorch_transforms_active`, and the stack of transforms in `_functorch`.
+torch has no public way to detect or suspend a transform.
 """
 
 import contextlib
@@ -25,7 +26,7 @@ def untraced(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def is_within_transform() -> bool:
-    """Return whether a `torch.func` transform is active. Parameters may then be its wrappers."""
+    """Return whether a `torch.func` transform is active, which may wrap a module's parameters."""
     return torch._C._are_functorch_transforms_active()
 
 

@@ -30,15 +30,16 @@ class BudgetPolicy:
     max_restarts: int = 0
     # The user has passed `--max-restarts auto` instead of a number.
     is_automatic: bool = False
-    # The first pause before a restart, and the longest one while the job is stalled.
+    # The first pause before a restart, and the longest. With `is_automatic`, the longest is
+    # AUTOMATIC_PAUSE_MAX_S instead while other groups train.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
     # An attempt that fails within this time has failed quickly.
     quick_s: float = 10.0
     # An attempt that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
-    # If the user gives this number, it replaces the no-progress check: a group is no longer
-    # restarted after so many attempts in a row without progress, and with 0 never.
+    # `--ft-max-no-progress-cycles`, which replaces the no-progress check if it is given. A group is
+    # no longer restarted after so many attempts in a row without progress. 0 sets no limit.
     no_progress_cycles: int | None = None
     # The lighthouse ends a job that has been stalled for this long. None sets no limit.
     no_progress_s: float | None = 1800.0
@@ -54,14 +55,14 @@ class AttemptProgress(msgspec.Struct, frozen=True, kw_only=True):
     ran_s: float = 0.0
     # The steps that it has committed, or None for a script that has no es.Manager.
     steps: int | None = 0
-    # Where its last step was, as a tuple that ends with the step. NOWHERE is less than any other.
+    # Where its last step was, such as (loop, epoch, step). NOWHERE is less than any other.
     position: Position = NOWHERE
     # It has raised an exception that nothing outside of the script seems to have caused.
     has_own_error: bool = False
-    # A script without an es.Manager has made steps, and no recent attempt has failed at that count.
-    # Such a script resumes by itself, so only a count that recurs shows that it gets no further.
+    # A script without an es.Manager has made steps, and no recent attempt has failed after the same
+    # number. Such a script resumes by itself, so only a number that recurs shows that it is stuck.
     has_new_count: bool = False
-    # That count is also higher than those of the recent attempts.
+    # That number of steps is also the highest of the recent attempts. failed_attempt.py reads this.
     has_highest_count: bool = False
 
 
@@ -77,11 +78,13 @@ class Exhausted(msgspec.Struct, frozen=True):
 class _Failures:
     """What a budget remembers of the failed attempts of one group."""
 
-    # The pause grows with this. An attempt with STEPS_OF_PROGRESS begins a new series.
+    # With `--max-restarts auto`, the pause grows with this number of failures. It starts over after
+    # an attempt that has made STEPS_OF_PROGRESS steps, or has run for `progress_s`.
     in_series: int = 0
-    # The fields below serve `--ft-max-no-progress-cycles`. An attempt (a *pass*) makes progress if
-    # it gets further than all earlier ones, or than those since the furthest. `frontier` tracks
-    # that.
+    # The fields below serve `--ft-max-no-progress-cycles`. `frontier` remembers how far the
+    # attempts have come, and calls each a pass. An attempt makes progress if it gets further than
+    # all earlier ones. A script that resumes by itself may count from 0 again, so it is also enough
+    # to get further than all attempts that followed the furthest one.
     frontier: Frontier = dataclasses.field(default_factory=Frontier)
     without_progress: int = 0
     latest: AttemptProgress = dataclasses.field(default_factory=AttemptProgress)
@@ -145,8 +148,9 @@ class RestartBudget:
         self._do_others_train = do_others_train
         if not do_others_train or not self._policy.is_automatic:
             return
-        # While the others train, attempts without a step do not count toward
-        # `--ft-max-no-progress-cycles`. None means all groups, since release 0.4 names none.
+        # The job makes progress while the others train. So an attempt without a step of its own
+        # resets the count for `--ft-max-no-progress-cycles`. None means all groups, since release
+        # 0.4 names none.
         for name, failures in self._failures.items():
             if group in (None, name) and not failures.latest.steps:
                 failures.without_progress = 0
@@ -165,6 +169,7 @@ class RestartBudget:
         text = f"restart {self.used} of {self._policy.max_restarts}"
         if in_all == self.used:
             return text
+        # A job without replica groups has a single group, whose name is "".
         return f"{text} (this group has had {in_all})" if group else f"{text} ({in_all} in all)"
 
     def _refill(self) -> None:

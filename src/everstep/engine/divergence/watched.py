@@ -24,7 +24,7 @@ class WatchedParameters:
     def __init__(self, registry: Registry, parts_max: int, host: str) -> None:
         """The parameters are divided into at most `parts_max` parts.
 
-        `host` is the device type that counts as host memory, normally "cpu".
+        `host` is the device type that counts as host memory, which is "cpu" except in tests.
         """
         self._parts_max = parts_max
         self._host = host
@@ -50,7 +50,7 @@ class WatchedParameters:
         return self.rebuild_layout()
 
     def watched(self) -> tuple[Watched, ...]:
-        """Return the current parameters, wherever their values are. It is as cheap as `layout`."""
+        """Return the current parameters. Unlike `layout`, this ignores a move of their storage."""
         if self._layout is not None and self._is_unchanged():
             return self._layout.watched
         return self.rebuild_layout().watched

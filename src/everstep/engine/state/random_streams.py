@@ -5,6 +5,13 @@ on the same batches after every restart. So each generator continues as the scri
 
 - If it was equal on all ranks when the job's loop began, it takes the donor's state.
 - Otherwise it gets a new seed.
+
+The ranks compare their generators with a collective before the loop (engine/world.py). A restarted
+rank gets that collective's recorded result, and so knows which generators were equal.
+
+After the load, a rank that rejoins in mid-epoch still runs the code at the start of the epoch, and
+its loader seeks to the job's batch. Both repeat draws that the loaded states include, so
+`restore_shared` then sets those states once more.
 """
 
 import random
@@ -71,7 +78,9 @@ class RandomStreams:
     def forget_reseeded(self) -> None:
         """Stop restoring each generator that the script may have reseeded since the load.
 
-        Call this before the loader seeks, which may draw any amount of numbers.
+        A script may seed each rank differently at the start of an epoch. The donor's state would
+        then give this rank the donor's numbers. Call this before the loader seeks, which may draw
+        any amount of numbers.
         """
         if self._has_checked_seeds:
             return
@@ -80,6 +89,7 @@ class RandomStreams:
             if name not in self._loaded:
                 continue
             if name in ("torch", "cuda"):
+                # `torch.manual_seed` seeds both, so the CPU's seed stands for the GPU's too.
                 has_same_seed = torch.initial_seed() == self._loaded_seed
             else:
                 has_same_seed = _leads_to(self._loaded[name], get_generator_state(generator))
@@ -99,7 +109,10 @@ class RandomStreams:
 
 
 def _leads_to(earlier: Any, later: Any) -> bool:
-    """Return whether draws alone have led from one state of a Mersenne Twister to the other."""
+    """Return whether draws alone have led from one state of a Mersenne Twister to the other.
+
+    This follows at most _BLOCKS_MAX blocks, and returns False if the states are further apart.
+    """
     if not isinstance(earlier, tuple | list) or not isinstance(later, tuple):
         # The script has given NumPy another kind of generator.
         return False
@@ -116,7 +129,8 @@ def _leads_to(earlier: Any, later: Any) -> bool:
 def _without_arrays(state: object) -> object:
     """Return a generator's state with lists in place of NumPy's arrays.
 
-    `torch.load` refuses those arrays, and users open converted checkpoints with it.
+    `torch.load` refuses those arrays, and users open checkpoints with it after
+    `dcp_to_torch_save`.
     """
     if not isinstance(state, tuple):
         return state
@@ -124,7 +138,7 @@ def _without_arrays(state: object) -> object:
 
 
 def _digest(state: object) -> int:
-    """Return 32 bits, since NumPy takes no longer seed."""
+    """Return a 32-bit hash of the state. It also seeds NumPy, which takes no more bits."""
     if isinstance(state, tuple):
         state = [_digest(part) for part in state]
     elif hasattr(state, "tolist"):

@@ -1,8 +1,8 @@
 """Warns about attributes of the script's subclasses and callbacks that change and are not saved.
 
 Under a trainer with in-memory checkpoints, rank 0 checks them at each save. They are not simply
-saved too. An attribute may belong to the process, as the time of its start does, and only the
-script knows which.
+saved too. An attribute such as a start time belongs to the process and must not be restored, and
+only the script knows which those are.
 """
 
 import collections
@@ -20,7 +20,8 @@ from everstep.memory.objects import Objects
 from everstep.memory.random_state import get_state, is_generator
 from everstep.recovery.checksums import tensor_checksums
 
-# These bound the sample that is taken of each attribute.
+# These bound the sample that is taken of each attribute: how deeply containers are followed, how
+# many of their last items are taken, and about how many elements of a NumPy array.
 DEPTH_MAX = 3
 ITEMS_MAX = 8
 ELEMENTS_MAX = 256
@@ -52,7 +53,10 @@ class UnsavedAttributes:
             self._watched.append(_Watched(owner, set(ignored)))
 
     def look(self, objects: Objects) -> list[str]:
-        """Return a warning for each owner with a changed attribute. This waits for a GPU."""
+        """Return a warning for each owner with a changed attribute.
+
+        Sampling a CUDA tensor synchronizes its device.
+        """
         saved = set(map(id, objects.by_name.values()))
         saved.update(id(it) for values in objects.dicts().values() for it in values.values())
         for it in objects.by_name.values():
@@ -64,6 +68,7 @@ class UnsavedAttributes:
         for watched in self._watched:
             owner = watched.owner
             is_module = isinstance(owner, torch.nn.Module)
+            # A module's `state_dict()` omits plain attributes, so even a saved one is checked.
             if id(owner) in saved and not is_module:
                 continue
             before = watched.samples
@@ -92,6 +97,7 @@ def _sample(value: object, saved: set[int], depth: int) -> object:
         return None
     if is_generator(value):
         return get_state(value)
+    # In-memory checkpoints require NumPy, and memory/random_state.py has imported it.
     if isinstance(value, sys.modules["numpy"].ndarray):
         return value.flat[:: max(1, value.size // ELEMENTS_MAX)].tobytes()
     if isinstance(value, torch.Tensor):

@@ -3,6 +3,7 @@
 `manager.register(name, optimizer)` and DiLoCo call this, since no `es.Optimizer` wraps their
 optimizers. The engine then calls `save` for a checkpoint or a joining group, and `load` when this
 group resumes or joins. The script does not pass its schedulers, so SchedulerStates finds them.
+It calls such schedulers *further* ones, in contrast to those that every group must have.
 """
 
 from collections.abc import Callable
@@ -27,7 +28,8 @@ def register_optimizer(
 ) -> None:
     """Register the optimizer. `updates` counts the updates that this process has made with it.
 
-    With `is_compared`, the groups compare its parameters and its settings.
+    That count shows whether a scheduler was made early enough to take over a saved one's state.
+    With `is_compared`, the groups compare its parameters and its hyperparameters.
     """
     schedulers = SchedulerStates(engine, updates, optimizer)
     # Find the schedulers that exist already. A loaded state is not required to have the same ones.
@@ -41,6 +43,8 @@ def register_optimizer(
 
     def load(state: dict[str, Any]) -> None:
         own = {key: value for key, value in state.items() if key != FURTHER_SCHEDULERS_KEY}
+        # This loads the schedulers first. `load_exactly` keeps the dtypes of the saved state, which
+        # `load_state_dict` would cast to those of the parameters.
         schedulers.load(
             {FURTHER_SCHEDULERS_KEY: state.get(FURTHER_SCHEDULERS_KEY, {})},
             lambda: load_exactly(optimizer, own),
@@ -57,5 +61,5 @@ def register_optimizer(
         discover_objects=schedulers.refresh,
         is_scripts=True,
     )
-    # If this group has fetched the job's state already, load the optimizer's entry before its use.
+    # If this group has fetched the job's state already, this loads the optimizer's entry now.
     engine.register(part, loads_at_once=True)

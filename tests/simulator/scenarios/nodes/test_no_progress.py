@@ -71,7 +71,7 @@ ENDS = {
     "a typo at one step": (Story(raises=at_step(15, TYPO)), 93, True),
     "no GPU memory at one step": (Story(raises=at_step(15, ErrorKind.OUT_OF_GPU_MEMORY)), 93, True),
     "a wrong value at one step": (Story(raises=at_step(15, ErrorKind.WRONG_VALUE)), 93, True),
-    "an error that may pass at one step": (Story(raises=at_step(15, OUTAGE)), 1, False),
+    "a transient error at one step": (Story(raises=at_step(15, OUTAGE)), 1, False),
     "a short outage": (Story(raises=outage(OUTAGE, TIMEOUT_S / 2)), 0, None),
     "a mount is gone for a while": (
         Story(raises=outage(ErrorKind.BAD_DATA, TIMEOUT_S / 2)),
