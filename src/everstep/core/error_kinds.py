@@ -216,8 +216,10 @@ def _causes_of(error: BaseException) -> Iterator[_Cause]:
 
 
 def _kind_of_json_error(error: Any) -> ErrorKind | None:
+    """Tell truncated JSON from corrupt JSON by the error's position. Other errors get None."""
     if _printed_name(type(error)) != "json.decoder.JSONDecodeError":
         return None
+    # A single line with its newline, as in JSON Lines, has been read completely.
     is_complete_line = error.doc.endswith("\n") and error.doc.count("\n") == 1
     is_at_end = _PARTIAL_JSON.fullmatch(error.doc, error.pos) is not None
     return ErrorKind.TRUNCATED if is_at_end and not is_complete_line else ErrorKind.BAD_DATA

@@ -48,9 +48,11 @@ class ReadTrial:
     def record_failed_retry(
         self, now: float, *, has_control_passed: bool, is_transient: bool
     ) -> None:
+        """Note another failed attempt, lengthen the pause, and update `is_broken`."""
         self.is_transient = is_transient
         self.pause_s = min(PAUSE_MAX_S, max(FIRST_PAUSE_S, 2 * self.pause_s))
         if not has_control_passed:
+            # The storage may be down, so the run of proven failures ends here.
             self._proofs = 0
             self.is_broken = False
             return
@@ -59,6 +61,7 @@ class ReadTrial:
             self._patience_s = PATIENCE_S
         self._proofs += 1
         self._last_control_at = now
+        # After one transient error, the long patience applies to the rest of the run.
         if is_transient:
             self._patience_s = LONG_PATIENCE_S
         has_lasted = now - self._first_proof_at >= self._patience_s

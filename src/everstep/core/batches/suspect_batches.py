@@ -316,6 +316,7 @@ class SuspectBatches(msgspec.Struct):
             )
 
     def _count_skips(self, resolution: Resolution, max_skips: int) -> None:
+        """Count an inquiry that skips data, or set the resolution's `stop` if none is allowed."""
         if not (resolution.skips or resolution.skipped_unreadable) or resolution.stop:
             return
         if self.skips < max_skips:

@@ -184,12 +184,15 @@ class DuplicateJobs:
         return msgspec.structs.replace(last, is_accepted=True) if yields == ours else last.reverse()
 
     def _who_should_yield(self, ours: str, theirs: str, view: View, age_s: float) -> str | None:
+        """Return the cluster that is to yield, or None if nothing can be decided now."""
         if self.course is None or view.course is None:
             return None
         if self.course.is_kept and view.course.is_kept:
+            # The operator has chosen both jobs. Both leaders break the tie in the same way.
             return max(ours, theirs)
         if self.course.is_kept or view.course.is_kept:
             return theirs if self.course.is_kept else ours
+        # Once either job has halted, only the operator decides.
         if theirs in self.halted_for:
             return None
         if age_s > view.age_s:

@@ -179,8 +179,10 @@ class Raft:
 
     def _become_follower(self, now: float) -> None:
         if self._handover is not None:
+            # Drop the entries that were written during the handover. No voter has got them.
             self.entry = self._handover.entry
             self._handover = None
+        # A follower keeps its deadline, so a later term alone does not postpone its election.
         if self.role is not Role.FOLLOWER:
             self._election_at = now + ELECTION_TIMEOUT_S + self._stagger_s()
         self.role = Role.FOLLOWER
@@ -204,8 +206,10 @@ class Raft:
     # ---- elections
 
     def _on_ask_vote(self, candidate: Peer, asked: AskVote, now: float) -> Vote:
+        # A candidate must not depose a live leader, unless that leader has asked it to.
         if self._has_live_leader(now) and not asked.is_handover:
             return Vote(term=self.term, asked=asked, is_granted=False)
+        # A pre-vote changes neither our term nor our vote.
         if asked.is_trial:
             would_grant = asked.term > self.term and self._is_up_to_date(asked)
             return Vote(term=self.term, asked=asked, is_granted=would_grant)
@@ -267,6 +271,7 @@ class Raft:
         ]
 
     def _on_vote(self, voter: Peer, vote: Vote, now: float) -> Outgoing:
+        """Count a vote for the current request. A majority wins the pre-vote or the election."""
         self.see_term(vote.term, now)
         if vote.asked != self._vote_request or not vote.is_granted:
             return []
@@ -362,6 +367,10 @@ class Raft:
         return self._send_entry(now)
 
     def _send_entry(self, now: float) -> Outgoing:
+        """Send each voter a heartbeat, with the newest entry unless it has acknowledged that.
+
+        During a handover no entry is sent (see `_Handover`).
+        """
         self._resend_at = now + HEARTBEAT_S
         if self._handover is not None and now >= self._handover.ends_at:
             self._handover = None

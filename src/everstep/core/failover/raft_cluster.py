@@ -194,6 +194,7 @@ class RaftCluster:
                 self.search.note_silent(address)
             case Listed(addresses):
                 self._listed = addresses
+            # `Resign` follows a preemption notice, and `Leave` precedes the agent's exit.
             case Resign() if self._is_volunteer:
                 self._stop_volunteering(now, stands_in=True)
             case Leave():
@@ -217,6 +218,7 @@ class RaftCluster:
         return out
 
     def tick(self, now: float) -> list[Post]:
+        """Run Raft's timers, and do the periodic work of a leader or follower if it is due."""
         out = self._posts(self.raft.tick(now))
         self._sync_with_raft(now)
         if now < self._poll_at:
@@ -531,6 +533,11 @@ class RaftCluster:
     # ---- with the lead
 
     def _do_leader_duties(self, now: float) -> list[Post]:
+        """Revise the nodes and voters, hand over if this agent leaves, and return what to send.
+
+        The polls are those of a check that is due and, every INVITE_S, the invitations and the
+        polls of duplicates.
+        """
         attendance = self._attendance
         polled = attendance.begin_check_if_due(self._other_voters, now)
         self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))

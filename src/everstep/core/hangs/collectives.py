@@ -132,9 +132,11 @@ def diagnose(states: Mapping[int, RankState], nodes: Mapping[int, str]) -> Diagn
 
 
 def _stuck_collectives(states: Mapping[int, RankState]) -> Iterator[_Collective]:
+    """Yield each process group's oldest pending collective, if it has waited WAIT_MIN_S."""
     by_group: dict[str, dict[int, Pending]] = collections.defaultdict(dict)
     for rank, state in states.items():
         for pending in state.pending:
+            # A send or a receive has no members, and is ignored.
             if pending.members:
                 by_group[pending.group][rank] = pending
     for group, by_rank in by_group.items():
@@ -201,6 +203,7 @@ class _Sentences:
         self._nodes = nodes
 
     def about(self, collective: _Collective) -> Iterator[str]:
+        """Yield sentences on who waits in the collective, or disagrees, and on who is absent."""
         pending, waiting, missing, silent, unreported = collective
         calls = _ranks_by_call(collective)
         if len(calls) > 1:
@@ -223,6 +226,7 @@ class _Sentences:
             yield f"no information about {name_ranks(unreported)}"
 
     def _about_missing(self, missing: Iterable[int]) -> Iterator[str]:
+        """Yield a sentence for each place at which ranks are, those with the fewest ranks first."""
         ranks_at = collections.defaultdict(list)
         for rank in missing:
             ranks_at[_place(self._states[rank])].append(rank)
@@ -242,6 +246,7 @@ class _Sentences:
 
 
 def _place(state: RankState) -> str:
+    """Return where a rank is, such as "in barrier at train.py:71", or "" if that is unknown."""
     if state.presence is Presence.EXITED:
         return "no longer running"
     call = state.long_waits[0].operation if state.long_waits else state.call

@@ -213,7 +213,7 @@ class HangDetector:
         return max(clock.since, restarted_at) + allowed_s + paused_s
 
     def _expired_clock(self, rank: _Rank, now: float) -> Clock | None:
-        """Return the activity whose hard deadline has passed first, if any has passed."""
+        """Return the clock whose hard deadline has passed first, if any has passed."""
         expired = [clock for clock in self._clocks(rank) if now >= self._hard_deadline(rank, clock)]
         return min(expired, key=lambda clock: self._hard_deadline(rank, clock), default=None)
 
@@ -266,6 +266,7 @@ class HangDetector:
     # ---- who is suspect, and who hangs
 
     def _update_suspicion(self, rank: _Rank, now: float) -> list[Finding]:
+        """Report a rank once when it passes a soft deadline, and once when it is no longer late."""
         late = [clock for clock in self._clocks(rank) if now >= self._soft_deadline(rank, clock)]
         if late and not rank.is_suspect:
             rank.is_suspect = True

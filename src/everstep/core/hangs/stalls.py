@@ -304,6 +304,10 @@ class StallDetector:
         return self._is_overdue_by_length(for_s) or self._is_overdue_by_idleness()
 
     def _is_startup_overdue(self, for_s: float) -> bool:
+        """Return whether the ranks have been idle for too long, or the startup is far too long.
+
+        In a startup, `timeout_s` is only a minimum, since a resume may be busy loading for longer.
+        """
         idle_max_s = OVERDUE_IDLE_FACTOR * self._policy.floor_s
         if (timeout_s := self._policy.timeout_s) is not None:
             if for_s < self._growth * timeout_s:
@@ -384,6 +388,7 @@ class _Verb(NamedTuple):
 
 
 def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> str:
+    """Say what the ranks do at each place. Only those at the first place are said to "hang"."""
     clauses = []
     for place in places[:LISTED_MAX]:
         if not place.line:
@@ -399,6 +404,7 @@ def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> s
         else:
             verb = _Verb("stands", "stand")
         does = verb.plural if len(place.ranks) > 1 else verb.singular
+        # If two places share the script's line, the library's line may tell them apart.
         is_ambiguous = any(it is not place and it.line == place.line for it in places)
         line = place.exact_line if is_ambiguous else place.line
         at = f" at {line}" if line else ""

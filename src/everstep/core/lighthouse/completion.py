@@ -129,9 +129,11 @@ class Completion:
         self._patient_until = now + self._state.config.reconnect_timeout_s
 
     def next_deadline(self) -> float | None:
+        # The entries are in the order of their times, so the first one is due first.
         first = next(iter(self._never_joined.values()), None)
         deadline = None if first is None else first + OTHERS_EXIT_WITHIN_S
         if self._is_open:
+            # `tick` does not decide on those scripts now, but may be waiting for a lost agent.
             deadline = self._patient_until or None
         return min((it for it in (deadline, self._idle_until) if it is not None), default=None)
 
@@ -149,6 +151,7 @@ class Completion:
     # ---- reports and heartbeats
 
     def note_report(self, link: int, report: EndReport, now: float) -> list[Effect]:
+        """Store an agent's report. Repeat a decision that the agent may have missed."""
         is_new_link = link not in self._reports
         is_decided = self._is_decided(link)
         self._reports[link] = report
@@ -160,6 +163,7 @@ class Completion:
         is_at_end = awaits_decision or report.is_rerun or report.loop_ended_at is not None
         _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
+            # The group has an agent again, so it may be started again.
             self._registry.no_longer_restarted.pop(report.group, None)
         if report.ending is Ending.NEVER_JOINED and not report.is_busy:
             self._never_joined.setdefault(link, now)
@@ -201,8 +205,10 @@ class Completion:
         return []
 
     def link_closed(self, link: int, now: float) -> None:
+        """Drop this link's report, but keep it in `_after_training` if other agents remain."""
         if (report := self._reports.pop(link, None)) is None:
             return
+        # With `is_last`, the agent has announced that it closes the link.
         if not report.is_last:
             self.expect_agents(now)
         for links in (self._busy, self._at_work, self._at_end):
@@ -258,8 +264,10 @@ class Completion:
         return [] if failure is None else self._fail(failure)
 
     def tick(self, now: float) -> list[Effect]:
+        """Decide what the reports allow by now, by rules 1 to 3 at the top of this file."""
         if self._patient_until and now >= self._patient_until:
             self._patient_until = 0.0
+        # Rule 3: the idle time runs only while some agent is at the job's end, and none works.
         if self._at_work or not self._at_end or self._decision is EndDecision.COMPLETE:
             self._idle_since = None
         elif self._idle_since is None:
@@ -269,6 +277,7 @@ class Completion:
                 return self._complete()
             why = _IDLE.format(now - self._idle_since)
             if not self._is_open and all(it.is_training_over for it in self._reports.values()):
+                # All agents await a decision that this lighthouse has not begun to make.
                 why = _DECISION_LOST
             return self._fail(self._no_progress.after_first_failure(JobFailure(why, CODE_FAILED)))
         out: list[Effect] = []

@@ -224,6 +224,7 @@ class NoProgressCheck:
         return failure and self.after_first_failure(failure)
 
     def _check(self, now: float) -> JobFailure | None:
+        # This ends even a job that can make steps (see the exceptions at the top of this file).
         if self._of_main.repeats_mistake:
             reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
             return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)

@@ -230,6 +230,10 @@ class Replica(ReplicaState):
     # ---- joining the job, and leaving it
 
     def _ready_to_join(self, event: ReadyToJoin, now: float) -> list[Effect]:
+        """Send the first Hello, now or when the link is up.
+
+        A repeated event only corrects the start of the history, or allows catching up.
+        """
         self._set_start(event)
         if self._is_ready_to_join:
             return self._allow_catch_up(now) if event.allows_catch_up else []

@@ -39,6 +39,7 @@ class TreeWait:
         if plan.is_tree:
             self.is_on = True
         elif not plan.source_of:
+            # Nobody has to fetch the state any more.
             self.end()
 
     def note_grant(self, old: Quorum, new: Quorum) -> None:

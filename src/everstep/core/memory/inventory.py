@@ -171,6 +171,7 @@ class Inventory:
                 stage.history = stage.history.merge(StageHistory(rejected_before=before))
 
     def _begin_attempt(self, choice: Choice) -> None:
+        """Note the choice with which a stage begins. Only the first stage begins a new record."""
         if not self.has_begun:
             self._first_choice = choice
             self._has_attempt_ended = False

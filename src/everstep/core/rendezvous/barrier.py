@@ -104,6 +104,7 @@ class Barrier:
         return self.last_call_ends_at if self.last_call_ends_at is not None else self.fail_at
 
     def extend_deadlines(self, seconds: float) -> None:
+        """Give the nodes back the time in which the lighthouse itself was paused."""
         if self.fail_at is not None:
             self.fail_at += seconds
         if self.last_call_ends_at is not None:

@@ -145,9 +145,11 @@ class RendezvousMachine:
         return out + self._group_exclusions.announce() + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
+        """Act on the deadlines that have passed, and on what the last event has made possible."""
         self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         for lost in self._roster.detector.expire(now):
+            # The detector's other findings only warn of a silence that has not timed out.
             if isinstance(lost, Suspicion):
                 out += self._declare_dead(lost, now)
         out += self._expire_host_deadline(now)

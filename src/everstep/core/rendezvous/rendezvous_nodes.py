@@ -160,6 +160,7 @@ class NodeRoster:
         )
 
     def _infrastructure_rank_error(self, spec: NodeSpec) -> str:
+        """Return why the node cannot have its infrastructure rank as its rank, or ""."""
         if spec.ranks is not RankPolicy.INFRASTRUCTURE:
             return ""
         number = spec.infrastructure_rank
@@ -174,6 +175,7 @@ class NodeRoster:
                 f"ranks=infrastructure does not support spares: this node has number {number} and "
                 f"at most {spec.max_nodes} take part, so no rank would be left for it; {remedy}"
             )
+        # A new node may take over the number of one that is disconnected.
         holder = self.nodes.get(self._by_infrastructure_rank.get(number, ""))
         if holder is not None and holder.spec.node_id != spec.node_id and holder.link is not None:
             return (

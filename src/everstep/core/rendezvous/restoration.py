@@ -125,6 +125,7 @@ class Restoration:
         return send_to(node, RoundDissolved(last.round, _CONTINUED_WITHOUT))
 
     def _note_pre_restart_report(self, last: RoundInfo) -> None:
+        """Keep the reports of the newest round only. `take_missing` finds lost nodes by them."""
         known = next(iter(self._pre_restart_reports.values()), last)
         if last.round.n > known.round.n:
             self._pre_restart_reports.clear()

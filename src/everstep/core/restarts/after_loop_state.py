@@ -155,6 +155,7 @@ class AfterLoopState:
         self.report = EndReport()
 
     def begin_rerun(self, order: EndOrder) -> None:
+        """Prepare for the rerun that the lighthouse has ordered, and choose its source of state."""
         self.is_training_over = False
         self.is_held = False
         self.proven_end = (order.closed_managers, order.step)
@@ -164,6 +165,7 @@ class AfterLoopState:
         elif self.report.final_state is StateSource.KEPT:
             self.rerun = Rerun.WITH_KEPT
         else:
+            # This node has no copy, so its workers fetch the final state from another group.
             self.rerun = Rerun.WITH_FETCHED
         self._change(ending=Ending.NONE, is_after_training=False, loop_ended_at=None)
 

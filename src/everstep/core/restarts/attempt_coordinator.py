@@ -172,6 +172,10 @@ class AttemptCoordinator:
         return [(rank, Over(why)) for rank in self._ranks_in(_Stage.READY)]
 
     def _end_attempt(self, culprit: int, why: str, now: float) -> list[Send]:
+        """Send End to the ranks that have not been told yet.
+
+        Several failures may end one attempt. The first sets the recorded cause and the deadline.
+        """
         if not self._first_failure:
             self._first_failure = why
             self._culprit = culprit

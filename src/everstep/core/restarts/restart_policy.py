@@ -218,6 +218,7 @@ class RestartMachine:
             case RoundOver():
                 return self._on_round_over(group, event, now)
             case ContactLost(_, node_id, excuses_for_s):
+                # Until then, a restart after a failure does not use the budget (`_ask_budget`).
                 group.excused_until = now + excuses_for_s
                 text = (
                     f"the lighthouse has lost contact with node {node_id}; the workers keep running"
@@ -258,6 +259,7 @@ class RestartMachine:
             group.pause_until = min(group.pause_until, now + self._config.budget.pause_max_s)
 
     def _on_joined(self, group: GroupState, joined: Joined, now: float) -> list[RestartAction]:
+        """Start the workers for the completed round, unless the training has ended meanwhile."""
         if group.stage is not GroupStage.JOINING:
             return []
         self._budget.adopt_count(group.name, joined.restarts)
@@ -599,6 +601,10 @@ class RestartMachine:
     def _restart_after_failure(
         self, group: GroupState, why: str, pause_s: float, now: float, attempt: FailedAttempt | None
     ) -> list[RestartAction]:
+        """Report a failure that the budget has allowed, and restart the affected groups.
+
+        A group that is held is not stopped. Its workers run on, and it awaits the lighthouse.
+        """
         is_held = group.after_loop.is_held
         then = _AFTER_LOOP_TEXT if is_held else self._budget.describe(group.name)
         if pause_s >= 1 and not is_held:
@@ -702,6 +708,7 @@ class RestartMachine:
     def _tick_group(self, group: GroupState, now: float) -> list[RestartAction]:
         if group.kill_at is not None and now >= group.kill_at:
             return group.kill(self._config, now)
+        # From `abandon_at` on, the group no longer waits for workers that have survived SIGKILL.
         if group.abandon_at is not None and now >= group.abandon_at:
             ranks = ", ".join(map(str, sorted(group.alive)))
             text = f"the workers with these local ranks did not exit: {ranks}"
@@ -709,6 +716,7 @@ class RestartMachine:
             return [Report(text, group.name, is_warning=True), *group.end(outcome)]
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
             return self._on_all_workers_exited(group, now)
+        # This is set only while the link is down, and the group has no workers left on this node.
         lighthouse_deadline = group.lighthouse_deadline(self._config)
         if lighthouse_deadline is not None and now >= lighthouse_deadline:
             return group.end(self._outcome_without_lighthouse(group))

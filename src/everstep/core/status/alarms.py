@@ -390,6 +390,7 @@ def _memory_warnings(summary: Summary) -> list[_Occurrence]:
 
 
 def _resumed_title(step: int | None) -> str:
+    """Return the title of a RESUMED alarm. `step` is None for a script without a Manager."""
     if step is None:
         return "the workers died, and the script was restarted"
     if step == 0:

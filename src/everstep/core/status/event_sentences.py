@@ -104,6 +104,7 @@ def sentence(event: JobEvent) -> str:
 
 
 def _words_of(event: JobEvent) -> dict[str, str]:
+    """Return the text for each gap in `_SENTENCES`. Optional ones bring their own separator."""
     why = event.evidence if event.cause is None else PLAIN_CAUSES.get(event.cause, event.evidence)
     joined = f", now with {name_groups(event.joined)}" if event.joined else ""
     left = f", without {name_groups(event.left)}" if event.left else ""

@@ -158,12 +158,14 @@ class Incident(msgspec.Struct):
 
     @property
     def sentence(self) -> str:
+        """The incident in one line: the failure, how the others continued, and the latest news."""
         if self.is_ordered:
             whom = f"group {self.group}" if self.group else "the workers"
             return f"an operator restarted {whom}"
         who = f"group {self.group}" if self.group else "a worker"
         failed = f"{who} failed: {self.whole_cause or 'cause unknown'}"
         if self.named_nodes and not self.group:
+            # Without replica groups, the cause already says which node was lost.
             failed = self.whole_cause
         afterwards = self.agent_action
         if self.back_after_s is not None:

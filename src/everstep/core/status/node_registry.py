@@ -241,6 +241,7 @@ class NodeRegistry:
         self._stats.record_heartbeat(Heartbeat(step=self._earlier_steps + self._steps), now)
 
     def remove_node(self, link: int, now: float) -> None:
+        """Forget a link that has closed, or whose agent has reported its group's end."""
         node = self._nodes.pop(link, None)
         if node is None:
             return
@@ -346,6 +347,7 @@ class NodeRegistry:
         return self._memory.first_step(round_) + steps
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
+        """Return a group's entry in the status. `alive` has the ids of all connected nodes."""
         report_by_link = self._fresh_reports(group.links, now)
         stalls = {
             link: report.stall
@@ -354,10 +356,12 @@ class NodeRegistry:
         }
         stall = self._group_stall(group, stalls, now) if stalls else None
         steps = [self._shown_step(it.round, it.steps) for it in report_by_link.values() if it.steps]
+        # The group is shown as ended only when none of its agents is connected for it.
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
             "node_command": group.launched.node_command,
+            # An agent that has ended this group may still run others, and can start it again.
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
             "step": max(steps, default=None),
             "stall": stall,

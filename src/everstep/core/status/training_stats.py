@@ -154,6 +154,7 @@ class TrainingStats:
             self._loss = loss
 
     def _sample(self, groups: int, now: float) -> None:
+        """Record the step for the current speed, and add a point to the graph if one is due."""
         self._recent.append(_Sample(now, self._step))
         if not self._points or now >= self._points[-1].at + self._point_interval_s:
             loss = self._loss.value if self._loss is not None else None
@@ -244,6 +245,7 @@ def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
 
 
 def _rounded(steps_per_s: float | None) -> float | None:
+    """Round a speed. A low one keeps more decimals, so that very slow steps do not give 0."""
     if steps_per_s is None:
         return None
     return round(steps_per_s, 3 if steps_per_s >= 0.1 else 6)

@@ -67,11 +67,13 @@ class Donors:
 
     def _name_donor(self, request: AskDonor, now: float) -> Donor:
         donor = self._kept_donor(request, now)
+        # The asking group must not count toward the load of its former donor in `_choose`.
         self._readers.pop(request.replica_id, None)
         if donor is None:
             fitting = self._fitting(request)
             donor = self._choose(fitting, request, now)
             if donor is None:
+                # `has_holders` tells the group that it can still get the state by joining.
                 holders = self._state.connected_holders()
                 has_holders = not fitting and any(self._stays(it, request) for it in holders)
                 return Donor(are_all_busy=bool(fitting), has_holders=has_holders)

@@ -88,10 +88,13 @@ class Roster:
             self.groups[peer.member.replica_id] = peer
 
     def disconnect(self, link: int) -> Peer | None:
+        """Mark this link's peer as disconnected, and return it. It stays in the roster."""
         peer = self._by_link.pop(link, None)
         if peer is not None:
             peer.link = None
+            # Member lists that were on their way may be lost with the link.
             peer.known_lists.clear()
+            # A newer process of the same group may have connected meanwhile.
             if self.groups.get(peer.member.replica_id) is peer:
                 del self.groups[peer.member.replica_id]
         return peer
@@ -101,6 +104,7 @@ class Roster:
         if peer is None:
             return
         for worker in peer.hello.workers:
+            # A later peer may have named the same worker, as after an eviction.
             if self._by_worker.get(worker) is peer:
                 del self._by_worker[worker]
         if peer.link is not None:
