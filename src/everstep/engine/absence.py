@@ -58,6 +58,7 @@ class Absence:
     def _report_lost(self, lost: list[int], groups_left: int) -> None:
         if not lost:
             return
+        # The share counts all groups that are down, and not only those that were just lost.
         share = f"{100 * (1 - groups_left / self._ranks.num_groups):.3g} %"
         self._warn(_SHARE_IS_SKIPPED, self._name(lost), share)
         if lost[0] == 0:
@@ -65,6 +66,7 @@ class Absence:
             self._warn(_NO_RANK_ZERO)
 
     def _name(self, groups: list[int]) -> str:
+        """Name the ranks of these groups, with the verb: "rank 1 is" or "ranks 0 to 7 are"."""
         size = self._engine.participant.ranks_per_group
         if len(groups) > GROUPS_NAMED_MAX:
             return f"{len(groups) * size} ranks are"

@@ -207,9 +207,11 @@ class AfterLoop(Listener):
     def step_decided(self, step: DecidedStep) -> None:
         if not step.result.committed:
             return
+        # This is the first commit, or the first since the script has left a loop.
         if self._role is None or self._weights_after_loop is not None:
             self._note_training_continues()
         role = (self._is_main(), self._machine.kind is not NO_LOOP)
+        # `_note` rewrites a file, so it is not called in every step.
         if role != self._role:
             self._role = role
             self._note(is_main=role[0], owes_iteration=role[1])

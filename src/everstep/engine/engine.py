@@ -567,9 +567,15 @@ class Engine:
         self.samples.before_vote()
 
     def _vote(self, objection: str) -> tuple[StepResult, EndedAttempt | None, Complaint]:
+        """Vote, and return the result, the ended attempt, and why this rank has voted no.
+
+        The attempt is None if this group was evicted.
+        """
         stepper = self.participant.session.stepper
         complaint = NO_COMPLAINT
 
+        # The Stepper calls this once all reductions have their results, which the check of the
+        # samples needs. It does not if a failure has already decided the step.
         def find_objection() -> str:
             nonlocal complaint
             if objection:

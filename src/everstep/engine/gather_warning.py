@@ -66,6 +66,7 @@ class GatherWarning(Listener):
         return self._machine.offset.steps, self._machine.offset.batches
 
     def _in_this_iteration(self) -> _Exchange | None:
+        """Return the noted exchange, or None if there is none in the current iteration."""
         exchange = self._exchange
         if exchange is None or exchange.position is not self._machine.position:
             return None

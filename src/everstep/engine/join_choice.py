@@ -55,6 +55,8 @@ class JoinChoice(Listener):
             return
         if self._may_catch_up:
             self._allow_learners()
+        # `prepare` searches for the schedulers, which is slow. No other group waits for this one
+        # yet.
         for optimizer in self._live_state.registry.wrapped_optimizers.values():
             optimizer.prepare()
 

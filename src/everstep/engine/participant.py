@@ -115,6 +115,7 @@ class Participant:
             self.times.load_state_dict(state["time"], is_from_checkpoint=is_from_checkpoint)
 
     def step_decided(self, decision: StepResult) -> None:
+        """Update the step counts, the goodput and the choice of the main rank after a vote."""
         self.numbers.warn_of_conflicts()
         self._last_step = decision.step
         self.did_last_step_commit = decision.committed
@@ -123,6 +124,7 @@ class Participant:
             self.batches_committed += groups
             self.commits += 1
             self.last_commit = decision
+            # The first argument is the share of the job's groups that have made the step.
             self.times.step_committed(groups / max(groups, self.announced_groups), groups)
             self.main_rank.step_committed(self.session.runtime, tuple(decision.contributions))
         elif decision.is_left_out:

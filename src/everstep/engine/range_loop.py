@@ -197,6 +197,7 @@ class RangeLoop(Listener):
         return self._after_loop.follow(RANGE_EPOCHS, "", self._numbers(numbers, unit, name))
 
     def _numbers(self, numbers: range, unit: Unit, name: str) -> Generator[int, None, None]:
+        """Run one range loop, or skip it if the job is in a later one."""
         self._loops_begun += 1
         this_loop = self._loops_begun
         self._begin(Range(unit.value, name, numbers.start, numbers.stop))
@@ -206,15 +207,19 @@ class RangeLoop(Listener):
                 self._start_iteration(is_first=is_first)
                 is_first = False
                 yield self.number
+                # The count has changed if the loop's body has begun another range loop.
                 if self._loops_begun != this_loop:
                     raise ConfigError(_NESTED)
                 self._count_on()
             if not self._is_in_past_loop:
                 if not is_first:
+                    # The end of the last iteration may be a boundary too, at which a due checkpoint
+                    # is written and waiting groups enter.
                     self._loop.iteration_starts(self._start(), is_after_last=True)
                 self._machine.range_ends(self.number)
                 self._loop.loop_runs_out(RANGE_EPOCHS)
         finally:
+            # Once another loop has begun, this object's fields describe that one.
             if self._loops_begun == this_loop:
                 self._end()
 
@@ -351,6 +356,7 @@ class RangeLoop(Listener):
         self._loop.iteration_starts(self._start(is_first=is_first))
         if not is_epoch or machine.phase is Phase.PREPARING:
             return
+        # Without `manager.enumerate()`, a resume from within this epoch replays it from here.
         may_replay_epoch = self._live_state.has_checkpointer and not self._enumerates
         if may_replay_epoch and machine.phase is Phase.RUNNING:
             self._loop.keep_counters()
@@ -367,6 +373,7 @@ class RangeLoop(Listener):
             self._warn_once(_IS_NO_COUNT.format(epoch=epoch, what=what))
 
     def _announce_resume(self, position: Position) -> None:
+        """Log the batch at which the job resumes, or warn that the epoch's steps are replayed."""
         log = self._participant.session.runtime.log
         if position.call:
             announce(
@@ -427,6 +434,7 @@ class RangeLoop(Listener):
 
     def step_decided(self, step: DecidedStep) -> None:
         result = step.result
+        # `is_left_out` means that this group was evicted.
         if result.is_left_out:
             self.check_keeps_place(is_evicted=True)
         if self._shows_replay:
@@ -435,6 +443,7 @@ class RangeLoop(Listener):
             return
         has_lost_group = result.participants < self._groups
         self._groups = result.participants
+        # Without `manager.enumerate()`, the next boundary may be a whole epoch away.
         if self.unit is Unit.EPOCH and has_lost_group and not self._enumerates:
             self._explain_rejoin()
         if self.world is not None:
@@ -447,6 +456,7 @@ class RangeLoop(Listener):
         self.progress.load_state(state, self._participant.known_step())
 
     def _explain_rejoin(self) -> None:
+        """Warn, on one rank of the job, that a lost group must wait for the next epoch, if any."""
         participant = self._participant
         is_stopping = participant.session.runtime.view().is_departing
         if participant.is_first_rank_present() and not is_stopping:

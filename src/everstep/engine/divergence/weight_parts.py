@@ -71,6 +71,7 @@ class Watched:
     parameter: Tensor
 
     def __str__(self) -> str:
+        """Describe the parameter for `Layout.texts`. Members compare this text and its digest."""
         if torch.nn.parameter.is_lazy(self.parameter):
             return f"{self.name}, uninitialised"
         values = local_of(self.parameter) if is_sharded(self.parameter) else self.parameter

@@ -54,6 +54,7 @@ def roles_of(registry: Registry) -> Roles:
     roles: dict[int, Role] = {}
 
     def add_role(tensor: object, role: Role) -> None:
+        # An optimizer's state may hold other values than tensors. A tensor keeps its first Role.
         values = local_values(tensor) if isinstance(tensor, torch.Tensor) else None
         if values is not None:
             roles.setdefault(values.data_ptr(), role)
@@ -125,6 +126,7 @@ class StateServer:
         return snapshot
 
     def step_begun(self, begun: Beginning) -> None:
+        """Open the pre-join offer if it was requested, and the offer of the pass for learners."""
         if self._was_requested and not self._is_pre_join_offer_open and self._transport is not None:
             self._is_pre_join_offer_open = True
             self._transport.offer_live(

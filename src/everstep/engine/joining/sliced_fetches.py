@@ -126,6 +126,10 @@ class SlicedFetches:
         return self._latest
 
     def _read_addresses(self) -> list[str]:
+        """Return the addresses of the ranks that share fetches, or [] if this one fetches alone.
+
+        Only the first call waits for the store's reply. Its result holds for all later calls.
+        """
         store, self._store = self._store, None
         if store is not None:
             try:

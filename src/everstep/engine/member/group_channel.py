@@ -70,6 +70,7 @@ class _ChannelThread:
         self._thread = thread
 
     def join(self) -> None:
+        # Any thread may close the channel, and its own thread cannot join itself.
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(JOIN_TIMEOUT_S)
         if self._unguard is not None:

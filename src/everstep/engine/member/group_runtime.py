@@ -164,6 +164,7 @@ class RankRuntime(MemberRuntime):
                 raise
 
     def check_not_abandoned(self) -> None:
+        """Raise GroupFailed if this rank waits in vain for another whose script has ended."""
         if self.replica.can_never_rejoin:
             raise GroupFailed(_EVICTED_AT_END)
         if self._is_abandoned():
@@ -237,6 +238,7 @@ class RankRuntime(MemberRuntime):
 
     def _close_servers(self) -> None:
         if self._exit_timer is not None:
+            # The Manager has ended in time, so the process need not be ended by force.
             self._exit_timer.cancel()
         super()._close_servers()
         if self._channel is not None:
@@ -311,6 +313,7 @@ class LeaderRuntime(RankRuntime):
         super().__exit__(kind, error, trace)
 
     def _close_servers(self) -> None:
+        # Unless all ranks have left, the leader's end fails the group. Tell the followers why.
         if self._channel is not None and not self._has_everyone_left:
             why = self._ended_by or self._error
             detail = (
@@ -333,6 +336,7 @@ class LeaderRuntime(RankRuntime):
             self._requests_to_leave.append(message.event)
 
     def on_rank_lost(self, rank: int, detail: str) -> None:
+        """Fail the group, and tell the lighthouse and the followers, unless all ranks have left."""
         if self._has_everyone_left:
             return
         detail = f"rank {rank} ended ({detail})"

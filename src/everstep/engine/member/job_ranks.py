@@ -166,6 +166,7 @@ class OwnNumbers:
         return number
 
     def _groups(self) -> int:
+        """Return the most groups that the job may have: our own setting, or the lighthouse's."""
         settings = self._settings()
         if settings.lighthouse is None:
             return 1
@@ -213,6 +214,7 @@ class OwnNumbers:
             answer = self._answer()
             if answer is not None and is_enough(answer):
                 return True
+            # A group that has left the job must not keep waiting for a number.
             if runtime.view().has_left:
                 raise GroupDrained
             return False

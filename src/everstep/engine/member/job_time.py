@@ -124,6 +124,7 @@ class JobTimes:
         self._update(before.after(Spent(), Spent(training_ms), share=1.0, at=at), spent)
 
     def _add_new_time(self) -> None:
+        """Add the time since the last update. None counts before the first step or after a stop."""
         if not self._time.began_at or self._time.is_stopped:
             return
         spent = self._spent_now()
@@ -134,6 +135,7 @@ class JobTimes:
             share=self._fraction_of_groups,
             at=self._time.until + elapsed_s,
         )
+        # If the wall clock was set, move the totals to its new time without changing their length.
         at = self._wall_clock()
         is_clock_set = abs(at - added.until) > CLOCK_DRIFT_MAX_S
         self._time = added.ending_at(at) if is_clock_set else added

@@ -49,6 +49,7 @@ def choose_addresses(settings: ManagerSettings, host: str | None, log: JobLog) -
 def _default_network(settings: ManagerSettings, networks: Networks) -> Network:
     if settings.lighthouse is not None:
         return networks.at(address_towards(settings.lighthouse), "the route to the lighthouse")
+    # Without a lighthouse, only the group's own ranks have to reach this process.
     if settings.group.store is not None:
         address = address_towards(f"http://{joined(settings.group.store)}")
         return networks.at(address, "the route to the group's store")

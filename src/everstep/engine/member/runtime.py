@@ -344,6 +344,7 @@ class MemberRuntime:
             self.feed(Leave(reason, self.has_finished))
 
     def _close_servers(self) -> None:
+        """Close what the start has opened, except the link. The start may have failed midway."""
         self.steps_file.close()
         if self._driver is not None:
             self._driver.close()
