@@ -57,6 +57,10 @@ class GlooWork:
         self._make_error: Callable[[], BaseException] | None = None
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
+        """Block until the operation ends, and call `meanwhile` after each WAIT_SLICE.
+
+        Raise if the operation has failed, or if it is stuck and its group has abandoned it.
+        """
         work = self._work
         if work is not None:
             while not self._wait_for_end(work, WAIT_SLICE):

@@ -430,6 +430,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return self._gather("nccl", own_value, wanted=(0,))[0]
 
     def _send_id(self, store: Store) -> None:
+        """Pass the id on once torch has made it, unless the build ends or is condemned first."""
         nccl_id = backends.wait_for_nccl_id(store, self.build_ended_or_condemned)
         if nccl_id is not None:
             try:

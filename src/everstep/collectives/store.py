@@ -206,6 +206,7 @@ class _Gatherings:
         del self._awaited_keys[connection]
 
     def _post(self, member: Connection, request: Post) -> None:
+        """Append to a board and reply at once. A new board may displace the oldest one."""
         board = self._boards.get(request.key, []) + request.values
         if len(board) > BOARD_VALUES_MAX or sum(map(len, board)) > HELD_BYTES_MAX // BOARDS_KEPT:
             raise IllegalFrame("the board is full")
@@ -433,6 +434,7 @@ class StoreClient:
         try:
             self._sock.sendall(frame(request))
         except TimeoutError:
+            # This is an OSError too, but it does not mean that the store is gone.
             raise
         except OSError as error:
             raise PeerLost(f"the store is gone: {error.strerror or error}") from None
@@ -448,6 +450,7 @@ class StoreClient:
             raise PeerLost(f"the store's reply cannot be decoded: {error}") from None
 
     def _read(self, count: int, deadline: float) -> bytes:
+        """Read exactly `count` bytes. Raise TimeoutError, or PeerLost if the store is gone."""
         data = bytearray()
         while len(data) < count:
             self._sock.settimeout(max(_SOCKET_TIMEOUT_MIN_S, deadline - time.monotonic()))

@@ -43,11 +43,13 @@ class Folder(Protocol):
 
 
 def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
+    """Make `args.step` the newest checkpoint, and restart the job if it uses that folder."""
     if args.folder == "":
         raise ConfigError("--folder is empty: specify a path, or remove the option")
     check_count("--skip-steps", args.skip_steps, 0, SKIP_STEPS_MAX)
     status = _status_of_job(args)
     folder = open_folder(args.folder or _folder_of_job(args, status))
+    # Without the job's status, its history is unknown, and so is the subfolder that it has used.
     if status is None and args.folder is None and (subfolders := folder.subfolders_of_jobs()):
         raise ConfigError(
             f"several jobs have saved to {folder.url}. Choose one with --folder: "
@@ -89,6 +91,7 @@ def _status_of_job(args: Namespace) -> dict[str, Any] | None:
 
 
 def _folder_of_job(args: Namespace, status: dict[str, Any] | None) -> str:
+    """Return the checkpoint directory from the job's status, or else from its saved report."""
     try:
         summary = status["summary"] if status else local_jobs.last_ended(named_job(args.job))
     except ConfigError as error:

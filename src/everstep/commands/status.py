@@ -116,6 +116,7 @@ def _group_named(summary: Summary, name: str) -> Summary:
     group: Summary | None = next(
         (group for group in summary["groups"] if group["name"] == name), None
     )
+    # A job without replica groups lists all its workers as one group, named WORLD.
     if group is None and [it["name"] for it in summary["groups"]] == [WORLD]:
         raise ConfigError(f"job {summary['job']} has no replica groups: leave out {name!r}")
     if group is None:

@@ -101,6 +101,7 @@ class LoopTop:
         self._place = _Place.AFTER_TOP
 
     def step_decided(self, step_kind: str) -> None:
+        """Note a vote, either on an optimizer's step or only on the script's own reductions."""
         self._has_voted = True
         if step_kind != ONLY_REDUCTIONS:
             self.optimizer_order.take(step_kind)
