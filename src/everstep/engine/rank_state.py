@@ -106,6 +106,10 @@ class RankState(Listener):
         return [name for name, part in self._engine.registry.parts.items() if part.is_scripts]
 
     def before_vote(self, _step_kind: str) -> None:
+        """Digest the registered entries, if this vote goes to the other groups.
+
+        The epoch is passed since all entries are read in full whenever it changes.
+        """
         engine = self._engine
         if engine.loop.machine.takes_part:
             epoch = engine.ranges.number if engine.ranges.unit is Unit.EPOCH else 0

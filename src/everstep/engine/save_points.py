@@ -58,6 +58,7 @@ class SavePoints(Listener):
         self._tell_agent(has_passed=self._has_run_whole_epoch)
 
     def at_boundary(self) -> None:
+        """At an epoch's start, tell the agent if this process has run all of an earlier epoch."""
         if not self._machine.kind.is_epoch:
             return
         self._has_seen_start = True

@@ -69,9 +69,11 @@ class UnregisteredState:
         self._plan_next_look()
 
     def _name(self, variable: str, class_name: str) -> None:
+        """Warn of a variable, unless the job has done so. Only the main rank logs the warning."""
         if variable in self.named or len(self.named) >= NAMED_MAX:
             return
         self.named = [*self.named, variable]
+        # The warning suggests this name for `manager.register`.
         name = re.sub(r"\W+", "_", variable.removeprefix("self.")).strip("_")
         if name in self._parts:
             name += "_2"

@@ -101,6 +101,11 @@ def _started(
 def _put_through_failures(
     plan: Plan, contender: Contender, environ: Mapping[str, str], results: Results
 ) -> None:
+    """Run one contender, and inject the planned failures.
+
+    A run that ends or stalls early is recorded as an Intervention, which fails the check that the
+    job recovers. Raises EverstepError if it stalls before its first step.
+    """
     folder = results.add_run(contender.name)
     with _started(plan, contender, folder, environ) as (job, storage):
         try:

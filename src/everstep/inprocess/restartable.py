@@ -165,6 +165,7 @@ class restartable:  # noqa: N801  # used like a function
     rank_assignment: Callable[[Sequence[int]], Sequence[int]] = tuple
 
     def __post_init__(self) -> None:
+        # `@restartable` without parentheses passes the function as the first field.
         if callable(self.max_restarts):
             raise ConfigError("write @everstep.restartable(), with parentheses")
         if self.max_restarts is not None:

@@ -155,6 +155,10 @@ class CopiedGradients:
         self._pass.scattering = rows, work
 
     def _rows_for(self, bucket: Bucket) -> Rows:
+        """Return the bucket's rows, which are made anew if the present ones cannot be reused.
+
+        That is so if the module was moved or cast, or if the script has kept an old gradient.
+        """
         rows = self._rows_of.get(bucket)
         if rows is None or not rows.can_be_filled():
             rows = self._rows_of[bucket] = Rows(

@@ -374,6 +374,7 @@ class GradientReduction:
                 gradient.copy_(view)
 
     def _copy_results(self, buffer: _Buffer) -> None:
+        """Copy the averages into `.grad`, also for parameters that only other members have used."""
         gradients = self._gradients()
         if _are_all_dense(gradients):
             copy_each(gradients, buffer.views)

@@ -97,6 +97,7 @@ class SameBatches:
         return dataclasses.replace(row, digest=self._check.sent.digest)
 
     def step_decided(self, decision: StepResult, own: Callable[[], MemberId]) -> None:
+        # `ran_along` means that this group was catching up, so its batch did not count.
         if decision.committed and not decision.ran_along and not self._has_found:
             if self._check is not None:
                 self._continue(self._check, decision, own())
@@ -137,6 +138,7 @@ class SameBatches:
 
 
 def _plain_tensors(value: object, depth: int = 4) -> Iterator[torch.Tensor]:
+    """Yield the ordinary dense tensors in `value`, down to `depth` levels of containers."""
     if type(value) is torch.Tensor:
         is_dense = value.layout is torch.strided and not value.is_nested
         if is_dense and not value.is_meta and not value.is_quantized:

@@ -105,6 +105,7 @@ def _is_plain_tensor(value: Any) -> bool:
 
 
 def _first_elements(array: Any) -> list[object] | None:
+    """Return up to READ_MAX elements, or None for a tensor that is not plain and contiguous."""
     if not isinstance(array, torch.Tensor):
         return list(array.flat[:READ_MAX].tolist())
     if not _is_plain_tensor(array) or not array.is_contiguous():

@@ -153,6 +153,12 @@ class Placement:
 def _device_for(
     tensor: torch.Tensor, counterpart: torch.Tensor | None, gpu: torch.device | None
 ) -> torch.device:
+    """Return the device on which a restored tensor belongs.
+
+    A tensor from the host stays where it is. One from a GPU goes to its counterpart's GPU, or else
+    to `gpu`, unless the part has no GPU. A sharded tensor, or one of unknown origin, follows its
+    counterpart.
+    """
     origin = origin_of(tensor)
     if origin is Origin.UNKNOWN or is_sharded(tensor):
         return tensor.device if counterpart is None else counterpart.device
@@ -219,6 +225,7 @@ def _tensors_of(part: Part) -> Tensors:
 
 
 def _tensors_in(value: object, path: str = "") -> Tensors:
+    """Return the dense tensors within nested containers, except lazy and meta tensors."""
     if isinstance(value, torch.Tensor):
         return {path: value} if _has_bytes(value) else {}
     tensors: Tensors = {}

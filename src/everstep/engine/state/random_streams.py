@@ -70,6 +70,7 @@ class RandomStreams:
             if name in self._shared:
                 set_generator_state(generator, state[name])
             else:
+                # The new seed differs by rank, and changes as the job's state advances.
                 seed_generator(generator, _digest((self._rank, state[name])), with_all_gpus=True)
         self._loaded = {name: state[name] for name in self._shared & state.keys()}
         self._loaded_seed = torch.initial_seed()

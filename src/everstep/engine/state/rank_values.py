@@ -295,6 +295,7 @@ class RankValues:
     # ---- sending and loading
 
     def state_dict(self) -> dict[str, object]:
+        """Return what the job knows of the entries as of now, for `before_state_load`."""
         if not self._names:
             return {}
         self._look(reads_all=True)

@@ -76,6 +76,7 @@ class Registry:
     def add(self, part: Part, *, may_replace: bool = False) -> None:
         if part.name in self.parts and not may_replace:
             raise ConfigError(_NAME_IS_TAKEN.format(part.name))
+        # A part that replaces one of `own_parts` stays out of the job's state too.
         parts = self.own_parts if part.name in self.own_parts else self.parts
         parts[part.name] = part
         self._note_change()

@@ -498,9 +498,14 @@ class Stepper:
             self._runtime.gpu.note_reduction(work)
 
     def _wait_for_own_gpu(self, next_move: Move) -> None:
+        """Wait for the kernels that the script has queued, before waiting for other members.
+
+        That time counts as COMPUTING, so a GPU that hangs does not look like a wait for the others.
+        """
         runtime = self._runtime
         if runtime.gpu is None:
             return
+        # An optional all-reduce on the CPU does not depend on those kernels.
         if isinstance(next_move, Reduce) and self._reduction_log.is_next_for_hosts:
             return
         with runtime.parking:

@@ -74,6 +74,11 @@ class Comparison:
     def _add(
         self, kind: str, runs: list[Values], rank: str, keys: Iterable[Key] | None = None
     ) -> list[_Entry]:
+        """Add an entry for each of the `keys` that is not ignored, and return the new entries.
+
+        By default the keys are those of the first run and of the run with faults. `kind` and `rank`
+        only label the entries in the result.
+        """
         added = []
         for name, path in runs[0] | runs[2] if keys is None else keys:
             if any(f"{name}.{path}.".startswith(f"{it}.") for it in self._ignored):
@@ -84,6 +89,7 @@ class Comparison:
         return added
 
     def findings(self) -> list[Finding]:
+        # The usual noise is the median over the objects' large tensors that differ at all.
         noise = statistics.median([it for it in self._noises if it] or [0.0])
         detail = f"they differ by {noise:.1e}" if noise else "their tensors are equal to the bit"
         if noise > NOISE_MAX:
@@ -93,6 +99,12 @@ class Comparison:
 
 
 def _compare(subject: str, entries: list[_Entry], usual_noise: float) -> Finding:
+    """Check the values of one object, variable or file against the noise.
+
+    A large tensor's limit also grows with its own noise. Any other value's limit follows from
+    `usual_noise` alone. A value is *varying*, and is not checked, if the undisturbed runs already
+    differ too much for its limit.
+    """
     varying = []
     wrong = []
     largest = 0.0

@@ -105,10 +105,12 @@ class Observer:
         module.Manager.__init__ = reporting
 
     def watch_sessions(self, module: ModuleType) -> None:
+        """Patch MemorySession, so that each stage's start, steps and end are observed."""
         original = dict(vars(module.MemorySession))
 
         def begin(session: Any, *arguments: Any, **keywords: Any) -> Any:
             options = session.options
+            # The campaign chooses the checkpoint interval, unless the script has given one.
             every_steps = options.every_steps or self._orders.every_steps.get(options.name)
             session.options = dataclasses.replace(options, every_steps=every_steps)
             if has_begun := original["begin"](session, *arguments, **keywords):
@@ -150,6 +152,7 @@ class Observer:
         )
 
     def _after_optimizer_step(self, optimizer: Any, *_: object) -> None:
+        """Observe a script without a checkpointer, from its first optimizer step to its exit."""
         if self._has_session:
             return
         if not self._optimizers:
@@ -161,9 +164,11 @@ class Observer:
             self._after_step(Place(None, self._steps_so_far() + 1), session=None)
 
     def _steps_so_far(self) -> int:
+        # Rank 0 appends one byte to this file for each step.
         return (self._folder / records.STEPS).stat().st_size
 
     def _begin(self, place: Place, **facts: bool) -> None:
+        """Report that this process begins to train, and find the faults that are still to come."""
         import torch.distributed as dist
 
         self._rank = dist.get_rank() if dist.is_initialized() else 0

@@ -44,5 +44,6 @@ def _content_of(file: Path) -> object:
 
 
 def _split_at_numbers(line: str) -> object:
+    """Split a line into texts and floats, so that its floats may differ within the noise."""
     parts = _NUMBER.split(line)
     return [float(it) if n % 2 else it for n, it in enumerate(parts)] if parts[1:] else line

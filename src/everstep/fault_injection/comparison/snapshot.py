@@ -64,6 +64,7 @@ class Walk:
     def _leaves(self, it: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
         kind = type(it)
         if kind in (bool, int, float, str, type(None)):
+            # The values are written with msgpack, whose integers have at most 64 bits.
             yield path, repr(it) if kind is int and it.bit_length() > 63 else it
         elif kind.__module__ == "numpy" and hasattr(it, "dtype"):
             if it.dtype.kind in "biuf":
@@ -81,6 +82,11 @@ class Walk:
                 self._seen |= {id(part): part for part in it.modules()}
 
     def _members(self, it: Any) -> Iterable[tuple[object, object]]:
+        """Return the named parts of an object that are searched next.
+
+        An object's attributes are searched only if it is a namespace, has a `state_dict`, or is of
+        a class that the script defines.
+        """
         kind = type(it)
         if issubclass(kind, torch.nn.Module):
             return [*it.named_parameters(), *it.named_buffers()]
@@ -207,6 +213,7 @@ def final_state(
 
 
 def _state_of(it: Any) -> object:
+    """Return the object's state, or the object itself if `Walk._members` has a rule for it."""
     if isinstance(it, torch.nn.Module | torch.optim.Optimizer) or _is_data(type(it)):
         return it
     return it.state_dict() if hasattr(it, "state_dict") else getattr(it, "__dict__", it)
