@@ -180,6 +180,7 @@ class Wrapper:
             try:
                 return self._restartable(run_once)()
             except BaseException:
+                # No further call follows, so run the `terminate` hook.
                 if latest_call:
                     _adapt_hook(self._terminate)(latest_call[0])
                 raise

@@ -113,6 +113,11 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
         return xxhash.xxh3_64_intdigest(indices.tobytes())
 
     def _plan(self, epoch: int, count: int) -> "tuple[array.array[int], array.array[int]]":
+        """Draw the epoch's first `count` batches, from seeds that are the same in every process.
+
+        Return all their indices in a row, and the offset of each batch there. One more offset marks
+        the end of the last batch.
+        """
         indices = array.array("q")
         offsets = array.array("q", [0])
         seed = (self._seed + epoch) % (1 << 32)

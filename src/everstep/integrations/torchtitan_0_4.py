@@ -50,6 +50,8 @@ class Trainer(ReplicaGroupTrainer):
             override_methods(self.engine, self.forward_backward)
             if not self._averages_afterwards:
                 wrap_methods(self.engine, self._make_pass, "_non_pp_forward_backward_microbatch")
+        # The weights' moving average is part of the job's state. The trainer gets a stand-in for
+        # it, whose `step` ignores aborted steps.
         if (average := self._optim.ema) is not None:
             self._manager.register_state_dict_fn("ema", average.load_state_dict, average.state_dict)
             self._optim.ema = types.SimpleNamespace(step=self._if_step_counts(average.step))

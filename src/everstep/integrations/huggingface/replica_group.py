@@ -237,6 +237,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def get_train_dataloader(
         self, original: Callable[[], Any]
     ) -> ReplicaGroupLoader | StreamLoader:
+        """Return the loader of this group's samples. It holds the position, so it is made once."""
         if self._loader is None:
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed

@@ -263,6 +263,7 @@ def damage_of(folder: Path) -> str:
 
 
 def _is_truncated(path: Path) -> bool:
+    """Return whether the file fails to parse. A file of an unknown kind counts as complete."""
     safetensors = importlib.import_module("safetensors")
     if path.name == STATE_FILE:
         with path.open("rb") as file:

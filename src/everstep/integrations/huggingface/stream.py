@@ -256,6 +256,7 @@ class StreamLoader(ShardedLoader[int]):
                 "and interleave_datasets() the same seed in all processes"
             )
         super().load_state_dict(state)
+        # The position refers to the job's parts, which may be more than there are groups now.
         self._parts = state["parts"]
         self._is_cut_by_shards = state["is_cut_by_shards"]
         self._queue.shards = self._epochs * self._parts

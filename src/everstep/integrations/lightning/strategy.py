@@ -265,6 +265,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         super().setup(trainer)
 
     def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:
+        """Wrap the model so that its gradients are averaged over the groups, but only in `fit`."""
         if self._manager is None or self._trainer.state.fn != "fit":
             return model
         assert self._saves is not None
@@ -593,6 +594,11 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._error = exception
 
     def teardown(self) -> None:
+        """Leave the job, and undo our changes to the Trainer.
+
+        If this process wrote the job's last checkpoint and that save has failed, `report_last`
+        makes the job fail.
+        """
         manager, self._manager = self._manager, None
         saves = self._saves
         self._has_joined = False

@@ -192,9 +192,12 @@ class _Training:
         self._resuming = contextlib.ExitStack()
 
     def install(self, undo: contextlib.ExitStack) -> None:
+        """Replace the Trainer's methods until `undo` is closed. A resume replaces some more."""
         trainer = self._trainer
         steps = self._steps
         steps.details = lambda: self._place
+        # A resume skips the loading methods, even those that the script's subclass overrides. That
+        # deserves a warning, unless the subclass has a `state_dict()`, which is saved.
         if not has_state_dict(trainer):
             for name in _LOADING:
                 method = getattr(type(trainer), name)
@@ -306,6 +309,7 @@ class _Training:
         return self._steps.track(original(untracked(loader), place.skipped_batches))
 
     def get_batch_samples(self, original: Original, batches: Any, *args: Any, **kwargs: Any) -> Any:
+        """Get a step's batches through `steps.read`, which may also save or resume."""
         if not isinstance(batches, Pass):
             return original(batches, *args, **kwargs)
         self._pass = batches
@@ -314,6 +318,7 @@ class _Training:
         def read() -> Any:
             nonlocal result
             result = original(batches, *args, **kwargs)
+            # `result[0]` is the list of the step's batches, which is empty after the last one.
             return result[0] or END
 
         if self._steps.read(self._trainer.state.global_step, [batches], read) is not END:

@@ -182,6 +182,7 @@ class _Fit:
         self._target: _Place | None = None
 
     def install(self, undo: contextlib.ExitStack) -> None:
+        """Replace Lightning's methods until `undo` is closed. A resume replaces some more."""
         trainer = self._trainer
         loop = self._loop
         steps = self._steps
@@ -340,6 +341,11 @@ class _Fit:
         return next(fetcher, (END,))[0]
 
     def on_run_end(self, original: Original) -> None:
+        """Give `steps` the final position, from which a later job may train for longer.
+
+        After a complete epoch, that job begins with the next one. If it will reload its loaders
+        then, nothing of the present ones is kept.
+        """
         passes = self._passes()
         is_complete = self._loop.epoch_loop._num_ready_batches_reached()
         if is_complete:

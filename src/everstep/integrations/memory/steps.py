@@ -125,12 +125,16 @@ class TrainerSteps:
         return TrackedLoader(untracked(loader), self._iterate)
 
     def _iterate(self, loader: Any) -> Iterator[Any]:
+        """Return a new pass over the loader, or after `close` the loader's own iterator."""
         if self._is_closed:
             return iter(loader)
         batches = Pass(self.readers.reader_of(loader, self._arguments.seek), self.read_ahead())
+        # If this job extends a finished training, each loader gets back what it kept between
+        # epochs.
         if self._leftovers:
             batches.reader.continue_after(self._leftovers.pop(0))
         if self.target is None:
+            # While a resume is pending, `_resume` opens the pass instead, by seeking.
             batches.open()
         return batches
 
@@ -227,6 +231,10 @@ class TrainerSteps:
             self.memory.end_step(is_step=True)
 
     def _save(self, passes: Sequence[Pass], read: Callable[[], Any]) -> Any:
+        """Return `read()`, and save with the position before that batch, unless it is END.
+
+        The save follows the read, so that it has the batch's checksum for a resume to compare.
+        """
         position = self._position([it.position() for it in passes])
         sources = self._sources(passes)
         batch = read()
