@@ -218,6 +218,7 @@ class GroupRendezvous(NodeClient):
     # ---- the thread that waits
 
     def _run(self) -> None:
+        """For each `join_next`, join a round and watch it, or tell the agent why that failed."""
         while (restarts := self._round_requests.get()) is not None and not self._is_leaving:
             if health_fault := self._health.why_excluded():
                 self._exclude_this_node(health_fault)
@@ -231,6 +232,8 @@ class GroupRendezvous(NodeClient):
             except EverstepError as error:
                 self._send_event(JoinFailed(self.group, error.exit_code, str(error)))
             else:
+                # With replica groups the lighthouse decides when the job has ended, unless its
+                # release is too old for that.
                 lighthouse_decides = bool(self.group) and self._machine.decides_ends
                 self._send_event(
                     Joined(self.group, self.round.restarts, self.round.size, lighthouse_decides)

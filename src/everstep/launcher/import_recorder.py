@@ -105,6 +105,7 @@ class ImportRecorder:
                 after_import(name, self._after_torch)
         if self._is_recording:
             sys.meta_path.insert(0, self)
+        # In a standby torch may be imported already, and no hook would report that.
         if "torch" in sys.modules:
             self._report(self._plan)
 
@@ -177,6 +178,11 @@ class ImportRecorder:
             self._current = _Import(name, time.monotonic())
 
     def _after_module(self, name: str, _: ModuleType) -> None:
+        """Record the outermost import once it has ended, if a standby may make it.
+
+        A top-level package enters the plan at once. Submodules wait in `_pending` until they are
+        worth an update.
+        """
         current = self._current
         if current is None or current.module != name:
             return

@@ -106,6 +106,7 @@ def _first(*, is_local: bool, timeout_s: float) -> Iterator[None]:
 
 
 def _cache_folder() -> str:
+    """Return the cache of an imported Hugging Face library, or else the agent's folder."""
     if (datasets := sys.modules.get("datasets.config")) is not None:
         return str(datasets.HF_DATASETS_CACHE)
     hub = sys.modules.get("huggingface_hub.constants")

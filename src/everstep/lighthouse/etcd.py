@@ -293,6 +293,7 @@ def _packed(record: JournalRecord) -> str:
 
 
 def _unpacked(value: str, job_id: str) -> JournalRecord:
+    """Decode what `_packed` has made. Raises ConfigError if it is damaged or too new."""
     record = f"the record of job {job_id!r} in etcd"
     or_delete = "delete its key: the lighthouse then restores the job's state from its members"
     try:

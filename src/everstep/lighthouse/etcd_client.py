@@ -146,6 +146,8 @@ class Etcd:
         try:
             with contextlib.closing(connection):
                 connection.request(verb, path, body)
+                # `_gateway_is_locked_out` needs the certificate. Read it now, since `getresponse`
+                # may close the socket.
                 certificate = b""
                 if isinstance(connection.sock, ssl.SSLSocket):
                     certificate = connection.sock.getpeercert(binary_form=True) or b""

@@ -217,6 +217,7 @@ class FailoverNode:
             await self._leave()
 
     async def _leave(self) -> None:
+        """Hand over the lead and the vote, and wait until the others can do without this agent."""
         self._receive(Leave())
         deadline = time.monotonic() + LEAVE_TIMEOUT_S
         while (now := time.monotonic()) < deadline:
@@ -313,6 +314,8 @@ class FailoverNode:
         state = self._state = ClusterState(self._cluster.raft, self._propose)
         lighthouse = Lighthouse(self._settings)
         try:
+            # `behind_door` runs the lighthouse without a port of its own, behind this agent's
+            # proxy.
             async with lighthouse.behind_door(state, self._proxy_addresses) as serve:
                 exchanging = self._loop.create_task(self._exchange_courses(lighthouse, state))
                 try:
@@ -420,14 +423,17 @@ class FailoverNode:
         return auth.is_authorized(self._settings.token, bearer, scope)
 
     async def _answer_nobody_leads(self, request: web.Request) -> web.Response:
+        """Answer a request that reaches no lighthouse. Only an authorized client learns why."""
         leader = self._cluster.raft.leader
         why = f"{leader.address} cannot be reached" if leader else self._why_nobody_leads()
         details = f": {why}" if why and self._has_access(request, "read") else ""
         response = _closing_response(503, f"there is no leader{details}")
+        # This header makes the client try its next address.
         response.headers[NOBODY_LEADS] = "1"
         return response
 
     async def _force_lead(self, request: web.Request) -> web.Response:
+        """Answer `everstep force-lead`: make this agent the leader, if the cluster has none."""
         if not self._has_access(request, "operate"):
             return _closing_response(401, "the job token is missing or wrong")
         job = self._target.credentials.job_id

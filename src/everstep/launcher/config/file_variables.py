@@ -42,5 +42,6 @@ def with_variables(written: Written, kind: Kind[object], environ: Mapping[str, s
 def _in_text(text: str, kind: Kind[object], environ: Mapping[str, str]) -> str:
     if kind in _KEPT_AS_WRITTEN or "$" not in text:
         return text
+    # If a file really has the `$` in its path, that file is meant.
     is_existing_path = kind is spelling.PATH and os.path.lexists(spelling.path(text))
     return text if is_existing_path else placeholders.expanded(text, environ)

@@ -107,6 +107,7 @@ def _advice(text: str, reason: str) -> str:
 
 
 def _as_text(value: object) -> object:
+    """Turn all scalars into text. A boolean becomes Unquoted, like a bare `true` in YAML."""
     if isinstance(value, dict):
         return {key: _as_text(item) for key, item in value.items()}
     if isinstance(value, list):

@@ -236,6 +236,7 @@ def _parse_yaml(text: str, where: str) -> object:
             return value if node.style else Unquoted(value)
 
         def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
+            """Apply merge keys (`<<`), warn of repeated keys, and mark each LoneKey."""
             merged: dict[Any, Any] = {}
             for source in take_merged_tables(node):
                 merged |= self.construct_object(source)
@@ -245,6 +246,7 @@ def _parse_yaml(text: str, where: str) -> object:
                     log.warning("%s has %s twice; the last one is used", where, key)
                 seen.add(key)
             table = merged | super().construct_mapping(node, deep)
+            # `flow_style` means that the table is written in braces.
             if not node.flow_style:
                 return table
             return {

@@ -350,6 +350,7 @@ def _restart_policy(options: ParsedOptions, groups: tuple[str, ...]) -> RestartP
     text = options.restart_policy or options.ft_restart_policy
     if text is None:
         return RestartPolicyName.GROUP if groups else RestartPolicyName.ANY_FAILED
+    # Automatic groups are not listed in `groups` yet.
     if text == RestartPolicyName.GROUP.value and not groups and options.replica_groups != AUTO:
         raise ConfigError("--restart-policy=group needs replica groups: add --replica-groups auto")
     return RestartPolicyName(text)
@@ -374,6 +375,7 @@ def _job_id(
 
 
 def _given_shutdown_timeout(options: ParsedOptions, environ: Mapping[str, str]) -> float | None:
+    # These are two names for one option.
     for given in (options.shutdown_timeout, options.workers_stop_timeout):
         if given is not None:
             return float(given)

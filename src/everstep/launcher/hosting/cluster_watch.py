@@ -112,6 +112,7 @@ class ClusterWatch:
         )
 
     def _poll(self, view: ClusterView) -> None:
+        """Store the nodes' addresses if they have changed, and log what is new in the cluster."""
         if view.voters == self._voters:
             self._polls_without_change += 1
         else:
@@ -154,6 +155,7 @@ class ClusterWatch:
             log.warning("the lighthouse has no leader: %s", why)
 
     def _log_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
+        """Log whether the job depends on a single node, unless the message is unchanged."""
         text = (
             f"this job needs the node {leader.address}, which runs its lighthouse. Once the job "
             "has three nodes, any of them may fail"

@@ -113,6 +113,7 @@ class Notifier:
         self._lighthouse_knows_end = is_known
 
     def _run(self) -> None:
+        # Each answer of the lighthouse says when to poll again.
         while not self._is_ending.wait(self._last_answer.again_s if self._last_answer else ASK_S):
             self._poll(is_last=False)
             self._report_outage_if_due()

@@ -46,8 +46,10 @@ class AttemptTimer:
         return msgspec.structs.replace(self._report, age_s=self._since_launch(time.monotonic()))
 
     def note_steps(self, ranks: Sequence[CountedSteps]) -> None:
+        """Update the report's steps. `ranks` has the optimizer hook's count in each worker."""
         counted = max(ranks, default=CountedSteps())
         with self._lock:
+            # After the workers' exit, the MemoryServer may describe those of the next attempt.
             if self._report.exited_s is not None:
                 return
             for progress in self._memory.progress()[:1]:

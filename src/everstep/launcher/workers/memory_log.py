@@ -138,6 +138,7 @@ class MemoryLog:
                 self._log(name, LogOnce(f"{text}: {choice.reason}", is_warning=True))
 
     def _log(self, name: str, line: LogOnce) -> None:
+        """Log a line once in each attempt. A warning also goes into the lighthouse's report."""
         text = f"{name}: {line.text}" if name else line.text
         if text in self._logged:
             return

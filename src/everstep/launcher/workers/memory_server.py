@@ -206,6 +206,11 @@ class MemoryServer:
     def _handle(
         self, request: messages.CheckpointerRequest, received: int | None
     ) -> tuple[object, int | None]:
+        """Return the answer to a worker's request, and a file descriptor to send along, or None.
+
+        `received` is the descriptor that came with the request. The LocalServer closes the returned
+        one, which is therefore a duplicate.
+        """
         name = request.name
         with self._changing():
             stage = self._inventory.stages[name]

@@ -261,6 +261,7 @@ class StandbyPool:
         self._changed.notify()
 
     def _wanted_plan(self) -> ImportPlan | None:
+        """Return what standbys should import now, or None if the pool has no plan."""
         plan = common_plan(list(self._plans.values())) if self._plans else self._plan_of_others
         return None if plan is None else plan.before(self._refused)
 
@@ -269,6 +270,10 @@ class StandbyPool:
         return any(standby.plan == plan and self._fits(standby, environment) for standby in own)
 
     def _has_memory_for_another(self) -> bool:
+        """Return whether a standby as large as the largest fits within `memory_share_max`.
+
+        The first is always allowed, since its size is not known. A lack of memory is logged once.
+        """
         sizes = [_private_bytes(standby.pid) for standby in self._standbys]
         if not sizes:
             return True

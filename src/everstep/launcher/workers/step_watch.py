@@ -166,8 +166,10 @@ class StepWatch:
         self._has_started = True
         self._launched_at = time.monotonic()
         with self._detector_lock:
+            # Before a rank's first step, its time without a step counts from the launch.
             launched = dict.fromkeys(self._ranks, LastStep(0, self._launched_at))
             self._detector.note(launched, self._launched_at)
+        # The workers may have ended already, and `remove` does not set this event before the start.
         if self._have_all_ended:
             self._is_over.set()
         if self._timer is not None:

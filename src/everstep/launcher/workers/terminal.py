@@ -67,12 +67,15 @@ class TerminalWriter:
                 return
             device = os.fstat(self._fd).st_rdev
             owner = _row_owners.pop(device, None)
+            # Take the last row over, and draw what this writer had shown of its own row again.
             if owner is not self:
                 making_way = b"" if owner is None else owner._make_way()
                 shown = making_way + row_before + shown
             if self._has_open_row():
                 _row_owners[device] = self
             elif owner is not None and owner._has_open_row():
+                # This writer has left no unfinished row, so the erased bar returns below its
+                # output.
                 shown += owner._redrawn()
                 _row_owners[device] = owner
             write_console(self._fd, shown)
