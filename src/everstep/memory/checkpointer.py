@@ -226,6 +226,7 @@ class MemoryCheckpointer:
         options = IteratorOptions(
             repeat=bool(repeat),
             set_epoch=set_epoch,
+            # `_range` only checks that this is an integer.
             first_epoch=_range("iter", first_epoch, None).stop,
             mode=Seek.parse(seek),
         )

@@ -95,6 +95,11 @@ class ForgottenState:
         return saved
 
     def _search(self, saved: SavedValues, restored: Collection[object]) -> list[str]:
+        """Start watching the script's other objects, and return the warnings that are due now.
+
+        Schedulers, loaders and their iterators are reported at once. Any other object is reported
+        by a later call of `warnings`, if it has changed.
+        """
         self._unsaved.search(saved, self._given)
         self._watch_others(saved, restored)
         warnings = []

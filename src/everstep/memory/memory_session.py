@@ -207,6 +207,10 @@ class MemorySession:
         return session
 
     def _start(self, met_at: float) -> None:
+        """Begin to report progress to the agent, and read the checkpoint's position, if any.
+
+        `met_at` is when the ranks had connected. The time since then counts as restoring.
+        """
         self._progress.open(self._choice.reached if self._parts else 0, met_at)
         self._at_finish.callback(self._progress.close)
         self.agent.tell(messages.TrackProgress(self.rank), self._progress.descriptor)
@@ -403,10 +407,12 @@ class MemorySession:
     # ---- steps
 
     def _after_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Note an `optimizer.step()`. All such calls before `end_step` count as one step."""
         followed = self.optimizers.followed(optimizer)
         if self._is_reading_state or followed is None:
             return
         if self._saved is not None:
+            # The script trains before it has reached the checkpoint's position.
             raise self.mismatch(OTHER_LOOPS)
         is_first = not self.optimizers.stepped
         self.optimizers.note_step(followed)

@@ -147,6 +147,7 @@ class _MergedOptimizer:
         self._has_stages = False
 
     def add(self, tag: tags.OptimizerTag, content: dict[str, Any]) -> None:
+        """Merge one rank's state. If it has torch's form, its indices are replaced by keys."""
         if tag.is_flat:
             raise cannot_merge(self._path, "its state belongs to FSDP1's flat shards")
         state = _optimizer_state(tag, content)
@@ -160,6 +161,7 @@ class _MergedOptimizer:
         self._state = _merge(self._state, state, self._path, _Rule.EQUAL)
 
     def result(self) -> Any:
+        """Return the merged state dict, with indices or names in place of the keys from `add`."""
         state = self._state
         if not self._groups:
             return state

@@ -49,6 +49,7 @@ class Options:
 
 
 def local_path(directory: object) -> str:
+    """Return the absolute path. Raise ConfigError for a URL, or anything else that is no path."""
     path = os.fspath(directory) if isinstance(directory, os.PathLike) else directory
     if not isinstance(path, str) or not path.strip() or "://" in path or not path.isprintable():
         raise ConfigError(

@@ -248,6 +248,7 @@ class OutermostLoop:
             session.save_final(self._position(end), self._sources(reader))
 
     def _open(self, reader: Reader, number: int) -> None:
+        """Open a new pass. If the job extends a finished training, first restore the loader."""
         if self._next_pass is not None and self._next_pass.loop == number:
             if isinstance(reader, LoaderReader):
                 self._next_pass.apply(reader)
@@ -304,6 +305,7 @@ class OutermostLoop:
     def _save(
         self, reader: Reader | None, bookmark: ReaderBookmark | None, item: object = None
     ) -> None:
+        """Save with `item` as the next batch. `reader` is None at the start of an epoch."""
         checksum = _checksum(reader, item)
         if bookmark is not None:
             bookmark.checksum = checksum
@@ -322,6 +324,7 @@ class OutermostLoop:
         return stop > number
 
     def _resume_epoch(self, target: _Position, stop: int) -> None:
+        """Enter the checkpoint's epoch. If the save came at its start, finish the resume."""
         assert target.epoch is not None
         self._epoch = msgspec.structs.replace(target.epoch, stop=stop, loops=0)
         if target.bookmark is None:
@@ -331,6 +334,8 @@ class OutermostLoop:
             self._seek_iterators(target)
             self._arrive(None)
             return
+        # The save came in an inner loop, where `_resume_loop` finishes the resume. The code before
+        # that loop runs again, with the dicts' scalars and the random states that it saw before.
         self._session.load(self._sources(None))
         self._objects.set_scalars(unpack(target.epoch.scalars))
         set_states(self._objects.generators(), target.epoch.generators)

@@ -203,6 +203,11 @@ class Peers:
         return host, listener.getsockname()[1]
 
     def _accept(self, gate: Gate) -> None:
+        """Accept the connections of this rank's children, and of ranks that fetch a part.
+
+        The gate admits only callers that know the job token, and `about` is each one's purpose.
+        """
+        # This makes a forked child, such as a DataLoader worker, release the gate's sockets.
         unguard = guard(gate.fds)
         while not self._is_closed:
             due_s = gate.next_s()

@@ -52,9 +52,11 @@ def generators_in(**roots: object) -> dict[str, Any]:
 
 
 def _members(value: Any) -> list[tuple[object, object]]:
+    """Return the first ITEMS_MAX items or attributes of a value, each with its key."""
     if type(value) in (list, tuple):
         return list(enumerate(value[:ITEMS_MAX]))
     try:
+        # Unlike `vars`, this bypasses the object's own attribute hooks, in which a proxy may raise.
         table = value if type(value) is dict else object.__getattribute__(value, "__dict__")
     except AttributeError:
         return []

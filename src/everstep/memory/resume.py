@@ -97,6 +97,7 @@ class Replicas:
             self._agent.tell(Retain(frozenset(needed + self._parts)))
 
     def _fetch(self) -> None:
+        """Fetch this rank's share of the replicas that the node lacks, or has only damaged."""
         peers = self._peers
         if self._checkpoint is None:
             return

@@ -227,6 +227,7 @@ class Saver:
     # ---- the background thread
 
     def _run(self, first_task: Callable[[], None]) -> None:
+        """Run the background thread. However it ends, `save_last` is released from its wait."""
         try:
             try:
                 first_task()
@@ -237,6 +238,7 @@ class Saver:
             except SavingEnded as ended:
                 self._end(str(ended))
         except OSError:
+            # A connection has failed. `is_due` drops the checkpoints if the training continues.
             self._disconnected_at = time.monotonic()
         finally:
             self.schedule.end()
@@ -325,6 +327,7 @@ class Saver:
             self._changed.wait()
 
     def _complete(self, copy: Copy, *, is_written: bool) -> None:
+        """Commit a copy. Unless the save must be repeated, its cost schedules the next one."""
         cost = self._committer.complete(copy, is_written=is_written)
         if cost is not None:
             cost = cost._replace(step_s=self.schedule.step_s)
@@ -352,6 +355,7 @@ class Saver:
         self._peers.barrier()
 
     def _end(self, reason: str) -> None:
+        """Handle the end of saving. `reason` is "" for a normal end, which keeps the checkpoint."""
         if self._must_save and self._committer.committed.generation < self._generation:
             self.why_never_saved = reason
         elif reason:

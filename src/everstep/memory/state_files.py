@@ -192,6 +192,7 @@ class HostReader:
         self._shared: dict[int, torch.Tensor] = {}
 
     def read(self, files: Sequence[memoryview]) -> dict[str, Any]:
+        """Return one rank's objects, except the caller's own data and those saved elsewhere."""
         stored = _Stored(files)
         keys = _keys_of(stored.manifest)
         names = [
@@ -200,6 +201,7 @@ class HostReader:
         self.seen.update(names)
 
         def read_region(number: int) -> torch.Tensor:
+            # File 0 has the rank's own regions, which must not be reused for another rank.
             regions = self._shared if stored.places[number].file else {}
             if keys[number] not in regions:
                 regions[keys[number]] = stored.read(number, torch.device("cpu"))

@@ -73,6 +73,7 @@ class StepComparison(msgspec.Struct, kw_only=True):
         )
 
     def line(self) -> LogOnce:
+        """Return the line for the log. It is a warning unless rounding may explain all of it."""
         step = f"step {self.step:,}"
         deviations = [
             f"{subject} deviate by {100 * size:.3g} % in step {at:,}"
@@ -145,6 +146,7 @@ class StepChecks:
             self._cost_s += time.monotonic() - began_at
 
     def end_step(self, integers: Callable[[], Integers]) -> None:
+        """Give the step's norms to each check. Rates and integers count only in its first step."""
         norms = self._norms.take()
         for check in list(self._checks):
             if not check.steps:
@@ -249,6 +251,7 @@ class Repetition:
                 self.comparison.differences[name] = difference
 
     def note_norms(self, norms: Norms) -> None:
+        """Compare a step's norms with the recorded ones, if any, and keep the largest deviation."""
         comparison = self.comparison
         first = {} if self.is_complete else self._first.norms[self.steps]
         for subject in sorted(first.keys() & norms.keys()):
@@ -273,6 +276,7 @@ class Repetition:
         }
 
     def _compare_rates(self, first: LearningRates | None, rates: LearningRates, when: str) -> None:
+        """Raise RecoveryFailed if the rates differ from the recorded ones, or did so earlier."""
         differences = [
             f"{rate:.9g} instead of {expected:.9g} in group {group} of {name!r}"
             for name, groups in (first or {}).items()

@@ -138,6 +138,7 @@ class DirectoryStart:
             probe.write_text(self._job, encoding="ascii")
 
         def look() -> None:
+            """Check the path. One rank per node also finds the probe, and writes a file."""
             rank = self._peers.rank
             if self._options.directory != self._path:
                 raise ConfigError(f"rank {rank} has another one. Pass the same path on all ranks")
@@ -164,6 +165,8 @@ class DirectoryStart:
                     probe.unlink()
 
     def _scan(self) -> Stored:
+        """List the stored checkpoints, once no other job or exiting agent uses the directory."""
+
         def report_wait(holder: str) -> None:
             self._agent.tell(LogOnce(f"waiting until {holder} has written its checkpoint"))
 

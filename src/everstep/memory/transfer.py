@@ -102,6 +102,7 @@ def _joined(spans: Iterable[slice]) -> list[tuple[int, int]]:
 
 
 def _receive_into(sock: socket.socket, missing: memoryview) -> None:
+    # Even with MSG_WAITALL, a signal or the timeout can end a call with only some of the bytes.
     while missing:
         received = sock.recv_into(missing, 0, socket.MSG_WAITALL)
         if not received:

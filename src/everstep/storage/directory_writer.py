@@ -155,6 +155,7 @@ class DirectoryWriter:
             time.sleep(TRY_PAUSE_S)
 
     def _perform(self, task: Task) -> bool:
+        """Try a task once, unless it is canceled. Return False if a write stays incomplete."""
         if self.claim is not None:
             self.claim.check()
         match task:

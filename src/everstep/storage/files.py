@@ -152,8 +152,10 @@ def _open(path: Path) -> BinaryIO:
 
 
 def _read_header(file: BinaryIO, path: Path, name: str) -> _Header:
+    """Read the first line, and raise DamagedFile unless it fits `name` and the file's size."""
     line = file.readline(HEADER_BYTES)
     try:
+        # The version is read alone first, since a later format may have other fields.
         version = msgspec.json.decode(line, type=_Version).everstep_memory_format
         if version > FORMAT:
             raise ConfigError(f"{path} has format {version} of a later release: upgrade Everstep")

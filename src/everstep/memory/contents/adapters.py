@@ -67,6 +67,7 @@ def has_state_dict(value: object) -> bool:
 
 
 def adapter_of(value: Any) -> Adapter:
+    # A DeepSpeed engine is a Module too, so it is tested for first.
     if is_engine(value):
         return EngineAdapter(value)
     if isinstance(value, torch.nn.Module):

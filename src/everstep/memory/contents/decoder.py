@@ -105,6 +105,7 @@ class Decoder:
         return found if isinstance(found, type) else None
 
     def _subclass(self, tag: tags.SubclassTag, content: Any, current: Any, path: str) -> object:
+        """Rebuild a tensor of a subclass from either form of encoder.py's `subclass_content`."""
         kind = self._class(tag.class_name, current)
         if kind is None or not issubclass(kind, torch.Tensor):
             module, _, name = tag.class_name.partition(":")

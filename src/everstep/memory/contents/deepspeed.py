@@ -83,11 +83,13 @@ class EngineAdapter:
         return OptimizerAdapter(self._engine.optimizer, {"module": self._engine.module})
 
     def _optimizer_state(self) -> object:
+        """Return the state of DeepSpeed's wrapper, or else of the torch optimizer, or None."""
         optimizer = self._engine.optimizer
         if not _is_wrapper(optimizer):
             return None if optimizer_of(self._engine) is None else self._torch_optimizer().state()
         state = {key: it for key, it in optimizer.state_dict().items() if key not in _LAYOUT}
         if "loss_scaler" in state:
+            # The scaler is an object. `_load_wrapper` puts its scalars into the new engine's own.
             attributes = vars(state["loss_scaler"]).items()
             state["loss_scaler"] = {name: it for name, it in attributes if type(it) in SCALARS}
         return state
@@ -155,6 +157,11 @@ def check_engines(objects: Mapping[str, Any]) -> None:
 
 
 def _needs_engine(value: object) -> bool:
+    """Return whether this is a part of an engine that cannot be saved without the engine.
+
+    That is a module that trains under ZeRO-3, one of DeepSpeed's optimizer wrappers, or an
+    optimizer that wraps one of those.
+    """
     if isinstance(value, torch.nn.Module):
         return any(is_partitioned(it) and it.requires_grad for it in value.parameters())
     if isinstance(value, torch.optim.Optimizer):
@@ -163,6 +170,7 @@ def _needs_engine(value: object) -> bool:
 
 
 def _unsupported_feature(engine: Any) -> str:
+    """Return the name of a feature or optimizer class that prevents saving the engine, or ""."""
     offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
     if any(it is not None and it.device == "nvme" for it in offloads):
         return "NVMe offload"

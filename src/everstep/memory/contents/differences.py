@@ -48,6 +48,7 @@ def require_equal(
 
 def _shapes_in(value: Any, path: str) -> Iterator[tuple[str, str]]:
     if isinstance(tag := tags.tag_of(value), tags.FlatShardTag):
+        # This is one rank's shard of a parameter that FSDP1 or ZeRO-3 has flattened.
         stop = tag.start + value.content.numel()
         yield path, f"elements {tag.start} to {stop} of a tensor of shape {tag.shape}"
     elif type(value) is Tagged:

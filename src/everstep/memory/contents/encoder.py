@@ -92,6 +92,7 @@ class Encoder:
         return encoded
 
     def _tensor(self, tensor: Any, path: str, depth: int) -> object:
+        """Reduce a DTensor, a subclass or a sparse tensor to plain tensors. Keep any other."""
         if is_sharded(tensor):
             self.dtensors.append(tensor)
             return Tagged(dtensors.describe(tensor), self._tensor(local_of(tensor), path, depth))

@@ -55,6 +55,8 @@ class FlatModuleAdapter:
         self._module = module
 
     def state(self) -> Tagged:
+        """Collect the shards, buffers and extra states layer by layer, without a collective."""
+        # These are FSDP1's shards, by layer and by the name of the original parameter.
         pieces = flat_pieces(self._module)
         parameters: dict[str, object] = {}
         others: dict[str, object] = {}

@@ -69,6 +69,7 @@ class BatchIterator:
         return self
 
     def __next__(self) -> Any:
+        # At the end of a pass, an iterator with `repeat` opens the next one and reads again.
         for _ in range(EMPTY_PASSES_MAX + 1):
             if self.is_exhausted:
                 raise StopIteration
@@ -164,6 +165,7 @@ class Iterators:
         self.iteration += 1
 
     def note_read(self, iterator: BatchIterator, batch: object) -> None:
+        """Count a saved iterator's read. Warn of an unsaved one that outlives its iteration."""
         if iterator in self._saved:
             self.reads += 1
             if self.on_read is not None:

@@ -92,6 +92,7 @@ class MapReader(LoaderReader):
         return self._copy
 
     def _next(self) -> Any:
+        """Read a batch, and note the hash of its indices, by which a seek finds the position."""
         batch = super()._next()
         if batch is not END:
             self._recent.append(_hash(self._copy.last_indices))

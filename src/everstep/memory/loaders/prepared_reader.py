@@ -105,9 +105,12 @@ class PreparedReader(LoaderReader):
         return iter(self.loader)
 
     def _next(self) -> Any:
+        """Read a batch, with some attributes of accelerate's loader replaced during the read."""
         loader = self.loader
+        # With `_resumed_at`, the base loader seeks past the batches that accelerate would skip.
         changes: dict[str, object] = {"skip_batches": 0 if self._resumed_at else self._skipped}
         if not self._is_open:
+            # accelerate opens its base loader in this first read, and must get our iterator.
             self._is_open = True
             changes["base_dataloader"] = _Base(loader.base_dataloader, self._open_base)
             if is_dispatcher(loader):
@@ -129,6 +132,7 @@ class PreparedReader(LoaderReader):
             nonlocal is_first
             samples = slice_batch(*args, **kwargs)
             if is_first and self._padding:
+                # The pass was resumed, so this batch may not be its first. Use the saved padding.
                 send_to_device = sys.modules["accelerate.utils"].send_to_device
                 samples = send_to_device(unpack(self._padding), self.loader.state.device)
             elif is_first:
@@ -196,7 +200,9 @@ class PreparedReader(LoaderReader):
 
 
 def _batches_of(tracker: PositionTracker, first: list[Any]) -> Iterator[Any]:
+    """Yield the batches in `first`, and then those that the tracker reads."""
     waiting = collections.deque(first)
+    # The list would otherwise keep its batches in memory for the whole pass.
     first.clear()
     while (batch := waiting.popleft() if waiting else tracker.read()) is not END:
         yield batch

@@ -183,6 +183,7 @@ class LoaderReader:
         return None if is_in_memory else (_NO_STATE, _USE_STATE)
 
     def _seek(self, bookmark: ReaderBookmark) -> None:
+        """Read forward to the bookmark, unless the script may have positioned the loader."""
         if self.mode is Seek.NONE:
             self._keep_scripts_position(bookmark)
             return
@@ -228,9 +229,11 @@ class LoaderReader:
         self.index = 0
 
     def _reopen(self, bookmark: ReaderBookmark) -> None:
+        """Open the loader anew, with the random states that the bookmark's pass began with."""
         self._close()
         self.parts.set(bookmark.opening)
         self._batches = self._iterate()
+        # A bookmark at index 0 was itself taken before the first read.
         if (first := bookmark.first if bookmark.index else bookmark.current) is not None:
             self.parts.set(first)
 

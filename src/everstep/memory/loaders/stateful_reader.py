@@ -55,6 +55,7 @@ class StatefulReader(LoaderReader):
     def __init__(self, loader: Any, context: Context, mode: Seek, owner: Any) -> None:
         super().__init__(loader, context, mode, owner)
         self._owner = owner
+        # This is the Hugging Face stream that the loader is or reads from, or else None.
         self._stream: Any = next(
             filter(is_hugging_face_stream, (loader, getattr(loader, "dataset", None))), None
         )
@@ -88,6 +89,7 @@ class StatefulReader(LoaderReader):
         return leftovers
 
     def continue_after(self, leftovers: Leftovers) -> None:
+        """Also load a stream's state that outlasts the pass. Clear a Hugging Face stream's."""
         super().continue_after(leftovers)
         if (stream := self._lasting_stream()) is not None and leftovers.state:
             stream.load_state_dict(unpack(leftovers.state))
