@@ -215,6 +215,7 @@ class _NewConnection(asyncio.Protocol):
             self.head = self.head.removeprefix(RELAYED)
         is_enough = len(self.head) >= _HEAD_BYTES or b"\n" in self.head
         if is_enough and not self.head_received.done():
+            # The remaining bytes are for the protocol that gets the connection in `pass_to`.
             self.transport.pause_reading()
             self.head_received.set_result(None)
 

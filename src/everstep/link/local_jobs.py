@@ -106,6 +106,7 @@ def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> 
 
 
 def _parse_summary(report: str) -> Summary | None:
+    """Return the summary in the HTML of a saved dashboard, or None if that is damaged."""
     data = _REPORT_DATA.search(report)
     try:
         summary: Summary | None = msgspec.json.decode(data[1])["summary"] if data else None

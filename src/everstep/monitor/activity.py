@@ -73,6 +73,7 @@ class ActivityMeter:
         return self._result
 
     def _compare(self, first: _Sample, last: _Sample, waiting: Collection[int]) -> Activity:
+        """Return BUSY if any process was busy, and IDLE only if all are known to have been idle."""
         elapsed_s = last.at - first.at
         busy_bytes = BUSY_BYTES * elapsed_s / self._interval_s
         result = Activity.IDLE if last.usage else Activity.UNKNOWN

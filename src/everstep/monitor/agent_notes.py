@@ -177,6 +177,7 @@ def was_shown_before(error: BaseException) -> bool:
 
 
 def _write(name: str, text: str) -> bool:
+    """Write a note. Return False if there is no agent, or if the write fails."""
     folder = agent_folder()
     if not folder:
         return False

@@ -313,6 +313,7 @@ class Beats:
     # ---- allocating rows
 
     def _new_section(self, name: str) -> SectionHandle:
+        """Make this thread's section of that name. It is not monitored if no row is free."""
         self._run_first_use_hook()
         _check_name(name)
         with self._lock:

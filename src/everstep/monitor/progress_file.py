@@ -56,10 +56,12 @@ class ProgressFile:
         self.update(step=step, began_at=began_at, restore_s=time.monotonic() - began_at)
 
     def update(self, **fields: Any) -> None:
+        """Set these fields of the RankProgress, update its times, and write it to the file."""
         with self._lock:
             now = time.monotonic()
             before = self._progress
             times: dict[str, Any] = {"updated_at": now, "restore_s": before.restore_s_until(now)}
+            # Before the training, `step` is set to where it begins. That is not counted.
             if before.phase is StagePhase.TRAINING and fields.get("step", 0) > before.step:
                 times["steps"] = before.steps + 1
                 times["first_step_at"] = before.first_step_at or now

@@ -112,6 +112,7 @@ class _Counter:
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
         stepped = self._stepped
+        # The set is empty only before the first step, so later steps do not inspect the stack.
         if not stepped and _is_initializing_state():
             return
         is_first_call = not stepped

@@ -52,6 +52,7 @@ def bytes_by_inode() -> dict[int, int]:
 
 
 def _dump(family: int) -> Iterator[bytes]:
+    """Yield the kernel's description of each established TCP connection of this address family."""
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ESTABLISHED)
     header = _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
@@ -60,6 +61,7 @@ def _dump(family: int) -> Iterator[bytes]:
         while True:
             for kind, message in _records(kernel.recv(1 << 16), _HEADER):
                 if kind != _SOCK_DIAG_BY_FAMILY:
+                    # This is the end of the list (NLMSG_DONE), or an error.
                     return
                 yield message
 

@@ -335,6 +335,7 @@ class Fetch:
     def _await_slice(
         self, group_peer: Donor, connection: http.client.HTTPConnection
     ) -> tuple[Manifest, str]:
+        """Wait for the group peer's manifest and snapshot id. GROUP_PEER_OFFER_S says how long."""
         deadline = time.monotonic() + min(GROUP_PEER_OFFER_S, self._offer_s)
         while (offer := request_manifest(connection, group_peer.url)) is None:
             if time.monotonic() >= deadline and not self._pool.has_work_for_donors:

@@ -77,6 +77,7 @@ def request_from_group_peer(
 def _checked(
     response: http.client.HTTPResponse, url: str, size: int
 ) -> http.client.HTTPResponse | None:
+    """Return an answer of `size` bytes, or None if the sender has yet to fetch the chunks."""
     if response.status == http.HTTPStatus.NOT_FOUND:
         return None
     if response.status != http.HTTPStatus.OK:

@@ -299,6 +299,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send_header_lines(HTTPStatus.GONE, length=0)
             return
         chunks = range(int(request["first"]), int(request["end"]))
+        # An ArrivingSnapshot is served by a joiner, which may still be fetching it (relay.py).
         if not chunks or chunks.stop > snapshot.chunk_count:
             self._send_header_lines(HTTPStatus.BAD_REQUEST, length=0)
         elif isinstance(snapshot, ArrivingSnapshot) and not snapshot.serves(chunks):

@@ -237,6 +237,7 @@ def _packed_dict(
 def _packed_pairs(
     value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> object:
+    """Pack a dict's items as a MessagePack map, or as PAIRS if a key is no plain str or int."""
     has_only_scalars = SCALARS.issuperset(map(type, value.values()))
     is_flat = has_only_scalars and _PLAIN_KEYS.issuperset(map(type, value))
     if is_flat and (encoded := _encoded_at_once(dict(value))):

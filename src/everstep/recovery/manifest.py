@@ -340,6 +340,7 @@ def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
 
 
 def _numpy_for(dtype: str) -> Any:
+    """Import and return numpy, after checking that a dtype from the manifest is numeric."""
     try:
         numpy = importlib.import_module("numpy")
     except ImportError as error:
@@ -391,6 +392,7 @@ def _check_shape(node: TensorNode | ShardedNode) -> None:
         raise RemoteProtocolError(
             f"a number in shape {node.shape} or strides {node.strides} is negative or too large"
         )
+    # A size of 0 counts as 1, so that it does not hide an overflow of the other sizes.
     if math.prod(n or 1 for n in node.shape) * _ITEM_BYTES_MAX > _INT64_MAX:
         raise RemoteProtocolError(f"shape {node.shape} overflows")
 

@@ -53,8 +53,10 @@ class ModuleState:
 
 
 def _is_quantized(layer: torch.nn.Module) -> bool:
+    """Return whether this is a *quantized layer*, as defined at the top of this file."""
     if not has_own_saver(layer):
         return False
+    # The `state_dict()` of a parent has its children's scales too, so only a leaf counts.
     is_leaf = all(name == "parametrizations" for name, _ in layer.named_children())
     parameters = dict(layer.named_parameters(remove_duplicate=False))
     is_all_trained = bool(parameters) and all(it.requires_grad for it in parameters.values())

@@ -254,6 +254,7 @@ class GroupFetch:
                 self._receive_chunks()
             return self._arrival.state()
         except StepInterrupted as error:
+            # The process group raises this after our own `abort`, but also if the donor is lost.
             if self._is_aborted:
                 raise
             raise RecoveryFailed(f"the connection to {self._donor} is lost: {error}") from error

@@ -103,6 +103,7 @@ def _check_url(url: str, scheme: str, where: str) -> None:
         raise ConfigError(f"{where} must be an http:// or https:// URL, or a command")
     try:
         parts = urlsplit(url)
+        # Reading `port` raises ValueError unless it is absent, or a number from 0 to 65535.
         is_usable = bool(parts.hostname) and parts.port != 0
     except ValueError:
         is_usable = False

@@ -132,10 +132,14 @@ class DistributedDataParallel(TorchsWrapper):
             engine.declare(Trait.SHARES_BATCHES)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        # The reducer also averages passes that bypass this wrapper, which torch's DDP does not.
+        # This flag tells the two apart, for a warning.
         self._reducer.was_wrapper_called = torch.is_grad_enabled()
         if self._has_buffers:
+            # This synchronizes the buffers between the groups.
             self._reducer.before_wrapper_is_called()
         if torch.is_grad_enabled() and self.module.training:
+            # The inputs go to the check for equal batches (engine/reductions/same_batches.py).
             self._reducer.note_inputs((args, kwargs))
         if self._options.input_device is not None:
             args, kwargs = moved_to(self._options.input_device, args, kwargs)

@@ -160,6 +160,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
             )
 
     def _check_same_senders(self, table: Tensor) -> None:
+        """Within `try_whole`, break the call off if this gather's senders are not the first's."""
         if self._whole_call is None:
             return
         senders = table[:, :_HEADER_BYTES]

@@ -289,6 +289,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _exact_steps(
         self, steps: Generator[Iterator[Any], None, None], exactness: Exactness
     ) -> Iterator[Iterator[Any]]:
+        """Yield the steps with each batch seeded, and note what makes the job inexact."""
         with contextlib.closing(steps):
             for batches in steps:
                 with contextlib.closing(self._seeds.each_seeded(batches)) as seeded_batches:
@@ -296,9 +297,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                         yield seeded_batches
                     except GeneratorExit:
                         if is_left_on_purpose():
+                            # After a `break` or `return`, a step that has aborted is not repeated.
                             exactness.loop_is_left()
                         raise
                 if self._blocks.reduced:
+                    # Gradients were reduced, but no `optimizer.step()` has decided the step.
                     exactness.lose("the script has skipped an update, as a GradScaler does")
 
     def seeded(self, number: int) -> contextlib.AbstractContextManager[None]:

@@ -237,6 +237,7 @@ class LinkServer:
     async def _shake_hands(
         self, link: "_Link", websocket: web.WebSocketResponse
     ) -> auth.Answer | Refused | None:
+        """Send a challenge, and check the client's answer. `_authenticate` lists the results."""
         challenge = auth.make_challenge(self._token)
         link.write(_frame(_BINARY, auth.encode(challenge)))
         received = await websocket.receive()

@@ -273,6 +273,7 @@ def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], write
 
 
 def _add_entry(values: dict[str, Any], entry: Entry) -> None:
+    """Describe a part in `values`. A tensor gets one box for each of its shards."""
     shard = entry.shard
     if shard is None:
         values[entry.name] = _NO_TENSOR

@@ -75,6 +75,7 @@ def find_probe(storage: Storage, start_id: str, *, rank: int, leader_url: str) -
 
 
 def _storage_with(probe: str, storage: Storage, rank: int, leader_url: str) -> Storage:
+    """Return `storage` if it has the probe, or else the storage of rank 0, at `leader_url`."""
     if probe in storage.list():
         return storage
     leader_storage = Storage(leader_url, storage.retry_s)
@@ -105,6 +106,7 @@ def delete_probe(storage: Storage, start_id: str, rank: int = 0) -> None:
 
 
 def _delete_files(storage: Storage, start_id: str, rank: int) -> None:
+    """Delete this rank's files, even unfinished ones. Rank 0 also deletes the empty probe."""
     folder = _probe_name(start_id)
     for file in storage.list(folder):
         if file.removesuffix(TEMPORARY_SUFFIX) in _file_names(rank):

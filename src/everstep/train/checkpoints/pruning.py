@@ -257,6 +257,7 @@ class Pruner:
     def _abort(
         self, subfolder: str, uploads: Sequence[Upload], on_progress: Callable[[], None]
     ) -> None:
+        """Abort the uploads, unless that is forbidden, or another job has taken the folder over."""
         if not uploads or not self._may_abort_uploads:
             return
         if self._ownership.current_subfolder() != subfolder:

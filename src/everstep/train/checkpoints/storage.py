@@ -286,6 +286,8 @@ class Storage:
     # ---- deleting
 
     def delete(self, name: str) -> None:
+        """Delete a file. A missing one is no error, if the folder's listing lacks it too."""
+
         def delete() -> None:
             try:
                 self._fs.rm_file(self._path(name))
@@ -296,6 +298,8 @@ class Storage:
         self._retry("deleted", name, delete)
 
     def delete_if_empty(self, folder: str) -> None:
+        """Delete the folder if it exists and is empty. An object store has no folders to delete."""
+
         def delete() -> None:
             if not self._list(folder) and self._is_listed(folder):
                 self._fs.rmdir(self._path(folder))

@@ -85,6 +85,7 @@ def _is_same_job(storage: Storage, other: _Newest, leading: _Newest) -> bool:
 
 
 def _newest_in(storage: Storage, subfolder: str) -> _Newest:
+    """Describe the newest complete checkpoint with no damaged Proof. Without one, `step` is -1."""
     for step in files.steps_among(storage.list(subfolder)):
         checkpoint = Checkpoint.at(storage, subfolder, step)
         if checkpoint.is_complete:

@@ -47,6 +47,7 @@ class ExactLimits:
         self.job_hardware = ""
 
     def batch_begins(self) -> None:
+        """Before the first batch, record the buffers on the rank that would warn of a change."""
         if self._buffers is None:
             self._buffers = self._digests() if self._engine.is_first_rank_present() else {}
 
@@ -54,6 +55,7 @@ class ExactLimits:
         self._has_seeded_forward |= self._engine.iteration.has_forward
 
     def step_committed(self) -> None:
+        """Log the warnings. The sampler calls this only while `is_done` is False."""
         self.is_done = True
         own = self._hardware()
         self.job_hardware = self.job_hardware or own
@@ -61,6 +63,7 @@ class ExactLimits:
             log.warning(_NOT_COVERED, _HARDWARE.format(job=self.job_hardware, own=own))
         if not self._engine.is_first_rank_present():
             return
+        # If no forward pass ran while a batch was seeded, its dropout was not seeded either.
         if not self._has_seeded_forward:
             log.warning(_NOT_COVERED, _UNSEEDED)
         modules = self._engine.registry.modules.values()

@@ -48,6 +48,7 @@ class SampleOrder:
         for position in positions:
             epoch, offset = divmod(position, self._length)
             if epoch not in self._orders:
+                # Keep the previous epoch's order, since a batch may span both. Drop older ones.
                 self._orders = {
                     kept: order for kept, order in self._orders.items() if kept >= epoch - 1
                 }

@@ -108,11 +108,13 @@ class _ShardLengths:
         self.has_guessed = False
 
     def of(self, shard: int) -> int:
+        """Return the shard's length in sets, which is a guess beyond MEASURED_SHARDS_MAX shards."""
         if shard not in self._measured:
             if len(self._measured) >= MEASURED_SHARDS_MAX:
                 self.has_guessed = True
                 return max(1, statistics.median_high(self._measured.values()))
             loader = self._open_shard(shard)
+            # A map-style DataLoader is counted by its indices, which loads no samples.
             batches = itertools.islice(indices_of(loader) or loader, self._enough * self._ranks)
             self._measured[shard] = math.ceil(sum(1 for _ in batches) / self._ranks)
         return self._measured[shard]

@@ -39,10 +39,12 @@ class Subgroup(MembersGroup):
     getRank = rank  # noqa: N815 - torch's name
 
     def _begin_step(self) -> tuple[Sequence[object], int]:
+        """Return this group's ranks and our own. No step is needed for a collective among them."""
         return range(self.size()), self.rank()
 
     @untraced
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
+        """Reduce among this group's ranks, and block until that is done. One rank does nothing."""
         if objection := self._objection_to(name):
             raise ConfigError(objection)
         reduce_op = checked_reduce_op(tensor, op)
