@@ -82,6 +82,10 @@ def make_model(get):
             load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
         )
         model = LlamaForCausalLM.from_pretrained("base", quantization_config=in_4_bits)
+        # On CPUs with AVX512-BF16, an evaluation would change the frozen weights. On GPUs it does not.
+        for layer in model.modules():
+            if hasattr(layer, "support_avx512bf16_for_cpu"):
+                layer.support_avx512bf16_for_cpu = False
         model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
     return model
 
