@@ -18,8 +18,9 @@ Each snapshot is served under a *key*, a name that donor and joiner both compute
 can ask for it. A later snapshot may have the same key (engine/joining/serving.py). So each also has
 a random *id*, which keeps a joiner from reading one snapshot's chunks with another's manifest.
 
-A joiner accepts no chunk without its digest. Before the donor changes the tensors, it revokes the
-snapshot. From then on it sends none of that snapshot's digests.
+A joiner accepts no chunk without its digest. A donor that pauses revokes its snapshot before it
+changes the tensors, and then sends none of that snapshot's digests. A live offer may change while
+it is read, so the joiner verifies that copy later.
 
 Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
 joiner names one key. The connection can read only that key's snapshot. After that, the digests
@@ -55,8 +56,8 @@ from everstep.recovery.slices import Slices
 from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
-# This many connections are served at once, and further ones get a 503 and try again. A plan gives a
-# donor 16 joiners, whatever the size of the job, and a rank has up to 15 group peers.
+# This many connections are served at once, and further ones get a 503 and try again. A donor is
+# assigned 16 joiners, whatever the size of the job, and also serves up to 15 ranks of its group.
 JOINERS_MAX = 64
 # A joiner is disconnected if it sends no request, or reads nothing, for this long. It connects
 # again if it wants more, so this limits neither a transfer nor a step.
@@ -266,7 +267,7 @@ class HttpTransport:
             # The constructor answers requests until the connection ends.
             _RequestHandler(sock, key, self)
         except OSError as error:
-            # This is normal: a joiner that fetches in pieces (pieces.py) disconnects in every step.
+            # This is normal: a joiner that catches up (pieces.py) disconnects in every step.
             log.debug("recovery: the connection of a joiner ended: %s", error)
         finally:
             with self._changed:

@@ -8,11 +8,13 @@ state, so it is the same everywhere. The lighthouse has no part in this.
 
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
     that group fails with it too    the batch is skipped (B3)
-    that group passes               the first group gets a strike, and too many exclude it (B5)
+    that group passes               the case closes. After an abort, but not after a death, the
+                                    first group gets a strike, and too many evict it (B5)
     a rank cannot read a stream     the job does what that rank asks for (B7, read_trial.py)
 
 The second try of a batch is its *trial*. After a fatal failure it may end another group, so the
 batch is *set aside*, and drawn by nobody, while the job has too few groups to risk that (B4).
+The manual calls such a batch postponed. evidence.py defines the fields of a RankReport.
 """
 
 import collections
@@ -57,6 +59,7 @@ class Case(msgspec.Struct):
     member: MemberId
     why: str
     is_fatal: bool
+    # Everstep itself saw non-finite gradients, as opposed to an error that the script reported.
     is_measured: bool
 
 
@@ -127,7 +130,8 @@ class SuspectBatches(msgspec.Struct):
     ) -> Resolution:
         """Return the resolution of an inquiry among the full members, after `step` committed steps.
 
-        A job that `keeps_order` sets nothing aside, so even its last group tries a batch (B4).
+        A sampler with `exact=True` `keeps_order`. Its job sets nothing aside, so even its last
+        group tries a batch (B4).
         """
         rank_reports = self._admitted(rank_reports, members)
         resolution = Resolution(faults_in(rank_reports), unreadable=_unreadable_in(rank_reports))
@@ -140,7 +144,8 @@ class SuspectBatches(msgspec.Struct):
             *self._try_cases(resolution, members, is_fatal=False),
         ]
         if any(each.is_blocked for each in rank_reports):
-            # The loop needs the samples that are set aside, but a sole group must not risk them.
+            # A rank's loop can neither continue nor end without the samples that are set aside. But
+            # a sole group must not risk them.
             self._skip_untried(resolution, members)
         self._count_abort(resolution, rank_reports)
         self._count_skips(resolution, min((each.max_skips for each in rank_reports), default=0))
@@ -160,6 +165,7 @@ class SuspectBatches(msgspec.Struct):
         no. Their batches have then neither failed nor passed.
         """
         present = checksum_of(members)
+        # `begun_among` is the checksum of the members with which the rank began the attempt.
         return [it if it.begun_among == present else without_hearsay(it) for it in rank_reports]
 
     # ---- batches
@@ -230,11 +236,13 @@ class SuspectBatches(msgspec.Struct):
         """Return whether the fault shows that the case's batch is bad (B3)."""
         if fault.member.replica_id != case.member.replica_id:
             return True
-        # The same machine proves less, so it counts only where there is no other.
+        # The same machine proves less, so it counts only where there is no other, and only after
+        # an abort.
         return list(members) == [fault.member] and not fault.is_fatal
 
     def _is_outage(self, faults: Sequence[Fault], members: Sequence[MemberId]) -> bool:
         """Return whether most groups have died at once, which no trial can have caused (B3)."""
+        # `members` are the survivors, so this tests whether more groups have died than remain.
         return sum(fault.is_fatal for fault in faults) > len(members)
 
     def _cases_to_set_aside(self, groups: int) -> list[Case]:
@@ -272,7 +280,8 @@ class SuspectBatches(msgspec.Struct):
     def _bad_machines(self, members: Sequence[MemberId], step: int) -> dict[MemberId, str]:
         """Return the members to exclude (B5). That is never all of them."""
         reasons = beyond_chance(self.strikes, len(members))
-        # In a small job, a machine that always fails would end the job before its share shows it.
+        # In a small job, a machine that always fails would end the job before it has enough
+        # strikes to rule out chance.
         of_this_step = collections.Counter(it.member for it in self.strikes if it.step == step)
         for member, count in of_this_step.items():
             if count >= FAILURES_IN_A_ROW_MAX:
@@ -296,6 +305,8 @@ class SuspectBatches(msgspec.Struct):
         if not with_problem:
             return
         reasons = {fault.member: fault.why for fault in resolution.faults if not fault.is_fatal}
+        # A GradScaler skips `step()` after an overflow, which yields no Fault. The groups whose
+        # gradients were the first not to be finite are then taken as the cause.
         if not reasons and any(each.has_overflowed for each in with_problem):
             why = f"{NOT_FINITE}, and the script has left step() out"
             reasons = {each.member: why for each in first_not_finite(rank_reports)}
@@ -305,7 +316,8 @@ class SuspectBatches(msgspec.Struct):
         extends_streak = sole_failer == self.sole_failer and not resolution.skips
         self.sole_failures = self.sole_failures + 1 if extends_streak else 1
         self.sole_failer = sole_failer
-        # An outage has its own limit, which is a time (read_trial.py).
+        # An abort without a cause does not count while a rank waits for a shard. Such a storage
+        # outage has its own limit, which is a time (read_trial.py).
         if reasons or not any(each.awaits_data for each in rank_reports):
             self.aborts_in_a_row += 1
         if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
@@ -329,7 +341,11 @@ class SuspectBatches(msgspec.Struct):
 
 
 def _unreadable_in(rank_reports: Sequence[RankReport]) -> list[Unreadable]:
-    """Return one report for each place, which many ranks may have come to."""
+    """Return one report for each part of a stream that cannot be read. Many ranks may report it.
+
+    A part is identified by its loader's name (`sample[0]`), and by the name of the unreadable piece
+    of a shard, or else by the batch.
+    """
     reports = (it for each in rank_reports for it in each.unreadable)
     return list({(it.sample[0], it.piece or it.sample): it for it in reports}.values())
 

@@ -27,7 +27,8 @@ class FetchReports:
         """Return the report that a heartbeat carries now, if any.
 
         The final report is repeated for about REPORT_REPEAT_S after the group has got the state,
-        even if other ranks of the group fetch for longer than this rank.
+        even if other ranks of the group fetch for longer than this rank. Call this for every
+        heartbeat, since each call without the state extends that period.
         """
         if not holds_state:
             self._repeat_until = now + REPORT_REPEAT_S

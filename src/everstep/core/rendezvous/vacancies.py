@@ -22,10 +22,10 @@ class Vacancies:
 
     def __init__(self) -> None:
         self._by_group: dict[str, _Vacancy] = {}
-        # A group is in use if its rendezvous has nodes, or waits for nodes to come back after a
-        # restart of the lighthouse. It also counts as in use if its rendezvous is closed: it forms
-        # no more rounds, for example because its nodes have finished, so no node should be sent
-        # there.
+        # `open_unused` creates no vacancy in these groups. A group is in use if its rendezvous has
+        # nodes, or waits for nodes to come back after a restart of the lighthouse. It also counts
+        # as in use if its rendezvous is closed: it forms no more rounds, for example because its
+        # nodes have finished, so no node should be sent there.
         self._in_use: set[str] = set()
 
     def set_in_use(self, group: str, is_in_use: bool) -> None:
@@ -35,7 +35,11 @@ class Vacancies:
             self._in_use.discard(group)
 
     def forget(self, group: str) -> None:
-        """Forget a group that another has replaced. A numbered group stays open to spares."""
+        """Forget a group that another has replaced.
+
+        The groups named "0", "1" and so on are those that the launcher numbers for the job, so a
+        spare may still fill their vacancies. A vacancy under any other name is dropped.
+        """
         self._in_use.discard(group)
         if not group.isdecimal():
             self._by_group.pop(group, None)
@@ -67,7 +71,7 @@ class Vacancies:
         and none moves the other way.
 
         Another group's vacancy counts only once it is `min_age_s` old, so that the node that was
-        started for that group has time to arrive.
+        started for that group has time to arrive. The returned vacancy is reserved for as long.
         """
         candidates = [
             (vacancy.lacking, name)

@@ -29,6 +29,7 @@ class WatchedParameters:
         self._parts_max = parts_max
         self._host = host
         self._registry = registry
+        # How often the registry had changed when the layout was made.
         self._changes_at_layout = 0
         # The next two fields let `layout` notice a change without walking through the modules.
         # `_tables` has the very dicts in which torch keeps each module's parameters and children.

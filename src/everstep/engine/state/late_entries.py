@@ -19,8 +19,9 @@ class LateEntries:
         # The received values that wait for their entries, by `state_dict()` key.
         self._values: dict[str, object] = {}
         # The keys whose whole submodule is still missing, such as "target.weight" without `target`.
-        # While there are any, this module differs from the other groups'. A missing buffer of an
-        # existing submodule is not listed, since buffers may differ between groups anyway.
+        # While there are any, this module differs from the other groups', which
+        # train/gradients/reducer.py reports. A missing buffer of an existing submodule is not
+        # listed, since buffers may differ between groups anyway.
         self.lacking: list[str] = []
 
     @property
@@ -34,7 +35,10 @@ class LateEntries:
         self.lacking = [name for name in values if not self._has_submodule(name)]
 
     def fill_in(self) -> None:
-        """Copy the waiting values into those entries that the module has by now."""
+        """Copy the waiting values into those entries that the module has by now.
+
+        A value that is not a tensor of the entry's shape is dropped, and the entry keeps its own.
+        """
         own = self._module.state_dict()
         for name in self._values.keys() & own.keys():
             value = self._values.pop(name)

@@ -16,7 +16,7 @@ from everstep.errors import ConfigError
 
 
 class Reducer(Passes, Protocol):
-    """Averages one module's gradients. reducer.py has the only implementation."""
+    """Averages one module's gradients. train/gradients/reducer.py has the only implementation."""
 
     # Whether the module has made a forward pass for training since the last vote.
     is_used: bool
@@ -131,8 +131,9 @@ class WrappedModules:
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
-        PlainSteps calls this if a torch optimizer's `step()` comes before the vote. Only the
-        optimizer's first parameter is checked. `_is_inner_optimizer` explains the one exception.
+        The hook in engine/plain_steps.py calls this if a torch optimizer's `step()` comes before
+        the vote. Only the optimizer's first parameter is checked. `_is_inner_optimizer` explains
+        the one exception.
         """
         first = next(_parameters_of(optimizer), None)
         if (
@@ -167,6 +168,7 @@ class WrappedModules:
         `parameter` with one that is.
         """
         wrapped = self._registry.wrapped_optimizers.values()
+        # `each.inner` is the torch optimizer within an es.Optimizer, which is Reptile's outer one.
         outer = [each.inner for each in wrapped if each.inner is not None]
         # A step within a backward pass is never an inner step.
         is_within_backward = backward_pass_id() >= 0

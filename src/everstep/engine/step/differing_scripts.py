@@ -8,8 +8,8 @@ Stepper then calls the functions here, on every member. There are two ways out:
   Stepper tries this only in groups of one rank.
 - Otherwise the members find the group whose script is the odd one, and that group ends.
 
-A learner whose script differs only drops out. `catch_up_hooks` knows the learners: in a job that
-allows them, it is a subclass of NoLearners.
+If a learner's script differs, the learner drops out instead of ending. `catch_up_hooks` knows the
+learners: in a job that allows them, it is a subclass of NoLearners.
 """
 
 from typing import NoReturn
@@ -90,7 +90,8 @@ def blame_odd_script(
     )
     text = f"the scripts of the replica groups differ after step {runtime.view().step}: {what}. "
     remedy = _HOW_TO_KEEP_SCRIPTS_ALIKE
-    # The members that have skipped batches are the odd ones even if they are the majority.
+    # A script that skips batches by itself, as with `continue`, reaches the code after its epoch
+    # early. So such members are the odd ones even if they are the majority.
     if ahead := skipped.furthest_ahead(quorum.member_ids, skipped_last_batch):
         odd_ranks = [quorum.member_ids.index(member) for member in ahead]
         text = f"{skipped.name(ahead)} skipped more batches than the other ranks, and {text}"

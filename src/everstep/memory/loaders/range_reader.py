@@ -12,6 +12,7 @@ from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 class RangeReader:
     """Reads the numbers of `memory.steps()`."""
 
+    # These are the objects that a reader restores itself, such as its loader. A range has none.
     sources: tuple[object, ...] = ()
 
     def __init__(self, numbers: range) -> None:
@@ -25,8 +26,10 @@ class RangeReader:
         return self.index - 1 if self.index <= self.stop else END
 
     def bookmark(self) -> ReaderBookmark:
+        # outermost_loop.py compares `stop` with that of the resumed script.
         return ReaderBookmark(index=self.index, stop=self.stop)
 
     def resume(self, bookmark: ReaderBookmark) -> Any:
+        """Go to the bookmark, and return the number there, or END."""
         self.index = bookmark.index
         return self.read()

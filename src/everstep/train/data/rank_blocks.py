@@ -97,8 +97,8 @@ class RankBlocks:
         members, me = self._engine.members()
         groups = self._progress.groups_in_order(members)
         if me not in groups:
-            # This group has no slot: it is evicted from the quorum, and is not a contributor
-            # either. What it draws now will not count.
+            # Slots go to the members, and to the contributors of the last committed step. This
+            # group is evicted and is neither, so what it draws now will not count.
             return
         share = self.share
         slot = groups.index(me) * share.total + share.number
@@ -183,7 +183,10 @@ class RankBlocks:
     # ---- from the loader to the script
 
     def forget_loader(self) -> None:
-        """Prepare for a new iterator of the loader, which has fetched nothing yet."""
+        """Prepare for a new iterator of the loader, which has fetched nothing yet.
+
+        This also warns, once, if the ranks of a group are assumed to need the same batches.
+        """
         ranks = self._engine.settings().group.size
         if self._given_share is None and self._engine.modules.share_batches and ranks > 1:
             self._engine.warn_once(_SHARES_BATCHES, ranks)
@@ -248,11 +251,16 @@ class RankBlocks:
         return self.used[: self._reduced_blocks]
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
-        """Return the positions that the current step has dealt to each group outside `present`."""
+        """Return the positions that the current step has dealt to each group outside `present`.
+
+        A group may die without telling which batch it held. The survivors then work that out with
+        this (engine/suspects/diagnosis.py).
+        """
         dealt: dict[str, list[int]] = {}
         is_constant = self._progress.global_batch_size is not None
         # Without a constant batch, the others have drawn as often as this rank.
         blocks = self._step_blocks if is_constant else self._reduced_blocks * self._slots
+        # If this rank has drawn nothing for the step, the others have not either.
         for number in range(blocks if self.used and self._groups else 0):
             group = self._groups[number % self._slots // self.share.total]
             if group not in present:
@@ -298,7 +306,8 @@ class RankBlocks:
     def step_decided(self, epoch: int, *, was_apart: bool) -> None:
         """Drop the blocks that the step has settled. The job's progress must be updated first.
 
-        `was_apart` is True if this group has not made the step with the others.
+        `was_apart` is True if this group was evicted, or if its script made the step alone, as in a
+        replay. None of the blocks that it holds has counted then, so all are dropped.
         """
         if was_apart:
             self.used.clear()
@@ -318,7 +327,7 @@ class RankBlocks:
         self._drop_reassigned()
 
     def deal_again(self) -> None:
-        """Drop all uncommitted blocks, since it has changed who draws what."""
+        """Drop all uncommitted blocks, because the assignment of samples to ranks has changed."""
         self._drop_prefetched()
         self.used.clear()
         self._reduced_blocks = 0

@@ -22,13 +22,14 @@ def fails_alone(loader: Any, indices: list[int]) -> bool:
     """Return whether the batch, whose read has just raised, cannot be read although others can."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         # This loader reads in its own way, so a read that works here would prove nothing.
+        # Suspect the batch. That alone does not skip it: it is first tried again.
         return True
     controls = (_other_batch(indices, len(loader.dataset)) for _ in range(CONTROLS_MAX))
     return is_batch_at_fault(indices, controls, functools.partial(_can_read, loader))
 
 
 def _other_batch(indices: list[int], length: int) -> list[int]:
-    """Return a batch of the same size, from anywhere in the dataset.
+    """Return a batch of at most the same size, from anywhere in the dataset.
 
     Samples that were read lately may be in a cache, and neighbours may share a damaged file.
     """
