@@ -5,6 +5,7 @@ last fixture is gone: a server that several modules share is no leak, and what i
 the name of the module that made it.
 """
 
+import contextlib
 import gc
 import os
 import tempfile
@@ -82,7 +83,14 @@ class LeakWatch:
     def _orphaned_shared_memory(self) -> set[str]:
         """New files that no live process uses. A file that another test session has open is that session's affair."""
         new = {path for path in _shared_memory() if f"shared memory {path}" not in self._before}
-        return {f"shared memory {path}" for path in new - proc.mapped_files()} if new else set()
+        in_use = proc.shared_memory_in_use() if new else set()
+        orphaned = set()
+        for path in new:
+            with contextlib.suppress(FileNotFoundError):
+                file = os.lstat(path)
+                if (file.st_dev, file.st_ino) not in in_use:
+                    orphaned.add(f"shared memory {path}")
+        return orphaned
 
 
 def _is_interpreters(path: Path) -> bool:

@@ -139,24 +139,30 @@ def open_descriptors(pid: int) -> int:
     return len(_listdir(f"/proc/{pid}/fd"))
 
 
-def mapped_files() -> set[str]:
-    """Paths of all files that some live process has mapped or open under /dev/shm."""
+def shared_memory_in_use() -> set[tuple[int, int]]:
+    """Return the device and inode of each file under /dev/shm that a process has mapped or open.
+
+    Paths would not do, since `sem_open` maps a new semaphore under a temporary name.
+    """
     found = set()
     for stat in every_process():
         try:
             maps = Path(f"/proc/{stat.pid}/maps").read_text()
         except OSError:
             continue
-        found |= {
-            line[line.index("/dev/shm/") :] for line in maps.splitlines() if "/dev/shm/" in line
-        }
+        for line in maps.splitlines():
+            if "/dev/shm/" in line:
+                device, inode = line.split()[3:5]
+                major, minor = (int(part, 16) for part in device.split(":"))
+                found.add((os.makedev(major, minor), int(inode)))
         for fd in _listdir(f"/proc/{stat.pid}/fd"):
+            link = f"/proc/{stat.pid}/fd/{fd}"
             try:
-                target = os.readlink(f"/proc/{stat.pid}/fd/{fd}")
+                if os.readlink(link).startswith("/dev/shm/"):
+                    file = os.stat(link)
+                    found.add((file.st_dev, file.st_ino))
             except OSError:
                 continue
-            if target.startswith("/dev/shm/"):
-                found.add(target)
     return found
 
 

@@ -1,6 +1,7 @@
 """The test support catches what it is there to catch: a fixture that cannot fail proves nothing."""
 
 import asyncio
+import multiprocessing
 import os
 import signal
 import socket
@@ -174,6 +175,13 @@ def test_a_running_thread_is_a_leak_until_it_ends(
     nothing.set()
     thread.join()
     assert not watch.leaks()
+
+
+def test_a_semaphore_in_use_is_no_leak(watch: LeakWatch) -> None:
+    semaphore = multiprocessing.get_context("spawn").Semaphore()
+    file = Path("/dev/shm") / f"sem.{semaphore._semlock.name.lstrip('/')}"
+    assert file.exists()
+    assert not [leak for leak in watch.leaks(BRIEFLY_S) if str(file) in leak]
 
 
 def test_a_temporary_file_is_a_leak_until_it_is_removed(watch: LeakWatch, tmp_path: Path) -> None:
