@@ -106,7 +106,8 @@ def test_a_preempted_job_repeats_no_step(undisturbed, slurm):
 
 def test_a_script_that_fails_is_not_requeued(slurm):
     job = start(slurm, "--max-restarts=1", "--no-python", "false")
-    job.expect_state("FAILED")
+    # A spare that starts only after the job has failed looks for the lighthouse for a minute.
+    job.expect_state("FAILED", DEADLINE_S)
     assert job.ask("Restarts") == "0"
 
 
