@@ -239,6 +239,33 @@ def test_a_module_that_enters_a_dict_during_the_training_is_reported_at_the_save
     )
 
 
+def test_an_object_whose_state_dict_another_passes_on_is_not_reported_as_forgotten():
+    class Engine:
+        def __init__(self):
+            self.steps = 0
+            self.loss = torch.zeros(1)
+
+        def state_dict(self):
+            return {"steps": self.steps}
+
+        def load_state_dict(self, state):
+            self.steps = state["steps"]
+
+    engine, other = Engine(), Engine()
+    given = types.SimpleNamespace(
+        state_dict=engine.state_dict, load_state_dict=engine.load_state_dict
+    )
+    objects = Objects({"train_state": given})
+    forgotten = ForgottenState(objects)
+    warnings = []
+    for _ in range(4):
+        warnings += forgotten.warnings(objects.state(()), ())
+        for each in (engine, other):
+            each.steps += 1
+            each.loss += 1
+    assert [it.split()[0] for it in warnings if "(Engine)" in it] == ["other"]
+
+
 def reversed_adam(parameters):
     return torch.optim.Adam(list(parameters)[::-1])
 
