@@ -124,8 +124,10 @@ class Probe:
         self._has_run_backward = False
         self._loss: Any = None
         self._vote = Vote()
-        # Whether each of Everstep's samplers calls the job exact, by its id.
+        # The `is_exact` of each of Everstep's samplers after the latest step, by the sampler's id.
         self._exact_samplers: dict[int, bool] = {}
+        # This carries out "nan" and "spoil". It also collects, over all attempts at a step, which
+        # samples the job has skipped or postponed, and whether this worker was made to compute NaN.
         self._suspects = Suspects(folder / "orders", self._node, self._write)
 
     def watch_torch(self, torch: Any) -> None:
@@ -169,6 +171,7 @@ class Probe:
         engine.Engine.decide = watched_decide
 
     def watch_samplers(self, sampler: Any) -> None:
+        """Note after each step whether the job's result is still exact."""
         step_decided = sampler.DistributedSampler.step_decided
 
         @functools.wraps(step_decided)
@@ -207,7 +210,7 @@ class Probe:
         self._vote = vote
         self._suspects.attempt_ended()
         if not vote.counts:
-            # The others make this step, and record what it has skipped.
+            # The others make this step, and record the samples that were skipped in it.
             self._suspects.step_ended()
         if not vote.is_committed:
             self._samples = []
@@ -246,6 +249,8 @@ class Probe:
             has_set_aside=self._suspects.has_set_aside,
             is_ruined=self._suspects.has_spoilt and not _are_finite(parameters),
         )
+        # An exact job is compared with an undisturbed run, within rounding errors. A digest cannot
+        # do that, so also record a few sums of the weights, the *sketch*, and their precision.
         if step.counts and set(self._exact_samplers.values()) == {True}:
             trained = [_local_part(it) for it in parameters if it.is_floating_point()]
             step.sketch = sketch_of(trained)

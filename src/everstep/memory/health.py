@@ -23,6 +23,7 @@ class HealthCheck:
 
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
+        # `defect` does not use this. committer.py compares its checksums between the ranks.
         self.ddp = DdpCheck(objects)
         # This many parameters were not finite from the start, such as a bias that masks with -inf.
         self._allowed = 0
@@ -45,7 +46,7 @@ class HealthCheck:
 
 @torch.no_grad()
 def _count_not_finite(tensors: Iterable[torch.Tensor]) -> int:
-    """Count the tensors that contain NaN or infinity, without allocating any of their size."""
+    """Count the tensors that contain NaN or infinity, without a temporary of their size."""
     extremes: dict[object, list[torch.Tensor]] = collections.defaultdict(list)
     for tensor in tensors:
         values = torch.view_as_real(tensor) if tensor.is_complex() else tensor
@@ -53,5 +54,6 @@ def _count_not_finite(tensors: Iterable[torch.Tensor]) -> int:
         is_reducible = values.layout is torch.strided and values.element_size() > 1
         if is_reducible and values.is_floating_point() and values.numel() and not values.is_meta:
             extremes[values.device, values.dtype] += torch.aminmax(values)
+    # Each tensor has added its minimum and its maximum.
     pairs = [torch.stack(each).view(-1, 2) for each in extremes.values()]
     return sum(len(each) - int(each.isfinite().all(dim=1).sum()) for each in pairs)

@@ -5,6 +5,9 @@ key: their formats count as 1 and 2, and differ only in which keys they have.
 
 A key that is added to a format gets a default here. The version rises when an older release
 would misread the state. `read` must then convert states of the older version.
+
+The keys are explained where their values are kept: a sampler's in data/sampler_progress.py, and a
+ShardedLoader's in data/shard_queue.py.
 """
 
 import copy
@@ -67,6 +70,7 @@ MANAGER = Format(
     described_as="a Manager",
     version=3,
     required=("step",),
+    # "time" has the totals behind the goodput, and "positions" the script's place in its loops.
     defaults={"batches_committed": 0, "time": None, "positions": ""},
 )
 SAMPLER = Format(
@@ -87,7 +91,8 @@ SAMPLER = Format(
         "hardware": "",
     },
 )
-# Release 0.3.0 would look for the position in another order, and repeat samples.
+# A *computed* order gives each index on demand, without a shuffled list of the whole dataset.
+# Release 0.3.0 would look for the position in such a list and repeat samples, so it must refuse.
 SAMPLER_WITH_COMPUTED_ORDER = dataclasses.replace(SAMPLER, version=4)
 SHARDED_LOADER = Format(
     described_as="a ShardedLoader",
@@ -115,5 +120,6 @@ RNG = Format(
 
 
 def of_sampler(state: object) -> Format:
+    """Return the format for this state of a DistributedSampler."""
     is_computed = isinstance(state, Mapping) and state.get("is_order_computed")
     return SAMPLER_WITH_COMPUTED_ORDER if is_computed else SAMPLER

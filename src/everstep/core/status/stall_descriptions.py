@@ -53,8 +53,8 @@ def of_group(
         }
     if stall is not None and stall["has_no_limit"] and member is None:
         return {"why": _sentence(stall), "stacks": stall["stacks"]}
-    # No agent reports a hang. That leaves one case: the group has to finish a step of its own
-    # before it can join the others, and that step takes long.
+    # No agent reports a hang. That leaves one case: the group waits to join the others, which it
+    # can do only between steps, but its script is still computing.
     is_joining = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
     if member is None or not is_joining or member["activity"] != "computing":
         return {}
@@ -62,6 +62,7 @@ def of_group(
     if record.is_left_behind:
         then = "it catches up if it makes progress again, and is killed at --stuck-kill-timeout otherwise"
         return {"why": record.failure, **as_entries(advice(then, ". If it hangs, ", remedy))}
+    # A process needs STEPS_ENOUGH steps before the limit for a stuck member applies to it.
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
         return {"why": f"it is in {steps}", "next": "it joins the others when that is done"}
@@ -75,12 +76,17 @@ def of_group(
 
 
 def may_be_in_long_first_step(job: Job) -> bool:
-    """Return whether the members make their first steps, and none waits longer than it computed."""
+    """Return whether the members make their first steps, and none waits longer than it computed.
+
+    The first WARM_UP steps of a process may include compilation. The job must have made a step.
+    """
     silence_s = job["pace"]["step_s_ago"]
     members = _members(job)
     are_new = bool(members) and all(row.get("steps", WARM_UP) < WARM_UP for row in members)
     if not are_new or silence_s >= FIRST_STEP_MAX_S:
         return False
+    # A member computes after the last step, and then waits. If it has waited for more than half of
+    # the silence, another member takes over twice as long for the same work, and may hang.
     return all(row["activity"] != "waiting" or row["activity_s"] < silence_s / 2 for row in members)
 
 

@@ -294,7 +294,8 @@ class SchedulerStates:
             if saved := self._claim(followed, loaded):
                 followed.scheduler.load_state_dict(saved.state)
         load_optimizer()
-        # A transfer may have written into tensors that a new scheduler will overwrite.
+        # A received state may share tensors with the script's live objects, such as a learning rate
+        # that is a tensor. A scheduler that is created later would overwrite those.
         for saved in loaded.waiting:
             saved.state = copy.deepcopy(saved.state)
         if loaded.waiting:
@@ -306,7 +307,8 @@ class SchedulerStates:
         """Take this scheduler's counterpart from the waiting ones. Return it if it is to be loaded.
 
         Schedulers of one class may be numbered differently in each process. So the counterpart is
-        the one whose settings match best.
+        the one whose settings match best. None means that the scheduler stays as it is: it has no
+        counterpart, it begins a new cycle, or the script has already brought it to the saved state.
         """
         name = followed.kind.__name__
         of_class = [it for it in loaded.waiting if it.class_name == name]
@@ -325,6 +327,7 @@ class SchedulerStates:
         if _count_in(saved.state) == saved.cycle_length and not followed.required_name:
             self._say(logging.INFO, _NEXT_CYCLE, name)
             return None
+        # If no settings were alike, the match came from `stands_at`, and nothing is left to load.
         return saved if alike else None
 
     def _continue(self, new: list[FollowedScheduler], loaded: _Loaded) -> list[FollowedScheduler]:
@@ -338,8 +341,10 @@ class SchedulerStates:
         stepped = []
         for followed, saved in counterparts.items():
             saved_count = _count_in(saved.state)
-            # The script may have stepped the scheduler once already, and the load undoes that. It
-            # has begun either at 0 or, by the script's own doing, at the saved count.
+            # The script may have stepped the scheduler once already, and the load undoes that. The
+            # script has created it either at count 0 or at the saved count, so one step gives 1 or
+            # the saved count plus 1. If the saved count is 1 too, only an update of the optimizer
+            # shows that the scheduler was stepped.
             is_at_saved_count = followed.count == saved_count and not has_updated
             if followed.count in (1, saved_count + 1) and not is_at_saved_count:
                 stepped.append(followed.scheduler)
