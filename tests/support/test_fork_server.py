@@ -65,5 +65,7 @@ def test_each_process_draws_its_own_random_numbers(spawn):
         "import numpy, random, torch\n"
         "print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
     )
-    first, second = (spawn(["-c", source]).read_line().split() for _ in range(2))
+    processes = [spawn(["-c", source]) for _ in range(2)]
+    first, second = (process.read_line().split() for process in processes)
+    assert [process.wait() for process in processes] == [0, 0]
     assert len({*first, *second}) == 6
