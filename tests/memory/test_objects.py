@@ -239,7 +239,7 @@ def test_a_module_that_enters_a_dict_during_the_training_is_reported_at_the_save
     )
 
 
-def test_an_object_whose_state_dict_another_passes_on_is_not_reported_as_forgotten():
+def test_an_object_is_not_reported_as_forgotten_if_another_passes_on_both_of_its_methods():
     class Engine:
         def __init__(self):
             self.steps = 0
@@ -255,7 +255,8 @@ def test_an_object_whose_state_dict_another_passes_on_is_not_reported_as_forgott
     given = types.SimpleNamespace(
         state_dict=engine.state_dict, load_state_dict=engine.load_state_dict
     )
-    objects = Objects({"train_state": given})
+    half = types.SimpleNamespace(state_dict=other.state_dict, load_state_dict=lambda state: None)
+    objects = Objects({"train_state": given, "only_saved": half})
     forgotten = ForgottenState(objects)
     warnings = []
     for _ in range(4):

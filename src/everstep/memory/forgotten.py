@@ -6,7 +6,6 @@ A script may forget to pass an object, such as a scheduler or an EMA, to es.Memo
 
 import contextlib
 from collections.abc import Collection, Iterable
-from types import MethodType
 from typing import Any
 
 from torch.nn import Module
@@ -118,9 +117,7 @@ class ForgottenState:
         """Watch the objects with `state_dict()` that are not torch's own, such as an EMA."""
         engines = filter(deepspeed.is_engine, self._given)
         covered = {*map(id, self._given), *_ids_within([*restored, *engines])}
-        # A given object may only pass on another's `state_dict` method, which saves that other one.
-        methods = (getattr(it, "state_dict", None) for it in filter(has_state_dict, self._given))
-        covered.update(id(it.__self__) for it in methods if isinstance(it, MethodType))
+        covered.update(id(_owner_of_state(it)) for it in filter(has_state_dict, self._given))
         held = _ids_within(it for it in self._given if not isinstance(it, Module))
         for variable, found in find_objects((HasStateDict,)).items():
             # A second loader is usually for validation, and starts anew each time.
@@ -136,6 +133,12 @@ class ForgottenState:
 
 def _ids_within(roots: Iterable[object]) -> set[int]:
     return set(map(id, find_objects((HasStateDict,), roots).values()))
+
+
+def _owner_of_state(given: Any) -> object:
+    """Return the object that `given` saves and restores: it may pass on another's two methods."""
+    saved = getattr(given.state_dict, "__self__", given)
+    return saved if saved is getattr(given.load_state_dict, "__self__", given) else given
 
 
 def _own_part(state: Any) -> object:
