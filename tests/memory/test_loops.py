@@ -14,7 +14,7 @@ def results_of(spawn, folder, kills, *names):
     arguments = ("--no-standby", recipes.__file__, str(kills), *names)
     agent = start_agent(spawn, folder, *arguments, OMP_NUM_THREADS="1")
     if kills == "all":
-        # Each kill has its own deadline, since a loader's workers take up to 5 s to notice it.
+        # Each kill has its own deadline, since a sweep has dozens of them.
         first_result = json.loads(agent.read_line(DEADLINE_S))
         for _ in first_result["expected"]["bodies"][1:]:
             agent.read_line(DEADLINE_S)
