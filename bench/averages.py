@@ -24,7 +24,7 @@ from throughput import PATIENCE_S, Step, Steps
 from workers.job import LOG_CHARS, Job
 
 import everstep as es
-from everstep.collectives.sockets import find_sockets, shut_down
+from everstep.net.sockets import find_sockets, shut_down
 
 REDUCTIONS_PER_STEP = 4
 STEPS_BETWEEN_FAULTS = 3

@@ -17,9 +17,9 @@ from collections.abc import Callable
 import torch
 from torch import nn
 
-from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.divergence.fingerprint import Fingerprint
-from everstep.engine.state.registry import Part, Registry
+from everstep.replica_groups.engine.divergence.comparison import Comparison
+from everstep.replica_groups.engine.divergence.fingerprint import Fingerprint
+from everstep.replica_groups.engine.state.registry import Part, Registry
 
 STEPS = 200
 

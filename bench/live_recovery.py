@@ -59,9 +59,9 @@ from everstep.core.types import QuorumId
 from everstep.net.call import Call, complete
 from everstep.net.peer_auth import PeerCredentials
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
-from everstep.recovery.http_fetch import PURPOSE
-from everstep.recovery.http_transport import tune_if_same_host
-from everstep.recovery.snapshot import memory_of
+from everstep.replica_groups.recovery.http_fetch import PURPOSE
+from everstep.replica_groups.recovery.http_transport import tune_if_same_host
+from everstep.state.snapshot import memory_of
 
 if TYPE_CHECKING:
     from rivals.rival_transfer import Receiver

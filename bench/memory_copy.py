@@ -11,7 +11,7 @@ import time
 
 import torch
 
-from everstep.memory.buffers import Buffer
+from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.state_files import StateView, read_state
 
 REPEATS = 5

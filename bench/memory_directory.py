@@ -16,7 +16,7 @@ from pathlib import Path
 
 from everstep.core.memory.messages import UseDirectory
 from everstep.core.memory.parts import CheckpointId, PartId
-from everstep.memory.buffers import Buffer
+from everstep.memory.nodes.buffers import Buffer
 from everstep.storage.directory import CheckpointRecord
 from everstep.storage.directory_writer import DirectoryWriter
 from everstep.storage.node_write import NodeWrite

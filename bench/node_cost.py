@@ -331,7 +331,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     # The ranks import nothing large, so that only what they allocate counts.
-    modules = ["torch._dynamo", "torch.distributed.fsdp", "everstep.train.optimizer"]
+    modules = ["torch._dynamo", "torch.distributed.fsdp", "everstep.replica_groups.optimizer"]
     if options.rival:
         rival.require()
         modules.append("torchft")

@@ -20,12 +20,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.suspects.diagnosis import Diagnosis
-from everstep.engine.suspects.divergence_watch import DivergenceWatch
-from everstep.engine.suspects.probes import Probes
-from everstep.recovery.generators import TemporarySeed
-from everstep.train import optimizer as optimizer_module
-from everstep.train.data.exactness import Exactness
+from everstep.replica_groups import optimizer as optimizer_module
+from everstep.replica_groups.data.exactness import Exactness
+from everstep.replica_groups.engine.suspects.diagnosis import Diagnosis
+from everstep.replica_groups.engine.suspects.divergence_watch import DivergenceWatch
+from everstep.replica_groups.engine.suspects.probes import Probes
+from everstep.state.generators import TemporarySeed
 
 WATCHING = {
     Probes: ("note_sent", "note_average", "pass_ended", "end_attempt"),

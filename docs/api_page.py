@@ -140,14 +140,14 @@ NOT_CONSTRUCTED = (
 )
 # Importing these needs a trainer, so they are read from their source files.
 SOURCE_FILES = {
-    "integrations.huggingface.checkpoint_in_memory": "integrations/memory/huggingface.py",
-    "integrations.lightning.MemoryCheckpointCallback": "integrations/memory/lightning.py",
-    "integrations.torchtitan.checkpoint_in_memory": "integrations/memory/torchtitan.py",
+    "integrations.huggingface.checkpoint_in_memory": "integrations/huggingface/memory.py",
+    "integrations.lightning.MemoryCheckpointCallback": "integrations/lightning/memory.py",
+    "integrations.torchtitan.checkpoint_in_memory": "integrations/torchtitan/memory.py",
     "integrations.huggingface.prepare": "integrations/huggingface/replica_group.py",
     "integrations.accelerate.prepare": "integrations/accelerate.py",
     "integrations.lightning.EverstepStrategy": "integrations/lightning/strategy.py",
-    "integrations.lightning.FaultToleranceCallback": "integrations/lightning_callback.py",
-    "integrations.torchtitan.over_groups": "integrations/torchtitan.py",
+    "integrations.lightning.FaultToleranceCallback": "integrations/lightning/callback.py",
+    "integrations.torchtitan.over_groups": "integrations/torchtitan/__init__.py",
 }
 # The page omits the rest of a docstring from this line on.
 INTERNAL_PART = "\n\nInternal details:\n"

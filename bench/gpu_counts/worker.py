@@ -16,12 +16,12 @@ import transformers
 from tests import fakegpu
 
 import everstep as es
-from everstep.collectives.nccl_group import HELPER_NAME, NcclWork
-from everstep.collectives.votes import backends_work
-from everstep.collectives.wires import Wires
-from everstep.engine.member.own_gpu import OwnGpu
-from everstep.engine.reductions.reduction_log import ReductionLog
-from everstep.train.gradients.reducer import Reducer
+from everstep.replica_groups.collectives.nccl_group import HELPER_NAME, NcclWork
+from everstep.replica_groups.collectives.votes import backends_work
+from everstep.replica_groups.collectives.wires import Wires
+from everstep.replica_groups.engine.member.own_gpu import OwnGpu
+from everstep.replica_groups.engine.reductions.reduction_log import ReductionLog
+from everstep.replica_groups.gradients.reducer import Reducer
 
 NARROWER = 16
 SMALLER = NARROWER**2

@@ -15,9 +15,9 @@ from pathlib import Path
 import rounds
 
 from everstep.cli import FOREIGN_PREFIXES
+from everstep.commands.fault_injection import course, sandbox
+from everstep.commands.fault_injection.plan import PORT, Contender, Plan
 from everstep.errors import EverstepError
-from everstep.fault_injection import course, sandbox
-from everstep.fault_injection.plan import PORT, Contender, Plan
 
 HERE = Path(__file__).parent
 # A job that always goes back must still reach its next checkpoint between two failures.

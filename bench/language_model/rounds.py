@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.fault_injection import table
-from everstep.fault_injection.checker.costs import Cost
+from everstep.commands.fault_injection import table
+from everstep.commands.fault_injection.checker.costs import Cost
 
 ABOUT_WRONG_RESULTS = (
     "Each round's directory has its checks. Our scripts for the rivals resume with `torch.load`, "

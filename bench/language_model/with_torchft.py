@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torchft import Manager, ProcessGroupGloo
 from with_torchrun import TIMEOUT, batch_of, load_newest, save
 
-from everstep.fault_injection.probe import Vote, note_batch, note_vote
+from everstep.commands.fault_injection.probe import Vote, note_batch, note_vote
 
 
 def main() -> None:

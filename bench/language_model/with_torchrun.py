@@ -13,7 +13,7 @@ import task
 import torch
 import torch.distributed as dist
 
-from everstep.fault_injection.probe import Vote, note_batch, note_vote
+from everstep.commands.fault_injection.probe import Vote, note_batch, note_vote
 
 # This is Everstep's shortest limit for a hang. torch's default is 30 minutes.
 TIMEOUT = datetime.timedelta(seconds=float(os.environ["RIVAL_TIMEOUT_S"]))

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.nn import functional as F
 from workers.job import report
 
-from everstep.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from everstep.commands.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
 from rivals.rival import manager
 
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
-from everstep.recovery.transports import transport_for
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.recovery.transports import transport_for
 
 JOINER = Peer(rank=0, name="joiner")
 

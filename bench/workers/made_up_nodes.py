@@ -13,9 +13,6 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from everstep.collectives.membership import Membership
-from everstep.collectives.store import PURPOSE, HostedStore, StoreClient
-from everstep.collectives.wires import VotePort, Wires
 from everstep.core.messages import (
     Adopted,
     Failed,
@@ -40,6 +37,9 @@ from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget, dial
 from everstep.net.call import Call, wait_for
 from everstep.net.peer_auth import PeerCredentials
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.store import PURPOSE, HostedStore, StoreClient
+from everstep.replica_groups.collectives.wires import VotePort, Wires
 from workers.counters import processor_s, sent_and_received
 from workers.job import Job, report
 from workers.lighthouse_process import start_patient_lighthouse

@@ -21,9 +21,9 @@ from torch.distributed.fsdp import fully_shard
 import everstep as es
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
-from everstep.memory.agent_client import AgentClient
-from everstep.recovery.sharded import local_of
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.settings.worker_environment import memory_server_address
+from everstep.state.sharded import local_of
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import devices

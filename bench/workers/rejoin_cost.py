@@ -39,7 +39,7 @@ PATIENCE_S = 900.0
 TORCHFT = "torchft"
 
 _forks = multiprocessing.get_context("forkserver")
-_forks.set_forkserver_preload(["torch", "torch._dynamo", "everstep.train.manager"])
+_forks.set_forkserver_preload(["torch", "torch._dynamo", "everstep.replica_groups.manager"])
 
 
 def measure(ways: Sequence[str], transfers: Sequence[int]) -> dict[str, dict[int, Any]]:

@@ -10,7 +10,7 @@ import torch
 from torch._C._profiler import RecordScope
 
 import everstep as es
-from everstep.train.gradients.reducer import Reducer
+from everstep.replica_groups.gradients.reducer import Reducer
 
 _on_gradient_ready = Reducer._on_gradient_ready
 

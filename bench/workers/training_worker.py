@@ -27,8 +27,8 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.collectives.process_group import ReduceOp
-from everstep.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from everstep.commands.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from everstep.replica_groups.collectives.process_group import ReduceOp
 from workers.job import report
 
 # "optimizer": committed, no parameter changed yet; "stepped": in optimizer.step(), after the parameters changed.

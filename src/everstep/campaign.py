@@ -1,5 +1,5 @@
-"""The public API for scripts under `everstep campaign`. Its code is in fault_injection/."""
+"""The public API for scripts under `everstep campaign`. Its code is in commands/fault_injection/."""
 
-from everstep.fault_injection.probe import note_batch
+from everstep.commands.fault_injection.probe import note_batch
 
 __all__ = ["note_batch"]

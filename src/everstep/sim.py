@@ -7,7 +7,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from everstep.compat.releases import say_outdated
+from everstep.settings.releases import say_outdated
 
 PACKAGE = Path(__file__).parent
 

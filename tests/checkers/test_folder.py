@@ -106,6 +106,8 @@ def test_half_a_line_at_the_end_of_a_killed_process_is_skipped(tmp_path: Path) -
 def test_the_checker_imports_nothing_of_what_it_checks(spawn: Spawner) -> None:
     """Neither the training side nor torch: it knows the histories alone."""
     source = "import sys; import tests.checkers.folder; print([m for m in sys.modules if m.startswith(('torch', "
-    process = spawn(["-c", source + "'everstep.train', 'everstep.collectives'))])"])
+    process = spawn(
+        ["-c", source + "'everstep.replica_groups', 'everstep.replica_groups.collectives'))])"]
+    )
     assert process.read_line() == "[]"
     assert process.wait() == 0

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/collectives/: process groups, stores and votes."""
+"""Tests of src/everstep/replica_groups/collectives/: process groups, stores and votes."""

@@ -22,16 +22,16 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from everstep.collectives import gloo_work
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp, Work
-from everstep.collectives.sockets import find_sockets
-from everstep.collectives.store import HostedStore, connect_store
-from everstep.collectives.torch_private import backends
-from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import PeerLost
+from everstep.net.sockets import find_sockets
+from everstep.replica_groups.collectives import gloo_work
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp, Work
+from everstep.replica_groups.collectives.store import HostedStore, connect_store
+from everstep.replica_groups.collectives.wires import VotePort, Wires
+from everstep.torch_private import backends
 from tests.kit.forks import Forked
 
 DEADLINE_S = 20.0

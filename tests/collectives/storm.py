@@ -10,7 +10,7 @@ import time
 from contextlib import ExitStack, suppress
 from multiprocessing.connection import wait
 
-from everstep.collectives.store import HostedStore
+from everstep.replica_groups.collectives.store import HostedStore
 from tests.collectives.members import Member, Outcome, outcomes_in_any_order
 
 MEMBERS = 4

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from everstep.collectives.gloo import ABANDON_AFTER_S
-from everstep.collectives.store import HostedStore
+from everstep.replica_groups.collectives.gloo import ABANDON_AFTER_S
+from everstep.replica_groups.collectives.store import HostedStore
 from tests.collectives.members import Member, configure, members
 from tests.support.waiting import wait_until
 

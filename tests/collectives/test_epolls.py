@@ -3,8 +3,8 @@
 import select
 import socket
 
-from everstep.collectives.gloo_epoll import stop_polling
-from everstep.collectives.sockets import OpenSocket, open_sockets
+from everstep.net.gloo_epoll import stop_polling
+from everstep.net.sockets import OpenSocket, open_sockets
 
 
 def _opened(sock: socket.socket) -> OpenSocket:

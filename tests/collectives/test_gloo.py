@@ -11,14 +11,14 @@ from contextlib import suppress
 import pytest
 import torch
 
-from everstep.collectives.gloo import HELPER_NAME, GlooGroup, GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp
-from everstep.collectives.rebuilt import RebuiltProcessGroup
-from everstep.collectives.store import HostedStore
-from everstep.collectives.torch_private.backends import has_lazy_gloo
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.replica_groups.collectives.gloo import HELPER_NAME, GlooGroup, GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp
+from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.torch_private.backends import has_lazy_gloo
 from tests.collectives.members import DEADLINE_S, Member, Outcome, configure, members
 from tests.support.ports import reserved_port
 from tests.support.proc import is_alive

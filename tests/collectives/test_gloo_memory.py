@@ -8,11 +8,11 @@ import weakref
 import pytest
 import torch
 
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import StepInterrupted
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.store import HostedStore
 from tests.collectives.members import DEADLINE_S
 
 

@@ -4,7 +4,7 @@ import datetime
 
 import torch.distributed as dist
 
-from everstep.collectives.torch_private.group_timeout import default_group_timeout_s
+from everstep.torch_private.group_timeout import default_group_timeout_s
 
 
 def test_the_timeout_of_the_default_group_is_found():

@@ -13,22 +13,22 @@ from typing import Any, ClassVar
 import pytest
 import torch
 
-from everstep.collectives import nccl
-from everstep.collectives.by_device import ProcessGroupByDevice
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.nccl_gpu import Gpu
-from everstep.collectives.nccl_group import NcclGroup
-from everstep.collectives.process_group import ReduceOp, Work, nothing
-from everstep.collectives.quorum_group import PENDING_MAX
-from everstep.collectives.rebuilt import RebuiltProcessGroup
-from everstep.collectives.store import HostedStore
-from everstep.collectives.torch_private.backends import TorchNccl
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.inprocess.connections import Connections
+from everstep.replica_groups.collectives import nccl
+from everstep.replica_groups.collectives.by_device import ProcessGroupByDevice
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.nccl_gpu import Gpu
+from everstep.replica_groups.collectives.nccl_group import NcclGroup
+from everstep.replica_groups.collectives.process_group import ReduceOp, Work, nothing
+from everstep.replica_groups.collectives.quorum_group import PENDING_MAX
+from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
+from everstep.replica_groups.collectives.store import HostedStore
 from everstep.settings import nccl_variables
 from everstep.settings.torch_version import warn_of_untried_nccl
+from everstep.torch_private.backends import TorchNccl
 from tests.support.local_group import LocalProcessGroup
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
@@ -503,9 +503,9 @@ import os, sys, threading, time
 import devices
 devices.backend("cuda")
 import torch
-from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp
+from everstep.replica_groups.collectives.nccl import NcclProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp
 from everstep.core.types import QuorumId
 from everstep.errors import StepInterrupted
 

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.collectives.torch_private.patches import replace
+from everstep.torch_private.patches import replace
 from tests.kit.loop import make_step, sgd, wrap
 
 pytestmark = pytest.mark.cold

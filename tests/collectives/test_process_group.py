@@ -2,8 +2,8 @@
 
 import pytest
 
-from everstep.collectives.membership import Membership
 from everstep.core.types import QuorumId
+from everstep.replica_groups.collectives.membership import Membership
 
 
 @pytest.mark.parametrize(

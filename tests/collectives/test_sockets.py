@@ -6,7 +6,7 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from everstep.collectives.sockets import (
+from everstep.net.sockets import (
     OpenSocket,
     find_without_duplicates,
     has_peer_disconnected,

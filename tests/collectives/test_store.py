@@ -10,17 +10,17 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.collectives.sockets import Ends, ends_of, find_sockets
-from everstep.collectives.store import (
+from everstep.core.types import host_and_port, joined
+from everstep.errors import PeerLost, StepInterrupted
+from everstep.net.sockets import Ends, ends_of, find_sockets
+from everstep.replica_groups.collectives.store import (
     FAILED_GATHERINGS_KEPT,
     PURPOSE,
     HostedStore,
     StoreClient,
     connect_store,
 )
-from everstep.collectives.torch_private.backward import queue_backward_callback
-from everstep.core.types import host_and_port, joined
-from everstep.errors import PeerLost, StepInterrupted
+from everstep.torch_private.backward import queue_backward_callback
 from tests.support.proven import proven
 
 DEADLINE_S = 10.0

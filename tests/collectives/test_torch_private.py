@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.collectives import torch_private
-from everstep.collectives.torch_private import numa
+from everstep import torch_private
+from everstep.torch_private import numa
 
 FILES = sorted(Path(torch_private.__file__).parent.glob("*.py"))
 

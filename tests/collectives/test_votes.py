@@ -8,13 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp, Work
-from everstep.collectives.store import HostedStore
-from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import QuorumId
 from everstep.errors import OperationsDiffer
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp, Work
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 from tests.engine.divergence.together import together
 
 HOST = "127.0.0.1"

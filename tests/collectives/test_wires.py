@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from everstep.collectives.membership import Membership
-from everstep.collectives.wires import Wires, _set_blocking_with_timeout
 from everstep.core.types import QuorumId
 from everstep.errors import PeerLost
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.wires import Wires, _set_blocking_with_timeout
 
 
 @pytest.fixture

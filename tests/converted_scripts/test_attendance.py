@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.engine.setup.caller import ABSENT_S, Attendance
+from everstep.replica_groups.engine.setup.caller import ABSENT_S, Attendance
 
 GROUPS = 1000
 

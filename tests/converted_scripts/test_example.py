@@ -40,12 +40,12 @@ def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(
 
 
 UNUSED = (
-    "everstep.engine.evaluation",
-    "everstep.engine.emergency_save",
+    "everstep.replica_groups.engine.evaluation",
+    "everstep.replica_groups.engine.saving",
     "everstep.inprocess",
-    "everstep.engine.joining.catching_up",
-    "everstep.engine.step.catch_up_hooks",
-    "everstep.compat.guessed_loop",
+    "everstep.replica_groups.engine.joining.catching_up",
+    "everstep.replica_groups.engine.step.catch_up_hooks",
+    "everstep.replica_groups.compat.guessed_loop",
 )
 WITHOUT_FEATURES = f"""
 import os, runpy, signal, sys, time

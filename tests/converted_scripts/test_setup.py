@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.setup.record import END
-from everstep.engine.setup.setup_collectives import SetupCollectives
-from everstep.train.manager import engine_of
+from everstep.replica_groups.engine.setup.record import END
+from everstep.replica_groups.engine.setup.setup_collectives import SetupCollectives
+from everstep.replica_groups.manager import engine_of
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0

@@ -7,9 +7,9 @@ import pytest
 from everstep.core.ledger import Account, JobTime, Ledger, Spent
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.engine.member.job_time import JobTimes
-from everstep.engine.member.script_status import ScriptStatus
 from everstep.link.websocket import codec
+from everstep.replica_groups.engine.member.job_time import JobTimes
+from everstep.replica_groups.engine.member.script_status import ScriptStatus
 
 
 def test_every_instant_is_on_one_account() -> None:

@@ -78,7 +78,7 @@ def test_whatever_ends_the_demo_ends_all_that_it_has_started(
 
 @pytest.mark.soak
 def test_the_demos_worker_trains_until_it_is_asked_to_leave(spawn: Spawner, tmp_path: Path) -> None:
-    arguments = ["--replica-groups", "2", "-m", "everstep.demo.worker"]
+    arguments = ["--replica-groups", "2", "-m", "everstep.commands.demo.worker"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, CUDA_VISIBLE_DEVICES="")
     job.expect_line("2 groups", DEADLINE_S)
     job.kill(signal.SIGINT)

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/: how a worker steps, joins and saves behind `es.Manager`."""
+"""Tests of src/everstep/replica_groups/engine/: how a worker steps, joins and saves behind `es.Manager`."""

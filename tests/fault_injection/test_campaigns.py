@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from everstep.fault_injection.checker import checks
-from everstep.fault_injection.checker.exact import IS_EXACT
-from everstep.fault_injection.checker.figures import SAYS_TRUE
-from everstep.fault_injection.sandbox import why_not
-from everstep.fault_injection.schedule import KINDS, NAN_KINDS
+from everstep.commands.fault_injection.checker import checks
+from everstep.commands.fault_injection.checker.exact import IS_EXACT
+from everstep.commands.fault_injection.checker.figures import SAYS_TRUE
+from everstep.commands.fault_injection.sandbox import why_not
+from everstep.commands.fault_injection.schedule import KINDS, NAN_KINDS
 from tests.fault_injection.language_model import LANGUAGE_MODEL, ROOT
 
 CAMPAIGN = ["-m", "everstep.cli", "campaign"]

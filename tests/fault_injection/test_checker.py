@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 
 import pytest
 
-import everstep.fault_injection.checker
-from everstep.fault_injection.checker import checks
-from everstep.fault_injection.checker.figures import SAYS_TRUE
-from everstep.fault_injection.checker.history import batches_of, history_of
-from everstep.fault_injection.checker.records import (
+import everstep.commands.fault_injection.checker
+from everstep.commands.fault_injection.checker import checks
+from everstep.commands.fault_injection.checker.figures import SAYS_TRUE
+from everstep.commands.fault_injection.checker.history import batches_of, history_of
+from everstep.commands.fault_injection.checker.records import (
     Abort,
     Batch,
     Failure,
@@ -27,11 +27,11 @@ from everstep.fault_injection.checker.records import (
     line_of,
     read,
 )
-from everstep.fault_injection.checker.run_result import Retraining, check_run
-from everstep.fault_injection.picture import picture
-from everstep.fault_injection.plan import Plan
-from everstep.fault_injection.results import Results
-from everstep.fault_injection.table import tables
+from everstep.commands.fault_injection.checker.run_result import Retraining, check_run
+from everstep.commands.fault_injection.picture import picture
+from everstep.commands.fault_injection.plan import Plan
+from everstep.commands.fault_injection.results import Results
+from everstep.commands.fault_injection.table import tables
 from tests.fault_injection.language_model import LANGUAGE_MODEL
 
 
@@ -81,7 +81,7 @@ def run(tmp_path):
 
 def test_the_checker_imports_nothing_of_everstep():
     allowed = sys.stdlib_module_names | {"msgspec", "torch"}
-    for file in Path(everstep.fault_injection.checker.__file__).parent.glob("*.py"):
+    for file in Path(everstep.commands.fault_injection.checker.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Import):
                 assert {it.name.partition(".")[0] for it in node.names} <= allowed

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from everstep.fault_injection.comparison.faults import DESCRIPTIONS
-from everstep.fault_injection.sandbox import why_not
+from everstep.commands.fault_injection.comparison.faults import DESCRIPTIONS
+from everstep.commands.fault_injection.sandbox import why_not
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 PORTED = Path(__file__).with_name("ported.py")

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from everstep.commands.fault_injection.comparison import faults, snapshot
+from everstep.commands.fault_injection.comparison.differences import Comparison
+from everstep.commands.fault_injection.comparison.records import Began, Ended, Place, Saved
+from everstep.commands.fault_injection.comparison.result_files import read_files
+from everstep.commands.fault_injection.plan import Plan
 from everstep.errors import ConfigError
-from everstep.fault_injection.comparison import faults, snapshot
-from everstep.fault_injection.comparison.differences import Comparison
-from everstep.fault_injection.comparison.records import Began, Ended, Place, Saved
-from everstep.fault_injection.comparison.result_files import read_files
-from everstep.fault_injection.plan import Plan
 
 
 def failed(comparison):

@@ -2,8 +2,8 @@
 
 import torch
 
-from everstep.fault_injection.checker.exact import is_exact, sketch_of
-from everstep.fault_injection.checker.records import Step
+from everstep.commands.fault_injection.checker.exact import is_exact, sketch_of
+from everstep.commands.fault_injection.checker.records import Step
 
 FLOAT64 = torch.finfo(torch.float64).eps
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from everstep.commands.fault_injection.plan import Plan
+from everstep.commands.fault_injection.schedule import KINDS, NAN_KINDS
 from everstep.errors import ConfigError
-from everstep.fault_injection.plan import Plan
-from everstep.fault_injection.schedule import KINDS, NAN_KINDS
 
 
 @pytest.fixture

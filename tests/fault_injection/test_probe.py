@@ -6,7 +6,7 @@ import sys
 
 SCRIPT = """
 import sys
-from everstep.fault_injection import probe
+from everstep.commands.fault_injection import probe
 
 probe.install(sys.argv[1], keeps_weights=False)
 

@@ -5,9 +5,9 @@ import sys
 import pytest
 import torch
 
-from everstep.fault_injection.checker import checks, snapshots
-from everstep.fault_injection.checker.recipe import Recipe
-from everstep.fault_injection.checker.replay import replay
+from everstep.commands.fault_injection.checker import checks, snapshots
+from everstep.commands.fault_injection.checker.recipe import Recipe
+from everstep.commands.fault_injection.checker.replay import replay
 
 PLAIN = """
 import torch

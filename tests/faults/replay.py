@@ -20,11 +20,6 @@ import torch
 from torch.utils.data import default_collate
 
 import everstep as es
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp, nothing
-from everstep.collectives.store import HostedStore
-from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import (
     Lineage,
     LineageEntry,
@@ -34,11 +29,20 @@ from everstep.core.types import (
     QuorumId,
     initial_lineage,
 )
-from everstep.engine.api import EngineApi
-from everstep.engine.engine import Engine
-from everstep.engine.reductions.buckets import GradientReduction
-from everstep.engine.reductions.header import Contribution, StepHeader
-from everstep.engine.reductions.reduction_log import Reduction, ReductionLog, TensorReduction
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp, nothing
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
+from everstep.replica_groups.engine.api import EngineApi
+from everstep.replica_groups.engine.engine import Engine
+from everstep.replica_groups.engine.reductions.buckets import GradientReduction
+from everstep.replica_groups.engine.reductions.header import Contribution, StepHeader
+from everstep.replica_groups.engine.reductions.reduction_log import (
+    Reduction,
+    ReductionLog,
+    TensorReduction,
+)
 from everstep.settings.config import JoinMode
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
 from tests.kit.forks import forks

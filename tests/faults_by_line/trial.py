@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from everstep.recovery.manifest import Limits, build, decode
+from everstep.state.manifest import Limits, build, decode
 from tests.faults_by_line import forked_run, parts
 from tests.kit.forks import Forked
 from tests.support.ports import reserved_port

@@ -10,18 +10,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.collectives.membership import Membership
-from everstep.collectives.store import (
-    PURPOSE,
-    AskMissing,
-    Bring,
-    HostedStore,
-    Reply,
-    Request,
-    StoreClient,
-    connect_store,
-)
-from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import (
     LocalProtocolError,
     Member,
@@ -31,9 +19,21 @@ from everstep.core.types import (
     RemoteProtocolError,
     host_and_port,
 )
-from everstep.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net.frames import LENGTH, frame
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.store import (
+    PURPOSE,
+    AskMissing,
+    Bring,
+    HostedStore,
+    Reply,
+    Request,
+    StoreClient,
+    connect_store,
+)
+from everstep.replica_groups.collectives.wires import VotePort, Wires
+from everstep.replica_groups.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
 from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
 from tests.support.proven import accept_proven, proven

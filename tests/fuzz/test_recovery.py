@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StateMismatch
 from everstep.recovery import Limits, Snapshot
-from everstep.recovery.fit import check_fit
-from everstep.recovery.http_requests import ID_BYTES
-from everstep.recovery.manifest import VERSION, Manifest, build, decode, encode
+from everstep.replica_groups.recovery.http_requests import ID_BYTES
+from everstep.state.fit import check_fit
+from everstep.state.manifest import VERSION, Manifest, build, decode, encode
 from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
 from tests.recovery.manifests import build_whole

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.member.group_runtime import EXIT_GRACE_S
+from everstep.replica_groups.engine.member.group_runtime import EXIT_GRACE_S
 
 ENDING = types.SimpleNamespace(**json.loads(sys.argv[1]))
 EPOCHS, BATCHES = 3, 2

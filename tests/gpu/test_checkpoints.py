@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.train.checkpoints.host_copies import BLOCK_BYTES
+from everstep.replica_groups.checkpoints.host_copies import BLOCK_BYTES
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.kit.groups import Processes, run_groups

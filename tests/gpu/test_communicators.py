@@ -8,14 +8,18 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 import torch
 
-from everstep.collectives.membership import Membership
-from everstep.collectives.nccl import NcclProcessGroup, check_nccl
-from everstep.collectives.process_group import ReduceOp
-from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
-from everstep.engine.reductions.buckets import BUCKET_BYTES
-from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, buffers_of
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.nccl import NcclProcessGroup, check_nccl
+from everstep.replica_groups.collectives.process_group import ReduceOp
+from everstep.replica_groups.collectives.store import HostedStore, connect_store
+from everstep.replica_groups.engine.reductions.buckets import BUCKET_BYTES
+from everstep.replica_groups.engine.reductions.module_buffers import (
+    Broadcast,
+    ModuleBuffers,
+    buffers_of,
+)
 from everstep.settings.nccl_variables import NCCL_VARIABLES
 from everstep.settings.torch_version import release_of
 from tests import fakegpu

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.state.live_state import LiveState
-from everstep.engine.state.registry import Part, Registry
 from everstep.memory import state_files
-from everstep.memory.buffers import Buffer
-from everstep.recovery.layout import flatten, lay_out
-from everstep.recovery.packing import pack, unpack
-from everstep.train.checkpoints.tree import empty_state
+from everstep.memory.nodes.buffers import Buffer
+from everstep.replica_groups.checkpoints.tree import empty_state
+from everstep.replica_groups.engine.state.live_state import LiveState
+from everstep.replica_groups.engine.state.registry import Part, Registry
+from everstep.state.layout import flatten, lay_out
+from everstep.state.packing import pack, unpack
 from tests.converted_scripts.conftest import start
 from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average

@@ -6,9 +6,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
-from everstep.memory.buffers import Buffer
+from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.state_files import StateView
-from everstep.recovery.checksums import tensor_checksums
+from everstep.state.checksums import tensor_checksums
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.memory.states import load, saved

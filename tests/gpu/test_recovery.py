@@ -6,13 +6,13 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
-from everstep.recovery.layout import flatten
-from everstep.recovery.relay import RelayedArrival
-from everstep.recovery.staging import UPLOADS_MAX
-from everstep.recovery.transports import transport_for
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.recovery.relay import RelayedArrival
+from everstep.replica_groups.recovery.transports import transport_for
+from everstep.state.layout import flatten
+from everstep.state.staging import UPLOADS_MAX
 from tests.engine.joining.rejoining_copies import train
 from tests.gpu import EMULATED
 from tests.kit.groups import Processes

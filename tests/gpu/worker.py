@@ -19,8 +19,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
-from everstep.engine.reductions.buckets import local_part
-from everstep.engine.reductions.header import bytes_of
+from everstep.replica_groups.engine.reductions.buckets import local_part
+from everstep.replica_groups.engine.reductions.header import bytes_of
 from tests import fakegpu
 
 GROUP = int(os.environ["REPLICA_GROUP_ID"])

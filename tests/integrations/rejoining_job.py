@@ -143,7 +143,7 @@ def with_huggingface(watch: Watch) -> None:
 
 def with_lightning(watch: Watch) -> None:
     from everstep.integrations.lightning import EverstepStrategy
-    from everstep.integrations.lightning_package import import_lightning
+    from everstep.integrations.lightning.package import import_lightning
 
     pl = import_lightning()
 

@@ -16,7 +16,7 @@ from torch.utils.data import (
 
 import everstep as es
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import ReplicaGroupLoader
+from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import make_step, wrap
 

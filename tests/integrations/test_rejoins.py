@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.fault_injection.checker.checks import samples_once
+from everstep.commands.fault_injection.checker.checks import samples_once
 from tests.integrations import rejoining_job
 from tests.integrations.two_groups import told
 from tests.kit.agents import start_agent, stderr_of

@@ -7,8 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_complete
-from everstep.train.manager import engine_of
+from everstep.integrations.replica_groups.trainer_saves import (
+    Outcome,
+    TrainerSaves,
+    replace_when_complete,
+)
+from everstep.replica_groups.manager import engine_of
 from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
 

@@ -15,8 +15,8 @@ import sys
 from pathlib import Path
 
 import everstep as es
-from everstep.engine.reductions.step_result import StepResult
-from everstep.train.sampler import DistributedSampler
+from everstep.replica_groups.engine.reductions.step_result import StepResult
+from everstep.replica_groups.sampler import DistributedSampler
 from tests.support.waiting import wait_until
 
 

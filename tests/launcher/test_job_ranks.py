@@ -29,7 +29,7 @@ if "never-asks" in sys.argv:
 if "slow" in sys.argv and "REPLICA_GROUP_ID" not in at_start:
     threading.Event().wait()
 
-from everstep.engine.ranks.restart_as_groups import start_again_with_job_ranks
+from everstep.replica_groups.engine.ranks.restart_as_groups import start_again_with_job_ranks
 from everstep.settings.config import own_group
 from everstep.settings.worker_environment import show_job_ranks
 start_again_with_job_ranks()

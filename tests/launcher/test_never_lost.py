@@ -9,10 +9,10 @@ import time
 import pytest
 
 from everstep.core.lighthouse.membership.leaving import GRACE_S
-from everstep.engine.member.group_runtime import ABANDONED_S
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
+from everstep.replica_groups.engine.member.group_runtime import ABANDONED_S
 from everstep.settings.config import LighthouseSettings
 from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import PATIENCE_S, wait_for

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.manual import pages
+from everstep.commands.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
 from tests.manual.snippets import ROOT, RUN_SNIPPETS, fences
 from tests.support.processes import Spawner

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from everstep import ConfigError
-from everstep.manual import pages
+from everstep.commands.manual import pages
 
 ROOT = Path(__file__).parents[2]
 WIDTH = 80
@@ -73,7 +73,7 @@ def test_a_page_that_was_joined_prints_the_page_that_has_its_text(topic):
 
 
 def test_a_moved_heading_leads_to_one_that_exists():
-    for line in (ROOT / "src/everstep/manual/moved.txt").read_text().splitlines():
+    for line in (ROOT / "src/everstep/commands/manual/moved.txt").read_text().splitlines():
         assert pages.look_up(line.split(" -> ")[1], WIDTH)
     assert "\n## The checks\n" in pages.look_up("the judge", WIDTH)
 

@@ -15,17 +15,17 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from everstep.memory.agent_client import AgentClient
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.iterators import IteratorOptions, IteratorPosition, Iterators
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
 from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import get_states, set_states
-from everstep.recovery.batch_checksum import checksum_of
-from everstep.recovery.generators import global_generators
 from everstep.settings.worker_environment import memory_server_address
+from everstep.state.batch_checksum import checksum_of
+from everstep.state.generators import global_generators
 from tests.memory.loader_kinds import KINDS, LOADS, SAMPLES
 
 PASSES = 2

@@ -13,7 +13,7 @@ from torch import nn
 
 import everstep as es
 from everstep.core.memory.messages import LogOnce
-from everstep.memory.agent_client import AgentClient
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.settings.worker_environment import memory_server_address
 from tests.memory.recipes import attempt
 from tests.memory.scripts import PlainLoops, end_attempt

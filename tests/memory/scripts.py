@@ -4,7 +4,7 @@ import itertools
 import time
 
 from everstep.core.memory.messages import EndAttempt
-from everstep.memory.agent_client import AgentClient
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.settings.worker_environment import memory_server_address
 
 

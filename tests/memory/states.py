@@ -1,6 +1,6 @@
 """Saves objects into a checkpoint's files and loads them again, without an agent."""
 
-from everstep.memory.buffers import Buffer
+from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.objects import Objects
 from everstep.memory.state_files import StateView, read_state
 

@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 from torch.testing._internal.two_tensor import TwoTensor
 
 from everstep.errors import ConfigError, StateMismatch
-from everstep.memory.forgotten import ForgottenState
+from everstep.memory.checks.forgotten import ForgottenState
 from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
 from tests.memory.states import load, saved

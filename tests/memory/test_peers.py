@@ -9,9 +9,9 @@ import torch.distributed as dist
 
 from everstep.core.memory.interval import SaveCost
 from everstep.core.memory.messages import NodeInfo
-from everstep.memory.agent_client import AgentClient
-from everstep.memory.memory_schedule import MemorySchedule
-from everstep.memory.peers import Peers, Unreachable
+from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.nodes.peers import Peers, Unreachable
+from everstep.memory.saving.memory_schedule import MemorySchedule
 from tests.support.waiting import wait_until
 
 

@@ -6,7 +6,7 @@ import pytest
 
 import everstep as es
 from everstep.core.memory.parts import CheckpointId, PartId
-from everstep.memory.buffers import Buffer
+from everstep.memory.nodes.buffers import Buffer
 from everstep.storage.directory import CheckpointRecord, Directory, full_name
 from everstep.storage.files import DamagedFile, map_part
 from everstep.storage.node_write import NodeWrite, WriteCanceled

@@ -7,7 +7,7 @@ import zipfile
 
 import pytest
 
-from everstep.damaged_files import is_damaged_zip
+from everstep.storage.damaged_files import is_damaged_zip
 
 
 class FailsOneRead(io.BytesIO):

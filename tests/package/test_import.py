@@ -16,7 +16,7 @@ import everstep as es
 collected = []
 gc.callbacks.append(lambda phase, info: collected.append(phase))
 es.Manager
-print(gc.isenabled(), len(collected), "everstep.train.manager" in sys.modules)
+print(gc.isenabled(), len(collected), "everstep.replica_groups.manager" in sys.modules)
 """
 
 

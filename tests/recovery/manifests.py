@@ -3,8 +3,8 @@
 import xxhash
 
 from everstep.recovery import Arrival
-from everstep.recovery.http_requests import ID_BYTES
-from everstep.recovery.manifest import Manifest
+from everstep.replica_groups.recovery.http_requests import ID_BYTES
+from everstep.state.manifest import Manifest
 
 
 def answer(body: bytes, status: str = "200 OK") -> bytes:

@@ -5,8 +5,8 @@ from itertools import pairwise
 
 import pytest
 
-from everstep.recovery.chunk_plan import RUN_CHUNKS_MAX, ChunkPlan, Work
-from everstep.recovery.manifest import Chunks
+from everstep.state.chunk_plan import RUN_CHUNKS_MAX, ChunkPlan, Work
+from everstep.state.manifest import Chunks
 
 TRUE, OTHER = b"true", b"other"
 

@@ -11,7 +11,7 @@ import torch
 
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival, Snapshot
-from everstep.recovery.http_fetch import Fetch
+from everstep.replica_groups.recovery.http_fetch import Fetch
 from tests.kit.forks import Forked
 from tests.recovery.far import CHUNK_BYTES, far_donors, join_and_die
 from tests.recovery.trees import assert_same

@@ -13,9 +13,9 @@ import torch
 
 from everstep.errors import RecoveryFailed, StateMismatch, StepInterrupted
 from everstep.recovery import Arrival, Snapshot
-from everstep.recovery.donor_pool import DonorPool
-from everstep.recovery.http_fetch import Fetch
-from everstep.recovery.manifest import DTYPES
+from everstep.replica_groups.recovery.donor_pool import DonorPool
+from everstep.replica_groups.recovery.http_fetch import Fetch
+from everstep.state.manifest import DTYPES
 from tests.recovery.trees import assert_same, raw_tensor
 from tests.recovery.wires import (
     CHUNK_BYTES,

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import torch
 
-from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import RecoveryFailed, StateMismatch, StepInterrupted
 from everstep.recovery import Meeting, Peer, Place, Snapshot, Transfer
-from everstep.recovery.transports import GroupTransport
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.recovery.transports import GroupTransport
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import DEADLINE_S, KEY, TOKEN, Running, ToldArrival, blank_of, state_of
 from tests.support.waiting import wait_until

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Snapshot
-from everstep.recovery.donor_pool import POLL_S
-from everstep.recovery.manifest import encode
+from everstep.replica_groups.recovery.donor_pool import POLL_S
+from everstep.state.manifest import encode
 from tests.recovery.manifests import answer, manifest
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import (

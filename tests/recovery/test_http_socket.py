@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from everstep.recovery.http_transport import tune_if_same_host
+from everstep.replica_groups.recovery.http_transport import tune_if_same_host
 
 CONGESTION_CONTROLS = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
 

@@ -6,7 +6,7 @@ import torch
 
 from everstep.errors import RemoteProtocolError, StateMismatch
 from everstep.recovery import Snapshot
-from everstep.recovery.manifest import Manifest, TensorNode, encode
+from everstep.state.manifest import Manifest, TensorNode, encode
 from tests.recovery.manifests import manifest
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import blank_of, fetching, saying, serving, state_of

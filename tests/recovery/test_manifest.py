@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RemoteProtocolError, StateMismatch
 from everstep.recovery import Limits, Snapshot
-from everstep.recovery.fit import check_fit
-from everstep.recovery.manifest import (
+from everstep.state.fit import check_fit
+from everstep.state.manifest import (
     ARRAY,
     CHUNK_BYTES_MIN,
     FORMAT,

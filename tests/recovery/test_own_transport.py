@@ -26,7 +26,7 @@ from everstep.recovery import (
     Snapshot,
     Transfer,
 )
-from everstep.recovery.transports import open_transport, transport_for
+from everstep.replica_groups.recovery.transports import open_transport, transport_for
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import KEY, ToldArrival, state_of
 

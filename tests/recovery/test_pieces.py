@@ -2,8 +2,8 @@
 
 import torch
 
-from everstep.recovery.chunk_plan import ChunkPlan
-from everstep.recovery.pieces import LIVE_CHUNK_BYTES_MIN, LiveSnapshot, Pieces, Role
+from everstep.replica_groups.recovery.pieces import LIVE_CHUNK_BYTES_MIN, LiveSnapshot, Pieces, Role
+from everstep.state.chunk_plan import ChunkPlan
 
 
 def state_and_roles(value):

@@ -7,7 +7,11 @@ import torch
 
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival
-from everstep.recovery.relay import RELAYED_CHUNK_BYTES_MIN, RelayedArrival, snapshot_for_relays
+from everstep.replica_groups.recovery.relay import (
+    RELAYED_CHUNK_BYTES_MIN,
+    RelayedArrival,
+    snapshot_for_relays,
+)
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, state_of
 from tests.support.waiting import wait_until

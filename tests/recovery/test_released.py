@@ -11,8 +11,8 @@ import pytest
 
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival, Snapshot
-from everstep.recovery.http_fetch import Fetch
-from everstep.recovery.manifest import Manifest
+from everstep.replica_groups.recovery.http_fetch import Fetch
+from everstep.state.manifest import Manifest
 from tests.recovery.wires import Proxy, Tamper, donors, fetching, serving, state_of
 
 CHUNK_BYTES = 1 << 16

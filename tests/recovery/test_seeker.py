@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from everstep.core.loop.position import LoaderState
-from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
-from everstep.recovery.packing import pack
-from everstep.recovery.seeker import Bookmark, Seeker
-from everstep.train.data.own_loader import OwnLoader
+from everstep.replica_groups.data.own_loader import OwnLoader
+from everstep.state.batch_checksum import UNKNOWN, checksum_of
+from everstep.state.packing import pack
+from everstep.state.seeker import Bookmark, Seeker
 from tests.generated_scripts.loaders import ShuffledStream
 
 Pair = collections.namedtuple("Pair", "number array")

@@ -9,7 +9,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from everstep.errors import StateMismatch
 from everstep.recovery import Snapshot
-from everstep.recovery.arrival import Arrival
+from everstep.state.arrival import Arrival
 from tests.recovery.meshes import mesh, spread
 from tests.recovery.wires import fetched, fetching, serving
 

@@ -9,8 +9,8 @@ import torch
 
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival, HttpTransport, Place, Snapshot
-from everstep.recovery.pieces import LiveSnapshot, Pieces
-from everstep.recovery.slices import Slices
+from everstep.replica_groups.recovery.pieces import LiveSnapshot, Pieces
+from everstep.replica_groups.recovery.slices import Slices
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import DEADLINE_S, KEY, Proxy, ToldArrival, fetching, serving
 

@@ -12,10 +12,10 @@ from hypothesis import given, settings
 
 from everstep.errors import ConfigError
 from everstep.recovery import Snapshot
-from everstep.recovery.layout import check_travels
-from everstep.recovery.manifest import DEPTH_MAX, DTYPES
-from everstep.train.manager import Manager
-from everstep.train.rng_state import RngState
+from everstep.replica_groups.manager import Manager
+from everstep.replica_groups.rng_state import RngState
+from everstep.state.layout import check_travels
+from everstep.state.manifest import DEPTH_MAX, DTYPES
 from tests.recovery.trees import assembled, assert_same, carried, raw_tensor, trees
 
 

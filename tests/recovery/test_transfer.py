@@ -15,7 +15,7 @@ import torch
 
 from everstep.errors import ConfigError, RecoveryFailed, StateMismatch, StepInterrupted
 from everstep.recovery import Snapshot
-from everstep.recovery.http_transport import JOINERS_MAX, OFFER_S
+from everstep.replica_groups.recovery.http_transport import JOINERS_MAX, OFFER_S
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import (
     DEADLINE_S,

@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from hypothesis import strategies as st
 
-from everstep.recovery.arrival import Arrival
-from everstep.recovery.layout import as_bytes
-from everstep.recovery.manifest import CHUNK_BYTES_MIN, DTYPES
-from everstep.recovery.snapshot import Snapshot
+from everstep.state.arrival import Arrival
+from everstep.state.layout import as_bytes
+from everstep.state.manifest import CHUNK_BYTES_MIN, DTYPES
+from everstep.state.snapshot import Snapshot
 
 NUMPY_TYPES = [
     "b1",

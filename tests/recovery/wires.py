@@ -13,7 +13,7 @@ import torch
 
 from everstep.core.types import QuorumId
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
-from everstep.recovery.http_fetch import PURPOSE, Fetch
+from everstep.replica_groups.recovery.http_fetch import PURPOSE, Fetch
 from tests.support.proven import accept_proven, proven
 
 DEADLINE_S = 10.0

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from everstep.compat.releases import say_outdated
 from everstep.config import LighthouseSettings, manager_settings
+from everstep.core.node_messages import CloseScope, NodeSpec
 from torch.distributed import TCPStore
 
 import everstep as es
 from everstep import local_lighthouses
-from everstep.compat.releases import say_outdated
-from everstep.core.node_messages import CloseScope, NodeSpec
 from everstep.core.rendezvous.node_messages import KillWorker
 from everstep.core.types import worker_name
 from everstep.launcher.config import command_line, options

@@ -1,7 +1,6 @@
 """Checkpoints store checksums of batches, so every release must compute the same ones."""
 
 import torch
-
 from everstep.recovery.batch_checksum import checksum_of
 
 

@@ -107,24 +107,32 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.introspection_stays_in_its_files, "train/a.py", "from gc import get_objects"),
     (rules.introspection_stays_in_its_files, "train/a.py", "import sys\nsys._getframe()"),
     (rules.introspection_stays_in_its_files, "train/a.py", "frame.f_locals"),
-    (rules.introspection_stays_in_its_files, "train/optimizer.py", "import ast\nframe.f_code"),
-    (rules.introspection_stays_in_its_files, "train/optimizer.py", ""),
+    (
+        rules.introspection_stays_in_its_files,
+        "replica_groups/optimizer.py",
+        "import ast\nframe.f_code",
+    ),
+    (rules.introspection_stays_in_its_files, "replica_groups/optimizer.py", ""),
     (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.step_so_far.error = 1"),
     (rules.the_engine_is_seen_through_one_file, "train/a.py", "engine._participant.commits"),
     (
         rules.the_engine_is_seen_through_one_file,
         "train/a.py",
-        "from everstep.engine.engine import Engine",
+        "from everstep.replica_groups.engine.engine import Engine",
     ),
     (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "machine.position.call = 1"),
     (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.catch_up_hooks.mode = mode"),
-    (rules.the_members_machine_has_one_entry_point, "engine/step/voter.py", "runtime.replica.step"),
+    (
+        rules.the_members_machine_has_one_entry_point,
+        "replica_groups/engine/step/voter.py",
+        "runtime.replica.step",
+    ),
     (rules.the_members_machine_has_one_entry_point, "train/a.py", "with runtime.changed: pass"),
     (
         rules.subpackages_import_what_the_map_allows,
         "engine/member/a.py",
-        "import everstep.engine.step.voter",
+        "import everstep.replica_groups.engine.step.voter",
     ),
     (
         rules.subpackages_import_what_the_map_allows,
@@ -141,20 +149,24 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (
         rules.import_direction,
         "link/a.py",
-        "import importlib\nimportlib.import_module('everstep.train.manager')",
+        "import importlib\nimportlib.import_module('everstep.replica_groups.manager')",
     ),
-    (rules.import_direction, "lighthouse/a.py", "from everstep.train import manager"),
-    (rules.import_direction, "recovery/a.py", "from everstep.engine import engine"),
+    (rules.import_direction, "lighthouse/a.py", "from everstep.replica_groups import manager"),
+    (rules.import_direction, "recovery/a.py", "from everstep.replica_groups.engine import engine"),
     (rules.import_direction, "collectives/a.py", "import everstep.recovery.http"),
     (
         rules.simulator_depends_on_its_seed_alone,
         "simulator/a.py",
         "from everstep.errors import ConfigError",
     ),
-    (rules.import_direction, "integrations/a.py", "from everstep.collectives import gloo"),
+    (
+        rules.import_direction,
+        "integrations/a.py",
+        "from everstep.replica_groups.collectives import gloo",
+    ),
     (rules.import_direction, "errors.py", "import everstep.settings.config"),
     (rules.import_direction, "net/fork_guard.py", "from everstep.core import types"),
-    (rules.import_direction, "engine/a.py", "from everstep.train.manager import Manager"),
+    (rules.import_direction, "engine/a.py", "from everstep.replica_groups.manager import Manager"),
     (rules.import_direction, "novelty/a.py", ""),
     (rules.import_direction, "novelty.py", ""),
     (rules.core_is_pure, "core/a.py", "import time"),
@@ -228,7 +240,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 
 ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.torch_is_patched_in_one_folder, "train/a.py", "import torch\nself.a = torch.a"),
-    (rules.introspection_stays_in_its_files, "train/optimizer.py", "frame.f_code"),
+    (rules.introspection_stays_in_its_files, "replica_groups/optimizer.py", "frame.f_code"),
     (rules.introspection_stays_in_its_files, "train/a.py", "from inspect import signature"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "session.stepper.begin()"),
     (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.declare(trait)"),
@@ -236,19 +248,23 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "self._machine = machine"),
     (
         rules.the_members_machine_has_one_entry_point,
-        "engine/step/stepper.py",
+        "replica_groups/engine/step/stepper.py",
         "runtime.replica.step",
     ),
-    (rules.the_members_machine_has_one_entry_point, "engine/step/voter.py", "runtime.view().step"),
+    (
+        rules.the_members_machine_has_one_entry_point,
+        "replica_groups/engine/step/voter.py",
+        "runtime.view().step",
+    ),
     (
         rules.subpackages_import_what_the_map_allows,
         "engine/step/a.py",
-        "import everstep.engine.member.phases",
+        "import everstep.replica_groups.engine.member.phases",
     ),
     (
         rules.subpackages_import_what_the_map_allows,
         "engine/a.py",
-        "import everstep.engine.step.voter",
+        "import everstep.replica_groups.engine.step.voter",
     ),
     (
         rules.import_direction,
@@ -259,7 +275,7 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (
         rules.import_direction,
         "train/a.py",
-        "from everstep.collectives import gloo\nfrom everstep.settings.config import read",
+        "from everstep.replica_groups.collectives import gloo\nfrom everstep.settings.config import read",
     ),
     (
         rules.import_direction,

@@ -85,7 +85,10 @@ def test_the_wheel_ships_the_package_its_type_marker_and_its_license(wheel: Path
     }
     assert sources <= set(names)
     assert "everstep/py.typed" in names
-    assert {"everstep/manual/moved.txt", "everstep/manual/docs/reference/launcher.md"} <= set(names)
+    assert {
+        "everstep/commands/manual/moved.txt",
+        "everstep/manual/docs/reference/launcher.md",
+    } <= set(names)
     assert [name for name in names if name.endswith("licenses/LICENSE")]
     assert {name.partition("/")[0] for name in names} == {
         "everstep",

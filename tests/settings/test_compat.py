@@ -16,7 +16,11 @@ else:
 
 ROOT = Path(__file__).parents[2]
 PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
-LAYERS = ["everstep.train.manager", "everstep.collectives.gloo", "everstep.recovery"]
+LAYERS = [
+    "everstep.replica_groups.manager",
+    "everstep.replica_groups.collectives.gloo",
+    "everstep.recovery",
+]
 
 IMPORT_LAYERS = """
 import importlib, logging, sys
@@ -77,7 +81,7 @@ def test_a_folder_that_is_called_torch_is_not_taken_for_torch(
 ) -> None:
     (tmp_path / "torch").mkdir()
     (tmp_path / "torch" / "__init__.py").touch()
-    (line, _) = import_beside(spawn, tmp_path, "everstep.collectives.gloo")
+    (line, _) = import_beside(spawn, tmp_path, "everstep.replica_groups.collectives.gloo")
     assert "ConfigError what `import torch` found is not PyTorch" in line
     assert str(tmp_path / "torch") in line
 

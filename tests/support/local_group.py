@@ -4,10 +4,15 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work, nothing
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import StepInterrupted
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import (
+    ReconfigurableProcessGroup,
+    ReduceOp,
+    Work,
+    nothing,
+)
 
 
 class LocalProcessGroup(ReconfigurableProcessGroup):

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 
-from everstep.fault_injection.network import Hosts
+from everstep.commands.fault_injection.network import Hosts
 
 __all__ = ["Hosts", "enter", "inside", "why_not"]
 

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/train/: gradients, optimizers, data and checkpoints in a native loop."""
+"""Tests of src/everstep/replica_groups/: gradients, optimizers, data and checkpoints in a native loop."""

@@ -5,8 +5,8 @@ import torch
 from torch.distributed.fsdp import fully_shard
 
 import everstep as es
-from everstep.engine.reductions import eight_bits
-from everstep.train.diloco_fragment import SLICE_BYTES
+from everstep.replica_groups.diloco_fragment import SLICE_BYTES
+from everstep.replica_groups.engine.reductions import eight_bits
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights
 from tests.kit.rejoins import with_a_rejoin

@@ -9,8 +9,8 @@ import torch
 from torch.optim import lr_scheduler
 
 import everstep as es
-from everstep.train.manager import engine_of
-from everstep.train.optim.scheduler_states import SchedulerStates
+from everstep.replica_groups.manager import engine_of
+from everstep.replica_groups.optim.scheduler_states import SchedulerStates
 from tests.kit.loop import make_step, sgd, wrap
 
 

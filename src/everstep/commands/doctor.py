@@ -143,7 +143,7 @@ def _check_gpus() -> Iterator[Finding]:
 
 def _check_collective() -> Finding:
     """Run a real collective. It has a process of its own, because it may hang or crash."""
-    command = [sys.executable, "-m", "everstep.collectives.self_test"]
+    command = [sys.executable, "-m", "everstep.commands.self_test"]
     try:
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=COLLECTIVE_TIMEOUT_S, check=False

@@ -11,9 +11,9 @@ from argparse import Namespace
 
 from everstep.commands.declaration import command, option, print_line
 from everstep.commands.job_options import JOB_OPTIONS, target_of
-from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.errors import ConfigError
 from everstep.settings import spelling
+from everstep.settings.releases import NO_CRASH_LOOPS, say_outdated
 
 GROUP = option(
     "group", kind=spelling.NAME, help="The replica group's id, as `everstep status` shows it."

@@ -17,18 +17,18 @@ import torch
 from torch.distributed import ReduceOp
 from torch.utils import data as torch_data
 
-import everstep.train.diloco
-import everstep.train.manager
+import everstep.replica_groups.diloco
+import everstep.replica_groups.manager
 from everstep.compat.torchft_unsupported import UNSUPPORTED, advice, placeholder
 from everstep.errors import ConfigError
 from everstep.logs import announce
+from everstep.replica_groups.ddp import DistributedDataParallel as DistributedDataParallel
+from everstep.replica_groups.manager import AllReduce, engine_of
+from everstep.replica_groups.members_group import MembersGroup
+from everstep.replica_groups.optimizer import Optimizer as Optimizer
 from everstep.settings import spelling
 from everstep.settings.config import name_from_agent
 from everstep.settings.worker_environment import copy_of_environment
-from everstep.train.ddp import DistributedDataParallel as DistributedDataParallel
-from everstep.train.manager import AllReduce, engine_of
-from everstep.train.members_group import MembersGroup
-from everstep.train.optimizer import Optimizer as Optimizer
 
 # For each class of this module, the arguments of torchft's that it accepts and ignores.
 NOT_NEEDED = {
@@ -89,7 +89,7 @@ class WorldSizeMode(enum.Enum):
     FIXED_WITH_SPARES = 1
 
 
-class Manager(everstep.train.manager.Manager):
+class Manager(everstep.replica_groups.manager.Manager):
     """An `es.Manager` with torchft's arguments. It connects when created, and leaves at exit.
 
     - `pg`: `ProcessGroupGloo()`, `ProcessGroupNCCL()`, `ProcessGroupBabyGloo()` or
@@ -229,14 +229,14 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
 class ManagedProcessGroup(MembersGroup):
     """The Manager's process group. It has a name already, so `register` does nothing."""
 
-    def __init__(self, manager: everstep.train.manager.Manager) -> None:
+    def __init__(self, manager: everstep.replica_groups.manager.Manager) -> None:
         super().__init__(engine_of(manager, "ManagedProcessGroup"), manager.backend)
 
     def register(self, name: str) -> "ManagedProcessGroup":  # noqa: ARG002
         return self
 
 
-class _CountsSteps(everstep.train.diloco.DiLoCo):
+class _CountsSteps(everstep.replica_groups.diloco.DiLoCo):
     """A DiLoCo that is used as in torchft: the script calls `step()` only on its own optimizer.
 
     Within the `with` block, hooks on that optimizer report each step to the DiLoCo.
@@ -258,7 +258,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
         self.note_step()
 
 
-class LocalSGD(_CountsSteps, everstep.train.diloco.LocalSGD):
+class LocalSGD(_CountsSteps, everstep.replica_groups.diloco.LocalSGD):
     """Write `with LocalSGD(manager, model, optimizer, sync_every=100):` around the loop."""
 
     def __init__(

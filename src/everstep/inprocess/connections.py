@@ -9,9 +9,9 @@ import logging
 import socket
 from collections.abc import Callable, Iterable
 
-from everstep.collectives.gloo_epoll import watched_by_gloo
-from everstep.collectives.nccl_group import condemn_all_groups
-from everstep.collectives.sockets import (
+from everstep.core.types import Address
+from everstep.net.gloo_epoll import watched_by_gloo
+from everstep.net.sockets import (
     Ends,
     OpenSocket,
     ends_of,
@@ -20,9 +20,9 @@ from everstep.collectives.sockets import (
     open_sockets,
     shut_down,
 )
-from everstep.collectives.torch_private.script_groups import abort_nccl_groups
-from everstep.collectives.torch_private.script_stores import reconnect_store
-from everstep.core.types import Address
+from everstep.replica_groups.collectives.nccl_group import condemn_all_groups
+from everstep.torch_private.script_groups import abort_nccl_groups
+from everstep.torch_private.script_stores import reconnect_store
 
 STORE_CONNECT_TIMEOUT_S = 5.0
 

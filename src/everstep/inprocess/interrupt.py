@@ -26,7 +26,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from everstep.collectives.torch_private.script_stores import ports_of_stores
 from everstep.errors import ConfigError
 from everstep.inprocess.connections import Connections
 from everstep.inprocess.main_stack import (
@@ -41,6 +40,7 @@ from everstep.monitor.beats import attach, here
 from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ABORT_REQUESTED, W_ABORT_TIMEOUT_MS, W_BEAT
 from everstep.running_function import RUNNING
+from everstep.torch_private.script_stores import ports_of_stores
 
 SIGNAL = signal.SIGRTMIN + 7
 # The interval at which the signal and the cuts are repeated. The function may have caught the

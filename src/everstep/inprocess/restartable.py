@@ -27,12 +27,6 @@ from typing import TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from everstep.collectives.torch_private.backends import Store
-from everstep.collectives.torch_private.script_groups import (
-    destroy_process_groups,
-    number_process_groups,
-)
-from everstep.collectives.torch_private.script_stores import override_env_rendezvous
 from everstep.core.restarts.attempt_coordinator import (
     Begin,
     End,
@@ -63,6 +57,12 @@ from everstep.monitor.error_file import is_failure
 from everstep.settings.checks import check_count, check_duration
 from everstep.settings.config import own_group
 from everstep.settings.worker_environment import restored_rank, set_rank
+from everstep.torch_private.backends import Store
+from everstep.torch_private.script_groups import (
+    destroy_process_groups,
+    number_process_groups,
+)
+from everstep.torch_private.script_stores import override_env_rendezvous
 
 _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")

@@ -23,11 +23,9 @@ from typing import Any
 
 import torch
 
-from everstep.engine.api import Trait
-from everstep.engine.state.live_state import check_sendable
 from everstep.errors import ConfigError
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.trainer import (
+from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     FiniteWeights,
     ReplicaGroupLoader,
@@ -35,11 +33,13 @@ from everstep.integrations.trainer import (
     make_manager,
     warn_of_diverged,
 )
-from everstep.integrations.trainer_saves import TrainerSaves, replace_when_complete
+from everstep.integrations.replica_groups.trainer_saves import TrainerSaves, replace_when_complete
 from everstep.integrations.versions import check_version
-from everstep.train.ddp import DistributedDataParallel, reducer_of
-from everstep.train.manager import Manager, engine_of
-from everstep.train.optimizer import Optimizer
+from everstep.replica_groups.ddp import DistributedDataParallel, reducer_of
+from everstep.replica_groups.engine.api import Trait
+from everstep.replica_groups.engine.state.live_state import check_sendable
+from everstep.replica_groups.manager import Manager, engine_of
+from everstep.replica_groups.optimizer import Optimizer
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
 POSITION_FILE = "everstep.json"

@@ -249,7 +249,7 @@ def _make_starter(settings: JobSettings) -> Starter:
     # Every optimizer imports torch's compiler.
     preload = ["torch", COMPILER]
     if settings.replica_groups:
-        preload.append("everstep.train.manager")
+        preload.append("everstep.replica_groups.manager")
     is_script = settings.run_as is RunAs.SCRIPT
     search_path = str(Path(settings.options.script).resolve().parent) if is_script else os.getcwd()
     standbys = Standbys(

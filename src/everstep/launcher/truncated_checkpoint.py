@@ -32,7 +32,7 @@ def advice_on_truncated_checkpoint(error: BaseException) -> str:
     # These imports would slow down the start of every worker.
     import traceback
 
-    from everstep.damaged_files import is_damaged_zip
+    from everstep.storage.damaged_files import is_damaged_zip
 
     for frame, _ in traceback.walk_tb(error.__traceback__):
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) != (

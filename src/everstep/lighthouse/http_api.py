@@ -36,7 +36,6 @@ import msgspec
 from aiohttp import web
 
 from everstep import __version__
-from everstep.compat.releases import NO_CRASH_LOOPS
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.core.status.alarms import Ask
 from everstep.lighthouse.dashboard import Dashboard
@@ -46,6 +45,7 @@ from everstep.lighthouse.same_user import is_of_this_user
 from everstep.link.api import liveness
 from everstep.link.websocket import auth
 from everstep.settings.config import LighthouseSettings
+from everstep.settings.releases import NO_CRASH_LOOPS
 
 
 class HttpApi:

@@ -19,7 +19,6 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from everstep.compat.releases import exit_code_in_reason
 from everstep.core.events import JobEvent
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed, Refused
@@ -48,6 +47,7 @@ from everstep.lighthouse.job import Job
 from everstep.lighthouse.orders import Orders
 from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
+from everstep.settings.releases import exit_code_in_reason
 
 # The maximum number of rendezvous, over all jobs.
 GROUPS_MAX = 20_000

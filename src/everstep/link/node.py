@@ -18,8 +18,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from everstep.compat.releases import CloseScope as CloseScope
-from everstep.compat.releases import round_store, takes_close_scope
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.node_reports import NodeReport, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
@@ -48,6 +46,8 @@ from everstep.link.node_advice import refusal_error, say_deadline, say_who_is_mi
 from everstep.link.websocket import codec
 from everstep.link.websocket.client import LinkClient
 from everstep.link.websocket.dial import LinkTarget
+from everstep.settings.releases import CloseScope as CloseScope
+from everstep.settings.releases import round_store, takes_close_scope
 
 LEAVE_TIMEOUT_S = 2.0
 # A node that waits for a round says so if nothing has changed for this long.

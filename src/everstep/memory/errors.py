@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
 from everstep.errors import ConfigError, PeerLost, first_line
-from everstep.memory.agent_client import AgentClient
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
 
 

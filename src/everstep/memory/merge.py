@@ -20,8 +20,8 @@ from everstep.memory.contents.decoder import Decoder
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
 from everstep.memory.contents.optimizers import is_standard
 from everstep.memory.state_files import HostReader
-from everstep.recovery.layout import join
-from everstep.recovery.manifest import SCALARS, Tagged
+from everstep.state.layout import join
+from everstep.state.manifest import SCALARS, Tagged
 
 # No earlier rank has had a value at this path.
 _ABSENT: Any = object()

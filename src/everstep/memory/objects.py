@@ -7,16 +7,16 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.inspection.parameter_bytes import float_values
 from everstep.memory import random_state
 from everstep.memory.contents import classes, deepspeed, tags
 from everstep.memory.contents.adapters import Adapter, adapter_of, has_state_dict, load_completely
 from everstep.memory.contents.differences import OnDifference, refuse
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of
-from everstep.recovery.generators import global_generators
-from everstep.recovery.layout import check_travels
-from everstep.recovery.manifest import SCALARS, Tagged
+from everstep.state.generators import global_generators
+from everstep.state.inspection.parameter_bytes import float_values
+from everstep.state.layout import check_travels
+from everstep.state.manifest import SCALARS, Tagged
 
 
 class Objects:

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from everstep.collectives.torch_private.tensors import writes_to
 from everstep.memory.contents import deepspeed
 from everstep.memory.contents.optimizers import groups_of, parameters_of
-from everstep.recovery.sharded import local_of
+from everstep.state.sharded import local_of
+from everstep.torch_private.tensors import writes_to
 
 # These are the gradients by optimizer and parameter. None stands for zeros.
 Gradients = dict[str, dict[int, torch.Tensor | None]]

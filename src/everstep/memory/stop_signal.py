@@ -13,7 +13,7 @@ import traceback
 from torch.utils.data import DataLoader
 
 from everstep.exit_codes import ExitCode
-from everstep.memory.saver import Saver
+from everstep.memory.saving.saver import Saver
 
 
 class TrainingStopped(SystemExit):

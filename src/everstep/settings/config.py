@@ -5,7 +5,7 @@ ConfigError that names the argument or variable, the value, and the remedy. The 
 explained in docs/reference/command-line.md.
 
 `os.environ` is read here, in cli.py, worker_environment.py, launcher/script.py and
-fault_injection/probe.py. Other modules get it as an argument. This module writes only torch's NCCL
+commands/fault_injection/probe.py. Other modules get it as an argument. This module writes only torch's NCCL
 variables (nccl_variables.py).
 """
 
@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.batches.suspect_batches import SKIPS_MAX
 from everstep.core.types import REPLICA_GROUPS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
@@ -34,6 +33,7 @@ from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
+from everstep.settings.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import (
     LIGHTHOUSE_ERROR,
@@ -105,10 +105,10 @@ class ManagerSettings:
     drain_grace_s: float = 20.0
     proactive_recovery: bool = True
     backend: str = "gloo"
-    # This is a transport's name, or the transport itself (recovery/transports.py).
+    # This is a transport's name, or the transport itself (replica_groups/recovery/transports.py).
     recovery_transport: object = "http"
     # These are the TORCH_* variables as they were before `manager_settings` set NCCL_VARIABLES.
-    # collectives/nccl.py looks in them for values that would end this process when a peer dies.
+    # replica_groups/collectives/nccl.py looks in them for values that would end this process when a peer dies.
     nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     # These are the variables that choose a network interface (networks.py).
     network_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
@@ -297,7 +297,7 @@ def manager_settings(
     """
     env = os.environ if environ is None else environ
     # The script's existing process groups still use the values from before the update below.
-    # Save those values, so that collectives/nccl.py can check them.
+    # Save those values, so that replica_groups/collectives/nccl.py can check them.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))

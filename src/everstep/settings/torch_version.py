@@ -22,7 +22,7 @@ def check_torch(torch: ModuleType) -> None:
     """Raise ConfigError if the module is not torch, or too old. Warn once if it is untested.
 
     A newer torch only gets a warning. Everstep uses some private names of torch
-    (collectives/torch_private/). A release may change those names, but most releases do not.
+    (torch_private/). A release may change those names, but most releases do not.
     """
     version = getattr(torch, "__version__", None)
     path = getattr(torch, "__file__", None)

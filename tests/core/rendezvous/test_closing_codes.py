@@ -2,7 +2,6 @@
 
 import pytest
 
-from everstep.compat.releases import exit_code_in_reason
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.messages import SendToNodes
 from everstep.core.rendezvous.node_messages import (
@@ -25,6 +24,7 @@ from everstep.core.restarts.restart_events import (
 )
 from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.core.status.group_tracker import GroupState, GroupTracker
+from everstep.settings.releases import exit_code_in_reason
 
 
 def agent():

@@ -13,9 +13,9 @@ from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
 from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.summary import stall_of_members
-from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.orders import Orders
+from everstep.replica_groups.engine.member.job_time import JobTimes
 from tests.core.lighthouse.split_brain.staged_job import Job
 from tests.core.status import statuses
 from tests.core.status.statuses import died, member, seen

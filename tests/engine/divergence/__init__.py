@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/divergence/."""
+"""Tests of src/everstep/replica_groups/engine/divergence/."""

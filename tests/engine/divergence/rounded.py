@@ -5,7 +5,7 @@ The optimizer's own arithmetic is all that can differ: with ATEN_CPU_CAPABILITY=
 
 import torch
 
-from everstep.inspection.parameter_bytes import values_in_memory
+from everstep.state.inspection.parameter_bytes import values_in_memory
 
 ELEMENTS = 3000
 STEPS = 100

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.divergence.weight_parts import PART_BYTES_MIN
-from everstep.engine.state.registry import Registry
+from everstep.replica_groups.engine.divergence.comparison import NOTHING, Comparison
+from everstep.replica_groups.engine.divergence.weight_parts import PART_BYTES_MIN
+from everstep.replica_groups.engine.state.registry import Registry
 from tests.engine.divergence.weights import DTYPES, comparing, flip, model_of
 
 HOSTS = pytest.mark.parametrize("host", ["cpu", "as on a GPU"])

@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import nn
 
-from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.divergence.findings import Conclusion, Finding
 from everstep.errors import PeerLost, StepInterrupted
-from everstep.inspection.parameter_bytes import values_in_memory
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
+from everstep.replica_groups.engine.divergence.comparison import NOTHING, Comparison
+from everstep.replica_groups.engine.divergence.findings import Conclusion, Finding
+from everstep.state.inspection.parameter_bytes import values_in_memory
 from tests.engine.divergence.rounded import STEPS, trained
 from tests.engine.divergence.together import together
 from tests.engine.divergence.weights import DTYPES, comparing, flip, frozen, model_of

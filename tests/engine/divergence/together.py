@@ -5,11 +5,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.membership import Membership
-from everstep.collectives.store import HostedStore
-from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import QuorumId
+from everstep.replica_groups.collectives.gloo import GlooProcessGroup
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.store import HostedStore
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 
 DEADLINE_S = 20.0
 T = TypeVar("T")

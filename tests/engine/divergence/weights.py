@@ -3,9 +3,9 @@
 import torch
 from torch import nn
 
-from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.state.registry import Part, Registry
-from everstep.inspection.parameter_bytes import values_in_memory
+from everstep.replica_groups.engine.divergence.comparison import Comparison
+from everstep.replica_groups.engine.state.registry import Part, Registry
+from everstep.state.inspection.parameter_bytes import values_in_memory
 
 DTYPES = [
     torch.float32,

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/emergency_save/."""
+"""Tests of src/everstep/replica_groups/engine/saving/."""

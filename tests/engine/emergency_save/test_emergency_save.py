@@ -12,11 +12,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.member.emergency_save_need import STALL_S
-from everstep.engine.state.live_state import Election
-from everstep.train.checkpoints.election import Elections
-from everstep.train.checkpoints.ownership import Ownership
-from everstep.train.checkpoints.storage import Storage
+from everstep.replica_groups.checkpoints.election import Elections
+from everstep.replica_groups.checkpoints.ownership import Ownership
+from everstep.replica_groups.engine.member.emergency_save_need import STALL_S
+from everstep.replica_groups.engine.state.live_state import Election
+from everstep.storage.file_system import Storage
 from tests.kit.groups import DEADLINE_S, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.support.waiting import wait_until

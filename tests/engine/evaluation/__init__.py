@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/evaluation/."""
+"""Tests of src/everstep/replica_groups/engine/evaluation/."""

@@ -9,8 +9,8 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
-from everstep.engine.evaluation.evaluation import SHARE_TIMEOUT_S
-from everstep.engine.evaluation.evaluation_peers import POLL_INTERVAL_S
+from everstep.replica_groups.engine.evaluation.evaluation import SHARE_TIMEOUT_S
+from everstep.replica_groups.engine.evaluation.evaluation_peers import POLL_INTERVAL_S
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.kit.rejoins import with_a_rejoin

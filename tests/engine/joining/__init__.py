@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/joining/."""
+"""Tests of src/everstep/replica_groups/engine/joining/."""

@@ -8,10 +8,10 @@ import pytest
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merge_reports
 from everstep.core.types import QuorumId
-from everstep.engine.joining.fetch_watch import reporting_progress
 from everstep.recovery import Snapshot
-from everstep.recovery.http_fetch import Fetch
-from everstep.recovery.manifest import CHUNK_BYTES_MIN
+from everstep.replica_groups.engine.joining.fetch_watch import reporting_progress
+from everstep.replica_groups.recovery.http_fetch import Fetch
+from everstep.state.manifest import CHUNK_BYTES_MIN
 from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, state_of
 
 FIRST = RecoveryReport(quorum_id=QuorumId(1, 2), step=3, transport="http")

@@ -10,10 +10,10 @@ import pytest
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.messages import AbortCollectives
 from everstep.core.types import QuorumId
-from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import RecoveryFailed, StepInterrupted
 from everstep.recovery import Arrival, Snapshot, Transfer
-from everstep.recovery.transports import GroupFetch, GroupTransport
+from everstep.replica_groups.engine.member.runtime import MemberRuntime
+from everstep.replica_groups.recovery.transports import GroupFetch, GroupTransport
 from everstep.settings.config import ManagerSettings
 from tests.kit.job import Job, Running, assert_ranks_agree, assert_same_bits
 from tests.recovery.wires import fetching

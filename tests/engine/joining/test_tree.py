@@ -16,8 +16,8 @@ from torch.distributed.fsdp import fully_shard
 import everstep as es
 from everstep.errors import StepInterrupted
 from everstep.recovery import HttpTransport
-from everstep.recovery.relay import ArrivingSnapshot
-from everstep.recovery.sharded import local_of
+from everstep.replica_groups.recovery.relay import ArrivingSnapshot
+from everstep.state.sharded import local_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.kit.rejoins import said, with_a_rejoin

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/loop/."""
+"""Tests of src/everstep/replica_groups/engine/loop/."""

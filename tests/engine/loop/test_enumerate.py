@@ -8,8 +8,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 import everstep as es
-from everstep.engine import batch_loop
-from everstep.engine.batch_loop import STATE_EVERY_BATCHES
+from everstep.replica_groups.engine.loop import batch_loop
+from everstep.replica_groups.engine.loop.batch_loop import STATE_EVERY_BATCHES
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.kit.rejoins import said

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.batch_loop import SLOW_AFTER_S, STATE_EVERY_BATCHES
+from everstep.replica_groups.engine.loop.batch_loop import SLOW_AFTER_S, STATE_EVERY_BATCHES
 from tests.generated_scripts.loaders import OwnDataLoader, ShuffledStream
 from tests.kit.groups import DEADLINE_S, Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap

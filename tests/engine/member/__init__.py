@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/member/."""
+"""Tests of src/everstep/replica_groups/engine/member/."""

@@ -16,9 +16,13 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.engine.member.group_runtime import EXIT_GRACE_S, FollowerRuntime, make_runtime
-from everstep.engine.member.rank_exchange import RankExchange
-from everstep.engine.member.runtime import MemberRuntime
+from everstep.replica_groups.engine.member.group_runtime import (
+    EXIT_GRACE_S,
+    FollowerRuntime,
+    make_runtime,
+)
+from everstep.replica_groups.engine.member.rank_exchange import RankExchange
+from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.kit.forks import Forked
 from tests.kit.groups import Processes, run_groups

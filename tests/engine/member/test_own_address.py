@@ -6,9 +6,9 @@ import resource
 import pytest
 
 import everstep as es
-from everstep.collectives.sockets import ends_of, find_sockets, open_sockets
-from everstep.engine.member.own_address import OwnAddresses, choose_addresses
 from everstep.logs import JobLog
+from everstep.net.sockets import ends_of, find_sockets, open_sockets
+from everstep.replica_groups.engine.member.own_address import OwnAddresses, choose_addresses
 from everstep.settings.config import manager_settings
 from tests.support.namespaces import Hosts, inside, why_not
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 import pytest
 
 from everstep.core.types import QuorumId
-from everstep.engine.member.path_watch import LongWait, PathWatch
+from everstep.replica_groups.engine.member.path_watch import LongWait, PathWatch
 
 QUORUM = QuorumId(1, 1)
 DEADLINE_S = 15.0

@@ -7,9 +7,9 @@ import torch
 
 import everstep as es
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
-from everstep.engine.member.phases import REDUCTION, VOTE, WAITING
 from everstep.monitor.beats import here
 from everstep.monitor.reader import PageReader
+from everstep.replica_groups.engine.member.phases import REDUCTION, VOTE, WAITING
 from tests.monitor.agent import Agent, hung, limits
 from tests.support.processes import Spawner
 

@@ -13,7 +13,7 @@ LIMIT_S = 60.0
 
 ASKED = """
 import os, signal
-from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
+from everstep.replica_groups.engine.member.drain_on_sigterm import DrainOnSigterm
 DrainOnSigterm(lambda: os.write(1, b"asked")).install()
 os.close(2)
 os.kill(os.getpid(), signal.SIGTERM)
@@ -22,7 +22,7 @@ os.write(1, b" and continues")
 
 HANDLES_IT_LATER = """
 import os, signal
-from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
+from everstep.replica_groups.engine.member.drain_on_sigterm import DrainOnSigterm
 drain = DrainOnSigterm(print)
 drain.install()
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"its own"))
@@ -32,7 +32,7 @@ signal.raise_signal(signal.SIGTERM)
 
 PUTS_OURS_BACK = """
 import signal
-from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
+from everstep.replica_groups.engine.member.drain_on_sigterm import DrainOnSigterm
 drain = DrainOnSigterm(print)
 drain.install()
 ours = signal.getsignal(signal.SIGTERM)
@@ -42,7 +42,7 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 STUCK = """
-from everstep.engine.member.stuck_exit import end_stuck_script
+from everstep.replica_groups.engine.member.stuck_exit import end_stuck_script
 end_stuck_script("of " + "x" * 200_000)
 """
 

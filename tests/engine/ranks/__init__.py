@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/ranks/."""
+"""Tests of src/everstep/replica_groups/engine/ranks/."""

@@ -11,7 +11,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate
 
 import everstep as es
-from everstep.engine.ranks.inner_parallelism import parameters_in_order, redistribute_gradient
+from everstep.replica_groups.engine.ranks.inner_parallelism import (
+    parameters_in_order,
+    redistribute_gradient,
+)
 from tests.kit.job import Job, Running, assert_nothing_lost, assert_ranks_agree
 from tests.kit.worker.sharded_loops import KINDS
 from tests.recovery.meshes import mesh  # noqa: F401 - a fixture

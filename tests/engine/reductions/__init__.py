@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/reductions/."""
+"""Tests of src/everstep/replica_groups/engine/reductions/."""

@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from everstep.collectives.process_group import ReduceOp, Work, nothing
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
-from everstep.engine.reductions.buckets import Bucket, GradientReduction
-from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.errors import StepInterrupted
+from everstep.replica_groups.collectives.process_group import ReduceOp, Work, nothing
+from everstep.replica_groups.engine.reductions.buckets import Bucket, GradientReduction
+from everstep.replica_groups.engine.reductions.reduction_log import TensorReduction
 from tests.support.local_group import LocalProcessGroup
 
 GARBAGE = 666.0

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from everstep.train.manager import engine_of
+from everstep.replica_groups.manager import engine_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import wrap
 from tests.kit.rejoins import with_a_rejoin

@@ -8,7 +8,7 @@ import torch
 
 from everstep.core.batches.sample_stream import SampleStream
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RemoteProtocolError
-from everstep.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
+from everstep.replica_groups.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
 
 READING_MAX_S = 1e-3  # it takes a tenth of that; as a Python loop over the rows it took 21 ms
 

@@ -5,12 +5,16 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from everstep.collectives.membership import Membership
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
-from everstep.engine.reductions.buckets import Bucket, GradientReduction
-from everstep.engine.reductions.header import Contribution, StepHeader
-from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, buffers_of
-from everstep.engine.reductions.reduction_log import Reduction
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.engine.reductions.buckets import Bucket, GradientReduction
+from everstep.replica_groups.engine.reductions.header import Contribution, StepHeader
+from everstep.replica_groups.engine.reductions.module_buffers import (
+    Broadcast,
+    ModuleBuffers,
+    buffers_of,
+)
+from everstep.replica_groups.engine.reductions.reduction_log import Reduction
 from tests.support.local_group import LocalProcessGroup
 
 PAIR = Quorum(QuorumId(1, 1), (Member(MemberId("a", 1)), Member(MemberId("b", 1))))

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/state/."""
+"""Tests of src/everstep/replica_groups/engine/state/."""

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.engine.state.random_streams import RandomStreams
+from everstep.replica_groups.engine.state.random_streams import RandomStreams
 
 GENERATORS = {
     "python": (random.seed, random.random),

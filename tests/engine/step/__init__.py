@@ -1,1 +1,1 @@
-"""Tests of src/everstep/engine/step/."""
+"""Tests of src/everstep/replica_groups/engine/step/."""

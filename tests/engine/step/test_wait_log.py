@@ -2,7 +2,7 @@
 
 import logging
 
-from everstep.engine.step.wait_log import WaitLog
+from everstep.replica_groups.engine.step.wait_log import WaitLog
 
 
 def logged(caplog, waits):

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.integrations.datasets_stream import Guard, guarded
 from everstep.integrations.huggingface import prepare
-from everstep.recovery.batch_checksum import checksum_of
-from everstep.recovery.packing import pack, unpack
+from everstep.integrations.replica_groups.datasets_stream import Guard, guarded
+from everstep.state.batch_checksum import checksum_of
+from everstep.state.packing import pack, unpack
 
 pytestmark = pytest.mark.extra
 datasets = pytest.importorskip("datasets")

@@ -12,7 +12,7 @@ import json, os, signal, sys
 from pathlib import Path
 import torch
 from everstep.integrations.lightning import EverstepStrategy
-from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.lightning.package import import_lightning
 
 pl = import_lightning()
 os.chdir(sys.argv[1])

@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from everstep.integrations.lightning import EverstepStrategy
-from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.lightning.package import import_lightning
 from tests.integrations.fault_plan import FaultPlan
 
 pl = import_lightning()

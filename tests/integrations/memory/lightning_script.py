@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from everstep.integrations.lightning import MemoryCheckpointCallback
-from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.lightning.package import import_lightning
 from tests.integrations.memory.attempt import zero_config
 
 pl = import_lightning()

@@ -11,7 +11,7 @@ import xxhash
 
 import everstep as es
 from everstep.core.types import Lineage, LineageEntry
-from everstep.engine.reductions.header import Contribution
+from everstep.replica_groups.engine.reductions.header import Contribution
 
 Record = dict[str, Any]
 

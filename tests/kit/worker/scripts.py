@@ -23,14 +23,14 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp, Work
-from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
-from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.suspects.exchange import INQUIRY
 from everstep.errors import GroupDrained, StepInterrupted
+from everstep.replica_groups.collectives.membership import Membership
+from everstep.replica_groups.collectives.process_group import ReduceOp, Work
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
+from everstep.replica_groups.engine.member.runtime import MemberRuntime
+from everstep.replica_groups.engine.suspects.exchange import INQUIRY
 from tests.kit.worker import local_loops, manual_loops
 from tests.kit.worker.recording import Commits, HistoryFile, RecordingSampler, digest_of
 from tests.kit.worker.task import LEARNING_RATE, MOMENTUM, clip, loss_of, make_dataset, make_net

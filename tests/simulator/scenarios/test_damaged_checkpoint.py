@@ -18,7 +18,7 @@ READ_S = 0.05
 
 
 class FindsDamage(Process):
-    """It does what `HeldState.confirm_start_step` in engine/joining/held_state.py does."""
+    """It does what `HeldState.confirm_start_step` in replica_groups/engine/joining/held_state.py does."""
 
     def __init__(self, world, name, config, initial):
         super().__init__(world, name, dataclasses.replace(config, start_step=DAMAGED_STEP), initial)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 import pytest
 
 from everstep import cli
-from everstep.train.checkpoints import agent_reports
+from everstep.replica_groups.checkpoints import agent_reports
 from tests.train.checkpoints.faulty import FAULTS
 
 

@@ -12,7 +12,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import everstep as es
-from everstep.train.checkpoints import files, tree
+from everstep.replica_groups.checkpoints import files, tree
 from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until

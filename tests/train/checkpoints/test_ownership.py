@@ -12,7 +12,7 @@ import everstep as es
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from everstep.train.checkpoints.ownership import CLAIMS_KEPT
+from everstep.replica_groups.checkpoints.ownership import CLAIMS_KEPT
 from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until

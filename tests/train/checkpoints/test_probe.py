@@ -6,7 +6,7 @@ import os
 import pytest
 
 import everstep as es
-from everstep.train.checkpoints.storage import StorageFailed
+from everstep.storage.file_system import StorageFailed
 from tests.train.checkpoints.training import Drifting, same
 
 

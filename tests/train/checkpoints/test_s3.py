@@ -13,7 +13,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import everstep as es
-from everstep.train.checkpoints.storage import S3_ENTRIES_MAX
+from everstep.storage.file_system import S3_ENTRIES_MAX
 from tests.kit.agents import ROOT
 from tests.train.checkpoints.faulty import hooked_s3
 from tests.train.checkpoints.starts import START_S, Starts

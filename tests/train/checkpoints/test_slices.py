@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from everstep.recovery.checksums import row_sums
+from everstep.state.checksums import row_sums
 from tests.kit.groups import Processes, run_groups
 from tests.train.checkpoints.slices import assert_equal, states_by_rank, train
 

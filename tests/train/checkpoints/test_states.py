@@ -11,7 +11,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
 from everstep.recovery import Snapshot
-from everstep.recovery.manifest import DEPTH_MAX, DESCRIPTION_BYTES_MAX, DTYPES
+from everstep.state.manifest import DEPTH_MAX, DESCRIPTION_BYTES_MAX, DTYPES
 from tests.kit.groups import run_groups
 from tests.recovery.trees import assert_same, carried, raw_tensor, trees
 from tests.train.checkpoints.training import saved, wait_for_saves

@@ -3,8 +3,8 @@
 import queue
 import threading
 
-from everstep.train.checkpoints.storage import SaveAbandoned
-from everstep.train.checkpoints.time_limit import Progress, TimedWork
+from everstep.replica_groups.checkpoints.time_limit import Progress, TimedWork
+from everstep.storage.file_system import SaveAbandoned
 
 DEADLINE_S = 20.0
 

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/train/data/."""
+"""Tests of src/everstep/replica_groups/data/."""

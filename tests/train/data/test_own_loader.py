@@ -6,9 +6,9 @@ import time
 import pytest
 import torch
 
-from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from everstep.errors import ConfigError
-from everstep.train.data.own_loader import OwnLoader
+from everstep.replica_groups.data.own_loader import OwnLoader
+from everstep.replica_groups.engine.loop.batch_loop import STATE_EVERY_BATCHES
 from tests.generated_scripts.loaders import ShuffledStream
 
 SAMPLES = 3 * STATE_EVERY_BATCHES

@@ -8,7 +8,11 @@ import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.train.data.sample_order import TABLE_LENGTH_MAX, ComputedPermutation, SampleOrder
+from everstep.replica_groups.data.sample_order import (
+    TABLE_LENGTH_MAX,
+    ComputedPermutation,
+    SampleOrder,
+)
 from tests.kit.loop import wrap
 
 LARGE = TABLE_LENGTH_MAX + 1

@@ -1,6 +1,6 @@
 """In a list of shards that repeats its data, the earlier epoch is read first."""
 
-from everstep.train.data.shard_queue import ShardQueue
+from everstep.replica_groups.data.shard_queue import ShardQueue
 
 
 def queue_of_two_parts(readers: dict[str, int]) -> ShardQueue:

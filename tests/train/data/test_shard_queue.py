@@ -6,8 +6,8 @@ import random
 import pytest
 
 from everstep.core.batches.sample_stream import slots_of
-from everstep.engine.reductions.header import Contribution
-from everstep.train.data.shard_queue import ShardQueue
+from everstep.replica_groups.data.shard_queue import ShardQueue
+from everstep.replica_groups.engine.reductions.header import Contribution
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import everstep as es
 from everstep.errors import ConfigError
-from everstep.recovery.packing import pack, unpack
+from everstep.state.packing import pack, unpack
 from tests.kit.agents import script, start_agent
 from tests.kit.counting import Counting
 from tests.kit.groups import run_groups

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.train.data.read_errors import is_transient_error
+from everstep.replica_groups.data.read_errors import is_transient_error
 from tests.kit.exceptions import raised_by
 
 CONTENT = random.Random(0).randbytes(700)

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/train/gradients/."""
+"""Tests of src/everstep/replica_groups/gradients/."""

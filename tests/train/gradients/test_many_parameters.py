@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.collectives.torch_private.modules import load_module_state
+from everstep.torch_private.modules import load_module_state
 from tests.kit.loop import wrap
 
 FEW = 150

@@ -10,8 +10,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import everstep as es
-from everstep.train.gradients.reducer import warn_of_bfloat16
-from everstep.train.manager import engine_of
+from everstep.replica_groups.gradients.reducer import warn_of_bfloat16
+from everstep.replica_groups.manager import engine_of
 from tests.engine.ranks.known_gradients import Known, input_of, mean_input, pattern, rank
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap

@@ -1,1 +1,1 @@
-"""Tests of src/everstep/train/optim/."""
+"""Tests of src/everstep/replica_groups/optim/."""

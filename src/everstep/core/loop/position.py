@@ -40,7 +40,7 @@ class LoaderState(msgspec.Struct, frozen=True, array_like=True):
     batch: int
     # This is the packed `state_dict()`.
     content: bytes
-    # These are the checksums of a `Bookmark` (recovery/seeker.py). Release 0.5 has stored none.
+    # These are the checksums of a `Bookmark` (state/seeker.py). Release 0.5 has stored none.
     checksums: tuple[int, ...] = ()
 
 

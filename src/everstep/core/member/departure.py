@@ -28,7 +28,7 @@ class Departure:
     # job. The lighthouse then relieves the group, which leaves instead of voting (T6).
     is_relieved: bool = False
     # The script may count its steps by itself, and so run past the job's end
-    # (engine/loop/own_count.py).
+    # (replica_groups/engine/loop/own_count.py).
     counts_by_itself: bool = False
     # In a group of several ranks: the script has ended on one of them.
     has_some_script_ended: bool = False

@@ -4,7 +4,7 @@ Only the state machine of rank 0, the *leader* (leader.py), takes part in the pr
 groups. A follower (follower.py) reports its events to the leader, and keeps what the leader has
 sent last.
 
-Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is
+Each follower has one ordered connection to the leader (replica_groups/engine/member/group_channel.py), which is
 never reopened: when it ends, the group ends. docs/internals/protocol.md has the whole picture.
 """
 

@@ -1,7 +1,7 @@
 """The log records of a member's state machine that must be shown to the user.
 
 Every Log goes to the debug log, with its `event` and `fields`. For the subclasses here,
-engine/member/member_log.py also writes a sentence for the user. It uses only the subclass's type
+replica_groups/engine/member/member_log.py also writes a sentence for the user. It uses only the subclass's type
 and extra attributes, so the text of a debug line may change freely.
 """
 

@@ -47,9 +47,9 @@ class Stopwatch:
     # This process's total time in each *account*, such as training, recovering or waiting.
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
     # The seconds since the job's first step, split by what they were spent on.
-    # engine/member/job_time.py keeps it up to date.
+    # replica_groups/engine/member/job_time.py keeps it up to date.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
-    # The job's speed with all its groups. engine/member/job_time.py keeps it up to date too.
+    # The job's speed with all its groups. replica_groups/engine/member/job_time.py keeps it up to date too.
     full_speed: FullSpeed = dataclasses.field(default_factory=FullSpeed)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False

@@ -10,13 +10,13 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from everstep.integrations.huggingface.memory import checkpoint_in_memory
     from everstep.integrations.huggingface.replica_group import prepare
-    from everstep.integrations.memory.huggingface import checkpoint_in_memory
 
 __all__ = ["checkpoint_in_memory", "prepare"]
 
 _MODULES = {
-    "checkpoint_in_memory": "everstep.integrations.memory.huggingface",
+    "checkpoint_in_memory": "everstep.integrations.huggingface.memory",
     "prepare": "everstep.integrations.huggingface.replica_group",
 }
 

@@ -15,10 +15,10 @@ from torch.utils.data import IterableDataset
 
 from everstep.errors import ConfigError
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.planned_batches import has_plain_order
-from everstep.integrations.trainer import ReplicaGroupLoader, announced_workers
-from everstep.train.manager import Manager, engine_of
-from everstep.train.sampler import DistributedSampler
+from everstep.integrations.replica_groups.planned_batches import has_plain_order
+from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader, announced_workers
+from everstep.replica_groups.manager import Manager, engine_of
+from everstep.replica_groups.sampler import DistributedSampler
 
 
 @dataclasses.dataclass

@@ -15,13 +15,13 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from everstep.core.commands import everstep_command
-from everstep.engine.api import Trait
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface.loop import replaced_function
 from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.replica_groups.engine.api import Trait
+from everstep.replica_groups.manager import engine_of
 from everstep.settings.worker_environment import Grouping, grouping
-from everstep.train.manager import engine_of
 
 _USE_FSDP2 = 'use FSDP2 instead, with TrainingArguments(fsdp=True, fsdp_config={"version": 2})'
 

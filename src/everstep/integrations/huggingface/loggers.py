@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.integrations.overrides import wrap_methods
-from everstep.integrations.trainer_saves import LoggerGuard
+from everstep.integrations.replica_groups.trainer_saves import LoggerGuard
 
 
 def guard_loggers(trainer: Any) -> None:

@@ -33,8 +33,6 @@ import torch
 from torch.utils.data import IterableDataset
 
 from everstep.core.commands import everstep_command
-from everstep.engine.api import Trait
-from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface.exact import ExactLoader, ExactSteps
@@ -61,17 +59,19 @@ from everstep.integrations.huggingface.resume import (
 )
 from everstep.integrations.huggingface.stream import StreamLoader
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.trainer import (
+from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
     announced_workers,
     make_manager,
     warn_of_diverged,
 )
-from everstep.integrations.trainer_saves import Outcome, TrainerSaves
+from everstep.integrations.replica_groups.trainer_saves import Outcome, TrainerSaves
 from everstep.integrations.versions import check_version
+from everstep.replica_groups.engine.api import Trait
+from everstep.replica_groups.engine.state.live_state import Checkpoints
+from everstep.replica_groups.manager import Manager, engine_of
 from everstep.settings.checks import check_flag
-from everstep.train.manager import Manager, engine_of
 
 
 def prepare(
@@ -284,7 +284,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
 
         The trainer steps the scheduler even after an aborted step. Everstep's optimizer undoes
-        that, but only for the schedulers that were made for it (train/optim/scheduler_search.py).
+        that, but only for the schedulers that were made for it (replica_groups/optim/scheduler_search.py).
         """
         # Before release 5.1, the trainer makes the scheduler first, and passes its plain optimizer.
         return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)

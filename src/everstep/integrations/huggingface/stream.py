@@ -25,16 +25,16 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
-from everstep.integrations.datasets_stream import Guard, guarded, is_shuffled
-from everstep.integrations.trainer import is_position
+from everstep.integrations.replica_groups.datasets_stream import Guard, guarded, is_shuffled
+from everstep.integrations.replica_groups.trainer import is_position
 from everstep.integrations.versions import check_version
-from everstep.recovery.batch_checksum import checksum_of
-from everstep.recovery.packing import pack
-from everstep.train.data.shard_readers import Shelf
-from everstep.train.manager import Manager, engine_of
-from everstep.train.sharded_loader import ShardedLoader
+from everstep.replica_groups.data.shard_readers import Shelf
+from everstep.replica_groups.engine.reductions.step_result import StepResult
+from everstep.replica_groups.manager import Manager, engine_of
+from everstep.replica_groups.sharded_loader import ShardedLoader
+from everstep.state.batch_checksum import checksum_of
+from everstep.state.packing import pack
 
 # With `max_steps` the trainer ends the training, so the loader must never run out of epochs.
 _ENDLESS_EPOCHS = 1 << 40

@@ -11,16 +11,16 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from everstep.integrations.lightning.callback import FaultToleranceCallback
+    from everstep.integrations.lightning.memory import MemoryCheckpointCallback
     from everstep.integrations.lightning.strategy import EverstepStrategy
-    from everstep.integrations.lightning_callback import FaultToleranceCallback
-    from everstep.integrations.memory.lightning import MemoryCheckpointCallback
 
 __all__ = ["EverstepStrategy", "FaultToleranceCallback", "MemoryCheckpointCallback"]
 
 _MODULES = {
     "EverstepStrategy": "everstep.integrations.lightning.strategy",
-    "FaultToleranceCallback": "everstep.integrations.lightning_callback",
-    "MemoryCheckpointCallback": "everstep.integrations.memory.lightning",
+    "FaultToleranceCallback": "everstep.integrations.lightning.callback",
+    "MemoryCheckpointCallback": "everstep.integrations.lightning.memory",
 }
 
 

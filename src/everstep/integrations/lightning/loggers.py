@@ -8,10 +8,10 @@ import csv
 import functools
 from typing import Any
 
+from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.stock import close_files
-from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.overrides import wrap_methods
-from everstep.integrations.trainer_saves import LoggerGuard
+from everstep.integrations.replica_groups.trainer_saves import LoggerGuard
 
 # Which package this base class comes from is known only at run time, so mypy cannot check it.
 _ExperimentWriter: Any = import_lightning("loggers.csv_logs").ExperimentWriter

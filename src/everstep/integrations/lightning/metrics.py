@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from everstep.train.manager import Manager, engine_of
+from everstep.replica_groups.manager import Manager, engine_of
 
 
 def share_metrics(manager: Manager, trainer: Any) -> None:

@@ -7,8 +7,8 @@ these functions to correct its counters in each step, and after it has loaded a 
 import math
 from typing import Any
 
-from everstep.integrations.lightning_package import import_lightning
-from everstep.integrations.trainer import ReplicaGroupLoader
+from everstep.integrations.lightning.package import import_lightning
+from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
 
 # ---- in each step
 

@@ -16,14 +16,18 @@ from typing import Any
 
 import fsspec  # type: ignore[import-untyped]
 
-from everstep.damaged_files import is_damaged_zip, storage_error_in
 from everstep.errors import ConfigError
+from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.stock import callbacks_of
-from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.trainer import NOT_FINITE, FiniteWeights, warn_of_diverged
-from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_complete
-from everstep.train.manager import Manager
+from everstep.integrations.replica_groups.trainer import NOT_FINITE, FiniteWeights, warn_of_diverged
+from everstep.integrations.replica_groups.trainer_saves import (
+    Outcome,
+    TrainerSaves,
+    replace_when_complete,
+)
+from everstep.replica_groups.manager import Manager
+from everstep.storage.damaged_files import is_damaged_zip, storage_error_in
 
 _NO_LAST = (
     "the job stops at step %d, and no callback saves that step: set save_last=True on a "

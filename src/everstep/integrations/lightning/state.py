@@ -12,14 +12,14 @@ from typing import Any
 
 import torch
 
-from everstep.engine.api import check_travels
 from everstep.errors import ConfigError
 from everstep.integrations.lightning import stock
 from everstep.integrations.lightning.hook_order import HookOrder
 from everstep.integrations.lightning.metrics import load_metrics, metrics_of
+from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.progress import end_restart
-from everstep.integrations.lightning_package import import_lightning
-from everstep.train.manager import Manager, engine_of
+from everstep.replica_groups.engine.api import check_travels
+from everstep.replica_groups.manager import Manager, engine_of
 
 # Each group has these entries of a checkpoint by itself, or gets them in another way.
 _NOT_SENT = frozenset(

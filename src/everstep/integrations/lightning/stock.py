@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 from everstep.errors import ConfigError
-from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.lightning.package import import_lightning
 
 _REPEATS_FIT = (
     "it trains and then rewinds the Trainer, which a job cannot do. Run it once in a Trainer without "

@@ -32,11 +32,11 @@ import torch
 import torch.distributed as dist
 
 from everstep.core.commands import everstep_command
-from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.integrations.lightning import stock
 from everstep.integrations.lightning.loggers import continue_logs, guard_logger
 from everstep.integrations.lightning.metrics import share_metrics
+from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.progress import (
     correct_step_count,
     end_restart,
@@ -52,20 +52,20 @@ from everstep.integrations.lightning.saves import (
     write_then_replace,
 )
 from everstep.integrations.lightning.state import TrainerState
-from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.overrides import wrap_methods
-from everstep.integrations.trainer import (
+from everstep.integrations.replica_groups.trainer import (
     ReplicaGroupLoader,
     announced_workers,
     is_position,
     make_manager,
 )
-from everstep.integrations.trainer_saves import Outcome
+from everstep.integrations.replica_groups.trainer_saves import Outcome
 from everstep.integrations.versions import check_version
+from everstep.replica_groups.ddp import DistributedDataParallel, reducer_of
+from everstep.replica_groups.engine.state.live_state import Checkpoints
+from everstep.replica_groups.manager import Manager, engine_of
+from everstep.replica_groups.optimizer import Optimizer
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
-from everstep.train.ddp import DistributedDataParallel, reducer_of
-from everstep.train.manager import Manager, engine_of
-from everstep.train.optimizer import Optimizer
 
 _SYNC_BATCHNORM = (
     "sync_batchnorm=True computes its statistics within each replica group, and only on GPUs. So "

@@ -9,11 +9,11 @@ import re
 import sys
 from collections.abc import Mapping
 
-from everstep.compat.releases import say_outdated
 from everstep.errors import ConfigError
 from everstep.launcher.config import option_kinds
 from everstep.launcher.config.option_declaration import Option, RawOption, Unquoted
 from everstep.settings import spelling
+from everstep.settings.releases import say_outdated
 from everstep.settings.spelling import NO_BREAK_SPACE
 
 NO_TEMPLATE = Option(

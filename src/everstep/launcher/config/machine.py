@@ -104,10 +104,7 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
     `mode` is a value of torchrun's `--numa-binding`. A subprocess asks torch. If that fails, this
     logs a warning and returns an empty tuple.
     """
-    code = (
-        "from everstep.collectives.torch_private.numa import cpus_near_gpus as near; "
-        f"print(near({mode!r}))"
-    )
+    code = f"from everstep.torch_private.numa import cpus_near_gpus as near; print(near({mode!r}))"
     command = [sys.executable, "-c", code]
     why = "torch sees no GPU here"
     try:

@@ -1,6 +1,6 @@
 """Tells people which network the workers of this node's replica groups will use.
 
-Each worker chooses for itself, by the same rules (engine/member/own_address.py). But its log line
+Each worker chooses for itself, by the same rules (replica_groups/engine/member/own_address.py). But its log line
 shows only if the script has set up logging.
 """
 

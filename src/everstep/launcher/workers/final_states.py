@@ -1,7 +1,7 @@
 """Keeps a group's final state in the agent's memory, where it outlives the group's workers.
 
 When the training ends, one group of the job writes its state into these files
-(engine/final_state.py). If the main rank then fails in the code after the loop, the agent has the
+(replica_groups/engine/loop/final_state.py). If the main rank then fails in the code after the loop, the agent has the
 state written to disk. That group's next workers load it to run that code again, which is a *rerun*.
 """
 
@@ -18,7 +18,7 @@ from everstep.net.memory_file import memory_file
 from everstep.settings.worker_environment import FINAL_STATE, PROVEN_END, RERUN
 
 # The agent imports no torch, so this program reads the files.
-_WRITER = "everstep.engine.final_state"
+_WRITER = "everstep.replica_groups.engine.loop.final_state"
 
 log = logging.getLogger("everstep.launcher")
 

@@ -17,7 +17,7 @@ from everstep.memory.contents.differences import OnDifference, refuse, require_e
 from everstep.memory.contents.in_place import refill
 from everstep.memory.contents.modules import ModuleAdapter, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter
-from everstep.recovery.manifest import Tagged
+from everstep.state.manifest import Tagged
 
 
 class Adapter(Protocol):

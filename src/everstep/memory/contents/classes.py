@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import DataLoader, Dataset
 
-from everstep.recovery.manifest import DTYPES, dtype_name
+from everstep.state.manifest import DTYPES, dtype_name
 
 # Training changes nothing in these, or nothing that a restarted process could use.
 WITHOUT_STATE = (

@@ -25,9 +25,9 @@ from everstep.memory.contents.encoder import (
     subclass_content,
 )
 from everstep.memory.contents.in_place import refill, replace_items
-from everstep.recovery.layout import join
-from everstep.recovery.manifest import SCALARS, Tagged
-from everstep.recovery.sharded import local_of
+from everstep.state.layout import join
+from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.sharded import local_of
 
 # A dict's entry with this value is omitted.
 OMITTED = object()

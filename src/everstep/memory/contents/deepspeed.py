@@ -17,7 +17,7 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.modules import is_partitioned, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of, unwrapped
-from everstep.recovery.manifest import SCALARS, Tagged
+from everstep.state.manifest import SCALARS, Tagged
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
 # These entries of the optimizer's state describe its layout, which a new engine has too.

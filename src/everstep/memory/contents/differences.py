@@ -10,9 +10,9 @@ import torch
 
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
-from everstep.recovery.layout import join
-from everstep.recovery.manifest import SCALARS, Tagged
-from everstep.recovery.sharded import is_sharded
+from everstep.state.layout import join
+from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.sharded import is_sharded
 
 DIFFERENCES_MAX = 5
 

@@ -13,9 +13,9 @@ import torch.distributed as dist
 import xxhash
 from torch.utils.weak import WeakIdKeyDictionary
 
-from everstep.collectives.torch_private.subclasses import dtensor_around
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
+from everstep.torch_private.subclasses import dtensor_around
 
 _KINDS = {
     "Shard": "shard",

@@ -9,7 +9,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from everstep.collectives.torch_private.modules import (
+from everstep.errors import ConfigError, StateMismatch
+from everstep.memory.contents import tags
+from everstep.memory.contents.differences import require_equal, shapes_in
+from everstep.memory.contents.in_place import overwrite
+from everstep.state.layout import join
+from everstep.state.manifest import Tagged
+from everstep.state.module_state import ModuleState
+from everstep.torch_private.modules import (
     EXTRA_STATE,
     flat_parameters,
     flat_pieces,
@@ -18,13 +25,6 @@ from everstep.collectives.torch_private.modules import (
     own_parameters,
     without_wrappers,
 )
-from everstep.errors import ConfigError, StateMismatch
-from everstep.memory.contents import tags
-from everstep.memory.contents.differences import require_equal, shapes_in
-from everstep.memory.contents.in_place import overwrite
-from everstep.recovery.layout import join
-from everstep.recovery.manifest import Tagged
-from everstep.recovery.module_state import ModuleState
 
 
 class ModuleAdapter:

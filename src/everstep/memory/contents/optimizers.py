@@ -13,13 +13,13 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from everstep.collectives.torch_private.modules import is_flattened, without_wrappers
-from everstep.collectives.torch_private.optimizer_steps import has_own_loader
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
 from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
 from everstep.memory.contents.in_place import overwrite
-from everstep.recovery.manifest import Tagged
+from everstep.state.manifest import Tagged
+from everstep.torch_private.modules import is_flattened, without_wrappers
+from everstep.torch_private.optimizer_steps import has_own_loader
 
 Group = Sequence[tags.Parameter]
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from everstep.collectives.torch_private.loaders import is_plain_map_loader
-from everstep.memory.agent_client import AgentClient
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
@@ -21,8 +19,10 @@ from everstep.memory.loaders.prepared_reader import PreparedReader
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
-from everstep.recovery.seeker import is_stateful
+from everstep.state.seeker import is_stateful
+from everstep.torch_private.loaders import is_plain_map_loader
 
 
 class Readers:

@@ -15,8 +15,8 @@ from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_
 from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import generators_in, get_states, set_states
-from everstep.recovery.packing import pack, unpack
-from everstep.recovery.seeker import is_stateful
+from everstep.state.packing import pack, unpack
+from everstep.state.seeker import is_stateful
 
 NESTED_SAMPLERS_MAX = 8
 

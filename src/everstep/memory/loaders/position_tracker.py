@@ -18,7 +18,7 @@ import msgspec
 
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Inputs, ReaderBookmark
-from everstep.recovery.batch_checksum import checksum_of
+from everstep.state.batch_checksum import checksum_of
 
 # Bookmarks with a checksum are spaced so that they add about this much to each read,
 COST_PER_READ_S = 0.001

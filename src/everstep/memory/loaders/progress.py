@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 from everstep.core.memory.messages import LogOnce
-from everstep.memory.agent_client import AgentClient
+from everstep.memory.nodes.agent_client import AgentClient
 from everstep.monitor.saves import REREAD_SECTION, not_a_hang
 
 # The first line about the progress comes after this time.

@@ -1,7 +1,7 @@
 """Continues a loader from its `state_dict()`, at a resume from an in-memory checkpoint.
 
 A state may be incomplete, so by default the next batch must match the checksum in the saved
-position, the *bookmark*. Otherwise the epoch is read again up to there (recovery/state_rule.py).
+position, the *bookmark*. Otherwise the epoch is read again up to there (state/state_rule.py).
 `mode` is the argument `seek` of `memory.enumerate()`, which can force either way.
 
 A *pass* is one iteration over the loader, and `index` counts the batches read in it. The batches
@@ -15,20 +15,20 @@ from typing import Any
 
 import msgspec
 
-from everstep.collectives.torch_private.stateful_loader import (
-    has_stateless_iterator,
-    is_torchdata_loader,
-)
 from everstep.core.memory.messages import LogOnce
 from everstep.errors import ConfigError
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import has_shuffle_buffer, is_hugging_face_stream
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
-from everstep.recovery.batch_checksum import UNKNOWN
-from everstep.recovery.packing import pack, unpack
-from everstep.recovery.seeker import is_stateful
-from everstep.recovery.state_rule import Outcome, try_state, workers_of
+from everstep.state.batch_checksum import UNKNOWN
+from everstep.state.packing import pack, unpack
+from everstep.state.seeker import is_stateful
+from everstep.state.state_rule import Outcome, try_state, workers_of
+from everstep.torch_private.stateful_loader import (
+    has_stateless_iterator,
+    is_torchdata_loader,
+)
 
 _LACKS_BUFFER = (
     "the state of a shuffled Hugging Face stream lacks its shuffle buffer",

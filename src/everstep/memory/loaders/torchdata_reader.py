@@ -17,15 +17,15 @@ from typing import Any
 import msgspec
 from torch.utils.data import IterableDataset
 
-from everstep.collectives.torch_private import stateful_loader
 from everstep.memory.loaders.context import Seek
 from everstep.memory.loaders.parts import samplers_of
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
-from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
-from everstep.recovery.loader_batches import loader_like
-from everstep.recovery.packing import pack, unpack
-from everstep.recovery.seeker import is_stateful
+from everstep.state.batch_checksum import UNKNOWN, checksum_of
+from everstep.state.loader_batches import loader_like
+from everstep.state.packing import pack, unpack
+from everstep.state.seeker import is_stateful
+from everstep.torch_private import stateful_loader
 
 _NO_STATE = (
     "the dataset of the StatefulDataLoader has no state",

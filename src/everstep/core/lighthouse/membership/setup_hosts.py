@@ -1,6 +1,6 @@
 """Tells groups where they meet for the collectives that their scripts make before the first step.
 
-Those collectives are the script's *setup* (engine/setup/). One group, the *host*, combines them and
+Those collectives are the script's *setup* (replica_groups/engine/setup/). One group, the *host*, combines them and
 keeps their results. Each group asks the lighthouse who the host is. The answer is only advice, and
 the journal does not store it.
 

@@ -1,0 +1,121 @@
+"""Copies a part from one node to another, without sending what the receiver holds already.
+
+A part is one file of an in-memory checkpoint. Workers copy parts to replicate each save, and to
+supply a node that lacks them at a resume.
+
+A file is compared in *chunks*. Frozen weights equal those in the previous replica, and under HSDP a
+partner's shards may equal the receiver's own.
+"""
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Iterable
+from typing import TypeVar
+
+import msgspec
+
+from everstep.core.memory.messages import Keep
+from everstep.core.memory.parts import Contents, PartId
+from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.nodes.buffers import Buffer, checksum
+from everstep.net.frames import frame, read_exactly, read_message
+from everstep.net.memory_file import free_memory_bytes
+
+# A transfer fails if it moves no byte within this time.
+TIMEOUT_S = 60
+# Each chunk costs a wait for the GIL, so their number is limited however large the file is.
+CHUNKS_MAX = 256
+CHUNK_BYTES_MIN = 256 << 10
+MESSAGE_BYTES_MAX = 1 << 20
+
+T = TypeVar("T")
+
+
+class UnusablePart(OSError):
+    """The connection works, but the part is damaged or does not fit. A retry would not help."""
+
+
+def contents_with_chunks(buffer: Buffer) -> Contents:
+    chunks = tuple(checksum(buffer.data[span]) for span in _spans(len(buffer.data)))
+    return msgspec.structs.replace(buffer.contents(), chunks=chunks)
+
+
+def send_part(sock: socket.socket, agent: AgentClient) -> None:
+    # The receiver reports a transfer that has failed.
+    with sock, contextlib.suppress(OSError):
+        _limit_waits(sock)
+        with agent.open(_read(sock, PartId)) as file:
+            sock.sendall(frame(file.contents))
+            for start, end in _read(sock, list[tuple[int, int]]):
+                offset = start
+                while sent := os.sendfile(sock.fileno(), file.descriptor, offset, end - offset):
+                    offset += sent
+
+
+def receive_part(
+    sock: socket.socket,
+    agent: AgentClient,
+    part: PartId,
+    buffer: Buffer,
+    similar: Iterable[PartId],
+    local_size: int,
+) -> None:
+    """Fetch and verify a part, and give it to the agent. Reuse chunks of `similar` parts."""
+    _limit_waits(sock)
+    sock.sendall(frame(part))
+    contents = _read(sock, Contents)
+    if (contents.size - len(buffer.data)) * local_size > free_memory_bytes():
+        raise UnusablePart("host memory is too small")
+    buffer.resize(contents.size)
+    missing = dict(enumerate(_spans(contents.size)))
+    for other in similar:
+        with contextlib.suppress(FileNotFoundError), agent.open(other) as file:
+            held = dict(zip(file.contents.chunks, _spans(file.contents.size), strict=False))
+            for index, chunk in enumerate(contents.chunks):
+                if index in missing and chunk in held:
+                    os.preadv(file.descriptor, [buffer.data[missing.pop(index)]], held[chunk].start)
+
+    ranges = _joined(missing.values())
+    sock.sendall(frame(ranges))
+    for start, end in ranges:
+        _receive_into(sock, buffer.data[start:end])
+    if checksum(buffer.data) != contents.checksum:
+        raise UnusablePart("its checksum is wrong")
+    agent.tell(Keep(part, contents), buffer.descriptor)
+
+
+def _spans(size: int) -> list[slice]:
+    # With a power of two, files of nearly equal sizes have the same boundaries.
+    length = max(CHUNK_BYTES_MIN, 1 << (size // CHUNKS_MAX).bit_length())
+    return [slice(start, min(start + length, size)) for start in range(0, size, length)]
+
+
+def _joined(spans: Iterable[slice]) -> list[tuple[int, int]]:
+    ranges: list[tuple[int, int]] = []
+    for span in spans:
+        is_adjacent = bool(ranges) and ranges[-1][1] == span.start
+        start = ranges.pop()[0] if is_adjacent else span.start
+        ranges.append((start, span.stop))
+    return ranges
+
+
+def _receive_into(sock: socket.socket, missing: memoryview) -> None:
+    # Even with MSG_WAITALL, a signal or the timeout can end a call with only some of the bytes.
+    while missing:
+        received = sock.recv_into(missing, 0, socket.MSG_WAITALL)
+        if not received:
+            raise ConnectionResetError("its connection closed")
+        missing = missing[received:]
+
+
+def _read(sock: socket.socket, message_type: type[T]) -> T:
+    decoder = msgspec.msgpack.Decoder(message_type)
+    return read_message(lambda count: read_exactly(sock, count), decoder, MESSAGE_BYTES_MAX)
+
+
+def _limit_waits(sock: socket.socket) -> None:
+    """Set the kernel's timeouts. With Python's, a transfer would take the GIL for each packet."""
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", TIMEOUT_S, 0))

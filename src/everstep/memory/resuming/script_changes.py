@@ -1,0 +1,124 @@
+"""Keeps what the script changes between `restore()` and its loop, or says that it cannot.
+
+For example, a script may lower the learning rate after `MemoryCheckpointer.restore()`.
+
+The loop loads the checkpoint again, to undo the code at the start of an epoch. *Settings* are put
+back after each such load: the numbers and strings, and short lists of them, in the objects'
+attributes (except those of modules and optimizers), in dicts and in parameter groups. Any other
+change to the saved state is undone, with a warning.
+"""
+
+import copy
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from everstep.memory.contents.encoder import Encoder
+from everstep.memory.objects import Objects
+from everstep.state.checksums import tensor_checksums
+from everstep.state.layout import as_bytes, lay_out
+from everstep.state.manifest import SCALARS, encode
+
+DEPTH_MAX = 3
+ITEMS_MAX = 1000
+NAMED_MAX = 5
+
+_MISSING = object()
+
+
+class ScriptChanges:
+    """Finds the settings that the script has changed, and applies them again after each load.
+
+    Call the public methods in the order of their definition.
+    """
+
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+        self._checksums: dict[str, object] = {}
+        # The settings after `restore()`, and later only the changed ones, by table and key.
+        self._settings: dict[tuple[str, object], object] = {}
+        self._changed_objects: list[str] = []
+
+    def note_restored(self, state: Mapping[str, object]) -> None:
+        self._checksums = _checksums_of(state)
+        self._settings = self._read_settings()
+
+    def find(self, state: Mapping[str, object]) -> bool:
+        """Note the changes since `note_restored`. Return whether any object's state differs."""
+        before = self._checksums
+        self._checksums = _checksums_of(state)
+        self._changed_objects = [it for it in before if before[it] != self._checksums.get(it)]
+        self._settings = {
+            place: value
+            for place, value in self._read_settings().items()
+            if repr(self._settings.get(place, _MISSING)) != repr(value)
+        }
+        return bool(self._changed_objects)
+
+    def put_back(self) -> list[str]:
+        """Apply the changed settings after a load. Return a phrase for each that it had undone."""
+        tables = dict(self._tables()) if self._settings else {}
+        phrases = []
+        for (path, key), value in self._settings.items():
+            if path in tables and repr(loaded := tables[path].get(key, _MISSING)) != repr(value):
+                if isinstance(loaded, list) and isinstance(value, list):
+                    loaded[:] = value
+                else:
+                    tables[path][key] = copy.copy(value)
+                phrases.append(f"{path}.{key} to {value!r:.60}")
+        return phrases
+
+    def warnings(self, kept: list[str], state: Mapping[str, object]) -> Iterator[str]:
+        """Say what has become of the changes, given the result of `put_back`."""
+        if kept:
+            yield (
+                f"after restore(), the script has set {', '.join(kept[:NAMED_MAX])}. That is kept, "
+                "so the result may differ from that of an undisturbed run"
+            )
+        loaded = _checksums_of({name: state[name] for name in self._changed_objects})
+        if undone := [repr(name) for name in loaded if loaded[name] != self._checksums[name]]:
+            yield (
+                f"the script has changed {', '.join(undone)} after restore(), and the loop undoes "
+                "that. Only numbers and strings are kept. Make other changes within the loop"
+            )
+
+    def _read_settings(self) -> dict[tuple[str, object], object]:
+        return {
+            (path, key): copy.copy(value)
+            for path, table in self._tables()
+            for key, value in table.items()
+            if _is_setting(value)
+        }
+
+    def _tables(self) -> Iterator[tuple[str, dict[Any, Any]]]:
+        """Yield each dict that may hold settings, with its path."""
+        for name, it in self._objects.by_name.items():
+            if isinstance(it, torch.optim.Optimizer):
+                for index, group in enumerate(it.param_groups):
+                    yield f"{name}.param_groups[{index}]", group
+            elif not isinstance(it, torch.nn.Module):
+                table = it if isinstance(it, dict) else getattr(it, "__dict__", {})
+                yield from _nested_tables(name, table, DEPTH_MAX)
+
+
+def _nested_tables(path: str, table: Any, depth: int) -> Iterator[tuple[str, dict[Any, Any]]]:
+    if isinstance(table, dict) and depth and len(table) <= ITEMS_MAX:
+        yield path, table
+        for key, value in table.items():
+            yield from _nested_tables(f"{path}.{key}", value, depth - 1)
+
+
+def _is_setting(value: Any) -> bool:
+    items = value if type(value) in (list, tuple) else [value]
+    return len(items) <= ITEMS_MAX and all(isinstance(it, tuple(SCALARS)) for it in items)
+
+
+def _checksums_of(state: Mapping[str, object]) -> dict[str, object]:
+    checksums: dict[str, object] = {}
+    # The entry without a name has the gradients.
+    for name in filter(None, state):
+        manifest, sources = lay_out(Encoder().encode({name: state[name]}))
+        tensors = {str(index): as_bytes(source) for index, source in enumerate(sources)}
+        checksums[name] = (encode(manifest), tensor_checksums(tensors))
+    return checksums

@@ -1,0 +1,34 @@
+"""Shows whether the script has changed its weights, without reading all of them.
+
+A *fingerprint* has torch's count of the writes to each parameter, and a sample of its values. The
+sample reveals writes by way of `.data`, which torch does not count. Emergency saves and the copy of
+the final state use it to detect weights that the script has modified since the last step or the end
+of its loop.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from everstep.state.inspection.parameter_bytes import samples_of
+from everstep.torch_private.tensors import writes_to
+
+
+class Fingerprint:
+    """The write counts and sampled values of parameters. Making one does not wait for a GPU."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self._writes = list(map(writes_to, parameters))
+        self._samples = samples_of(parameters)
+
+    def is_unchanged(self) -> bool:
+        now = Fingerprint(self._parameters)
+        if now._writes != self._writes or now._samples.keys() != self._samples.keys():
+            return False
+        # The bytes are compared, since a NaN is not equal to itself.
+        return all(
+            torch.equal(sample.view(torch.uint8), now._samples[kind].view(torch.uint8))
+            for kind, sample in self._samples.items()
+        )

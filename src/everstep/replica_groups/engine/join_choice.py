@@ -1,0 +1,73 @@
+"""Chooses whether groups catch up while the others train, or the others wait for each joiner.
+
+The Manager's `join` argument decides. Without it, groups catch up if the script's loop or trainer
+is known to allow that. Some loops always wait. A *learner* is a group that is catching up.
+"""
+
+from everstep.replica_groups.engine.divergence.comparison import Comparison
+from everstep.replica_groups.engine.loop.listeners import Listener
+from everstep.replica_groups.engine.participant import Participant
+from everstep.replica_groups.engine.state.live_state import LiveState
+from everstep.settings.config import JoinMode
+
+
+class JoinChoice(Listener):
+    """Holds the join mode, and sets up catching up just before this group's first step.
+
+    The code for catching up is imported then, unless it is forbidden or impossible. A mode that is
+    still unchosen may later change to catching up (`prefer_catch_up`).
+    """
+
+    def __init__(
+        self,
+        participant: Participant,
+        live_state: LiveState,
+        comparison: Comparison,
+        mode: JoinMode,
+    ) -> None:
+        self._participant = participant
+        self._live_state = live_state
+        self._comparison = comparison
+        self._mode = mode
+
+    def prefer_catch_up(self) -> None:
+        """Let groups catch up, unless a mode is chosen: the script is known to be fit for it."""
+        if self._mode is JoinMode.UNCHOSEN:
+            self._mode = JoinMode.RUN_ALONG
+            if self._participant.is_running and self._participant.has_ever_begun:
+                self._participant.session.stepper.catch_up_hooks.allow_after_joining()
+
+    def forbid_catch_up(self) -> None:
+        """Make the members wait for each joiner. Call this before the first step."""
+        self._mode = JoinMode.WAIT
+
+    @property
+    def _may_catch_up(self) -> bool:
+        return self._participant.session.can_catch_up and self._mode is not JoinMode.WAIT
+
+    def session_begins(self) -> None:
+        if self._may_catch_up:
+            # If the job is running already, the first forward pass fetches the job's weights.
+            self._participant.session.recovery.first_weights.watch_forward_passes()
+
+    def before_step_begins(self) -> None:
+        if self._participant.has_ever_begun:
+            return
+        if self._may_catch_up:
+            self._allow_learners()
+        # `prepare` searches for the schedulers, which is slow. No other group waits for this one
+        # yet.
+        for optimizer in self._live_state.registry.wrapped_optimizers.values():
+            optimizer.prepare()
+
+    def _allow_learners(self) -> None:
+        from everstep.replica_groups.engine.joining.catching_up import CatchUp
+        from everstep.replica_groups.engine.step.catch_up_hooks import CatchUpHooks
+
+        session = self._participant.session
+        runtime, recovery = session.runtime, session.recovery
+        catch_up = CatchUp(
+            runtime, self._live_state, self._comparison, recovery.fetches, recovery.first_weights
+        )
+        recovery.held.learn_with(catch_up)
+        session.stepper.use_for_learners(CatchUpHooks(runtime, recovery, catch_up, self._mode))

@@ -1,0 +1,117 @@
+"""Notes whether gradients are finite, before the average hides whose were not.
+
+That shows which group and batch a NaN came from. A *probe* is the sum of a bucket's gradients, or
+of a sample of them. It stays on its device, and the host reads it only after an abort, or a step
+later.
+"""
+
+import cmath
+import dataclasses
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from everstep.replica_groups.engine.reductions.buckets import local_part
+
+# A NaN spreads over nearly all gradients that are computed after it. So this many of each bucket
+# show it, at a cost that does not grow with the bucket.
+SAMPLED_NUMBERS = 1024
+
+# Each entry has the number of a backward pass, counted from 1, and a probe of that pass.
+Numbered = list[tuple[int, Tensor]]
+
+
+@dataclasses.dataclass
+class AttemptProbes:
+    """The probes of one attempt."""
+
+    # What this rank has sent to the other groups, and what has come back.
+    sent: Numbered = dataclasses.field(default_factory=list)
+    averages: Numbered = dataclasses.field(default_factory=list)
+    # If the ranks hold copies, `sent` is their average already. These are from before that.
+    of_rank: Numbered = dataclasses.field(default_factory=list)
+    # While a suspect batch is retried: whether the gradients were finite after each pass that only
+    # accumulated them.
+    accumulated: list[bool] = dataclasses.field(default_factory=list)
+
+    def first_bad_pass(self) -> int:
+        """Return the first pass whose own gradients were not finite, or 0. This waits for a GPU."""
+        return _first_not_finite(self.of_rank or self.sent)
+
+    def bad_batch(self, batches: int) -> tuple[int, ...]:
+        """Return the index of the batch that has spoilt the gradients, if each has had one pass."""
+        if len(self.accumulated) == batches - 1:
+            return ([*self.accumulated, False].index(False),)
+        has_reduced_each = not self.accumulated and self.sent and self.sent[-1][0] == batches
+        return (self.first_bad_pass() - 1,) if has_reduced_each else ()
+
+    def has_spoilt_average(self) -> bool:
+        """Return whether this group has sent a NaN before it had received one."""
+        return 0 < _first_not_finite(self.sent) <= _first_not_finite(self.averages)
+
+
+def _first_not_finite(probes: Numbered) -> int:
+    if are_finite([probe for _, probe in probes]):
+        return 0
+    return next(number for number, probe in probes if not probe.isfinite())
+
+
+class Probes:
+    """Takes this rank's probes. It is the `GradientWatch` of buckets.py."""
+
+    def __init__(self) -> None:
+        # Whether every gradient is looked at, as `skip_nonfinite` needs.
+        self.are_exact = False
+        # Whether a suspect batch is being tried, so that each accumulating pass is looked at.
+        self.is_trial = False
+        self._attempt = AttemptProbes()
+        self._pass = 1
+
+    def pass_ended(self) -> None:
+        self._pass += 1
+
+    def note_of_rank(self, gradients: Tensor) -> None:
+        """Probe this rank's own gradients, before the ranks of its group average them."""
+        if self.are_exact:
+            self._attempt.of_rank.append((self._pass, _sum(gradients)))
+
+    def note_sent(self, gradients: Tensor) -> None:
+        is_exact = self.are_exact and not self._attempt.of_rank
+        self._attempt.sent.append((self._pass, _sum(gradients, is_sampled=not is_exact)))
+
+    def note_average(self, gradients: Tensor) -> None:
+        self._attempt.averages.append((self._pass, _sum(gradients, is_sampled=True)))
+
+    def note_accumulated(self, parameters: Iterable[Tensor]) -> None:
+        """Note if the gradients are finite after a pass without a reduction. It waits for a GPU."""
+        gradients = [local_part(it.grad) for it in parameters if it.grad is not None]
+        self._attempt.accumulated.append(are_finite(gradients))
+
+    def end_attempt(self) -> AttemptProbes:
+        attempt, self._attempt = self._attempt, AttemptProbes()
+        self._pass = 1
+        return attempt
+
+
+def _sum(values: Tensor, *, is_sampled: bool = False) -> Tensor:
+    if is_sampled:
+        # An odd stride does not stay within a few columns of a matrix.
+        values = values[:: values.numel() // SAMPLED_NUMBERS | 1]
+    return values.sum(dtype=torch.float32 if values.dtype is torch.float16 else None)
+
+
+def totals_by_device(probes: Iterable[Tensor]) -> list[Tensor]:
+    by_device: dict[torch.device, list[Tensor]] = {}
+    for probe in probes:
+        by_device.setdefault(probe.device, []).append(probe)
+    return [each[0] if len(each) == 1 else torch.stack(each).sum() for each in by_device.values()]
+
+
+def are_finite(tensors: Sequence[Tensor]) -> bool:
+    """Return whether all values are finite. If they are, this waits once for each GPU."""
+    dense = [it.coalesce().values() if it.is_sparse else it.detach() for it in tensors]
+    if all(map(cmath.isfinite, totals_by_device(map(_sum, dense)))):
+        return True
+    # Even the sum of finite numbers may overflow.
+    return all(tensor.isfinite().all() for tensor in dense)

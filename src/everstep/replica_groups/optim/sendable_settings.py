@@ -1,0 +1,60 @@
+"""Turns the settings in an optimizer's parameter groups into values that can be saved and sent.
+
+A state may hold only plain values and tensors (state/layout.py). Two other kinds of setting are
+common:
+
+- A container of a configuration library, such as Hydra's ListConfig, becomes a list or a dict.
+- A dtype is omitted. Training does not change it, so each process keeps the one of its script.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+_BUILTIN_CONTAINERS = (list, tuple, dict, deque, range, str, bytes, bytearray)
+
+
+def sendable_state_dict(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Return the optimizer's `state_dict()`, with plain containers and without dtypes."""
+    state = optimizer.state_dict()
+    if not _has_usual_groups(state):
+        return state
+    groups = [
+        {name: as_builtin(value) for name, value in group.items() if not _is_dtype(value)}
+        for group in state["param_groups"]
+    ]
+    return {**state, "param_groups": groups}
+
+
+def with_own_dtypes(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Return the state with the dtypes that `sendable_state_dict` has omitted."""
+    if not _has_usual_groups(state):
+        return state
+    groups = [dict(group) for group in state["param_groups"]]
+    # If the numbers of groups differ, torch's `load_state_dict` raises the error.
+    for group, own in zip(groups, optimizer.param_groups, strict=False):
+        group.update({name: value for name, value in own.items() if _is_dtype(value)})
+    return {**state, "param_groups": groups}
+
+
+def as_builtin(value: Any) -> Any:
+    """Return another library's container as a list or a dict, and any other value as it is."""
+    if isinstance(value, _BUILTIN_CONTAINERS):
+        return value
+    if isinstance(value, Sequence):
+        return [as_builtin(item) for item in value]
+    if isinstance(value, Mapping):
+        return {key: as_builtin(item) for key, item in value.items()}
+    return value
+
+
+def _has_usual_groups(state: object) -> bool:
+    """Return whether the state has torch's form. Another library's optimizer may have its own."""
+    groups = state.get("param_groups") if isinstance(state, dict) else None
+    return isinstance(groups, list) and all(isinstance(group, dict) for group in groups)
+
+
+def _is_dtype(value: object) -> bool:
+    return isinstance(value, torch.dtype)
