@@ -11,7 +11,7 @@ VENV := .venv
 PY := $(VENV)/bin/python
 TRAINERS := .venv-trainers
 OLDEST := .compat/oldest
-OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/config/test_values.py tests/demo/test_demo.py
+OLDEST_TESTS ?= tests/link tests/lighthouse tests/replica_groups/recovery tests/replica_groups/checkpoints tests/launcher/config/test_values.py tests/commands/demo/test_demo.py
 # Written last, so a venv without it is half-made. Holds the checkout's path: a venv does not survive being moved.
 STAMP := $(VENV)/.installed
 PYTEST := -m pytest -n auto --dist worksteal
@@ -54,7 +54,7 @@ quick: $(STAMP) ### lint, the core's tests, and one job through a kill: below a 
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint quick-tests
 
 quick-tests: $(STAMP)
-	$(PY) -m pytest tests/core 'tests/faults/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
+	$(PY) -m pytest tests/core 'tests/replica_groups/faults/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
 
 test: $(STAMP) ### lint, and the tests that CI runs, on all cores
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint test-only
@@ -177,8 +177,8 @@ gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; 
 # The first of EMULATED_TORCHES runs all GPU tests, and the others only those of NCCL.
 gpu-emulated: gpu-all-$(firstword $(EMULATED_TORCHES)) $(EMULATED_TORCHES:%=gpu-nccl-%) ## the GPU tests and the checks of `make gpu`, on GPUs that the CPU emulates; 6 GB for each torch
 
-EMULATED = .venv-gpu/$*/bin/python -m tests.fakegpu
-NCCL_TESTS := tests/gpu/test_communicators.py tests/gpu/test_flight_recorder.py tests/collectives/test_nccl.py
+EMULATED = .venv-gpu/$*/bin/python -m tests.support.fakegpu
+NCCL_TESTS := tests/gpu/test_communicators.py tests/gpu/test_flight_recorder.py tests/replica_groups/collectives/test_nccl.py
 .PRECIOUS: .venv-gpu/%/.installed gpu-nccl-%
 
 gpu-all-%: gpu-nccl-%
@@ -186,7 +186,7 @@ gpu-all-%: gpu-nccl-%
 
 gpu-nccl-%: .venv-gpu/%/.installed
 	$(EMULATED) $(PYTEST) -m gpu -o faulthandler_timeout=900 $(NCCL_TESTS)
-	$(EMULATED) -m pytest tests/collectives/test_torch_private.py
+	$(EMULATED) -m pytest tests/replica_groups/collectives/test_torch_private.py
 	$(EMULATED) bench/gpu.py --slow --report build/gpu-report-$*.json
 
 # A CUDA build of torch, and those of CUDA's headers that it does not bring.

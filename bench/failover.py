@@ -17,8 +17,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from tests.failover.moments import MOMENTS, bring_back, others
-from tests.failover.nodes import Nodes
+from tests.launcher.failover.moments import MOMENTS, bring_back, others
+from tests.launcher.failover.nodes import Nodes
 from tests.support.namespaces import why_not
 from tests.support.processes import Spawner
 

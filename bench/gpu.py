@@ -137,7 +137,7 @@ CHECKS = (
             "gpu",
             "-p",
             "no:cacheprovider",
-            "tests/collectives/test_nccl.py",
+            "tests/replica_groups/collectives/test_nccl.py",
         ),
         takes_device=False,
         needs_gpu=True,

@@ -1,6 +1,6 @@
 """Lists the public API, and renders it from the docstrings for reference/api.md.
 
-Every later release must keep what is listed here. tests/manual/test_api_page.py finds omissions.
+Every later release must keep what is listed here. tests/commands/manual/test_api_page.py finds omissions.
 """
 
 import ast

@@ -302,7 +302,7 @@ def _comment(lines: list[str], node: ast.stmt) -> str:
 
 
 def _loops() -> Iterator[str]:
-    rows = runpy.run_path(str(DOCS.parent / "tests/loops/table.py"))["ROWS"]
+    rows = runpy.run_path(str(DOCS.parent / "tests/replica_groups/loops/table.py"))["ROWS"]
     yield from _table(
         ("your loop has", "what you have to do", "loops"),
         ((row.loop_has, row.to_do, str(len(row.loops.split()))) for row in rows),

@@ -13,7 +13,7 @@ import hypothesis
 import pytest
 
 from everstep.settings.nccl_variables import NCCL_DEFAULTS, NCCL_VARIABLES
-from tests.fakegpu import IS_EMULATED
+from tests.support.fakegpu import IS_EMULATED
 from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
@@ -26,8 +26,8 @@ pytest_plugins = [
 
 # pytest shows the values in a failed `assert` only in test files, and in these modules.
 pytest.register_assert_rewrite(
-    "tests.converted_scripts.broadcast_load",
-    "tests.converted_scripts.collective_results",
+    "tests.replica_groups.converted_scripts.broadcast_load",
+    "tests.replica_groups.converted_scripts.collective_results",
     "tests.monitor.agent",
     "tests.simulator.scenarios.loops.epoch_job",
 )
@@ -65,7 +65,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--every-line",
         action="store_true",
-        help="inject all faults of tests/faults_by_line in the soak",
+        help="inject all faults of tests/replica_groups/faults_by_line in the soak",
     )
     parser.addoption(
         "--cold", action="store_true", help="treat every test as if it had the marker `cold`"

@@ -45,9 +45,9 @@ SOAK_ONE_IN = 12
 # After Ctrl-C the tests have this long to stop their jobs and print their failures.
 STOP_TIMEOUT_S = 30.0
 # These parts of the tests are the same with any torch, since they never import it.
-WITHOUT_TORCH = ("checkers", "core", "fuzz", "link", "net", "simulator")
+WITHOUT_TORCH = ("replica_groups/checkers", "core", "security/fuzz", "link", "net", "simulator")
 # No test in these trains in replica groups, so the join mode cannot matter.
-WITHOUT_GROUPS = (*WITHOUT_TORCH, "collectives", "monitor", "rendezvous")
+WITHOUT_GROUPS = (*WITHOUT_TORCH, "replica_groups/collectives", "monitor", "launcher/rendezvous")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,8 +74,8 @@ def _ignoring(folders: Sequence[str]) -> list[str]:
 def _long_parts(seed: int, is_full: bool) -> list[Part]:
     """Return the parts that --full extends. Their names differ, so that no sample counts for all."""
     simulator = _python("tests.soak_seeds", "--minutes")
-    faults = _python(*SOAK, "tests/faults_by_line")
-    soak = _python(*SOAK, "--durations=15", *_ignoring(["faults_by_line"]))
+    faults = _python(*SOAK, "tests/replica_groups/faults_by_line")
+    soak = _python(*SOAK, "--durations=15", *_ignoring(["replica_groups/faults_by_line"]))
     memory = (sys.executable, "bench/soak.py", "--minutes")
     if is_full:
         return [

@@ -1,6 +1,6 @@
 """What a steady step of a converted script costs on GPUs, in counts, beside torch's DDP.
 
-    .venv-gpu/2.14.1/bin/python -m tests.fakegpu bench/gpu_counts [--against REVISION] [--json]
+    .venv-gpu/2.14.1/bin/python -m tests.support.fakegpu bench/gpu_counts [--against REVISION] [--json]
 
 It runs on the emulated GPUs, which `make gpu-emulated` installs. The models have the layers of
 ResNet-50 and of Llama 3.2 1B at a sixteenth of their width, and all sizes of buckets shrink with
@@ -58,7 +58,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     if "FAKEGPU_LIBRARY" not in os.environ:
-        parser.error("start this script with `python -m tests.fakegpu`")
+        parser.error("start this script with `python -m tests.support.fakegpu`")
     with tempfile.TemporaryDirectory() as folder:
         if args.against:
             archive = subprocess.check_output(["git", "archive", args.against, "src"], cwd=ROOT)

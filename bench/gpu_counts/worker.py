@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import transformers
-from tests import fakegpu
+from tests.support import fakegpu
 
 import everstep as es
 from everstep.replica_groups.collectives.nccl_group import HELPER_NAME, NcclWork

@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from tests.kit.job import Job, Running
 from tests.security.strangers import Strangers
+from tests.support.kit.job import Job, Running
 
 
 def step_ms(job: Job, members: list[Running], steps: int) -> float:

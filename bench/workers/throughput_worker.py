@@ -43,7 +43,7 @@ def image_net(size: str, is_synchronized: bool) -> nn.Module:
             [nn.Conv2d(channels, channels, 3, padding=1), nn.BatchNorm2d(channels), nn.ReLU()]
         )
     if is_synchronized and "FAKEGPU_LIBRARY" in os.environ:
-        from tests.fakegpu.batch_norm import supply_kernels
+        from tests.support.fakegpu.batch_norm import supply_kernels
 
         supply_kernels("cuda")
     return nn.SyncBatchNorm.convert_sync_batchnorm(net) if is_synchronized else net

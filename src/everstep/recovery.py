@@ -1,23 +1,4 @@
-"""Moves live state from a donor's memory to a joiner's.
-
-Begin with transport.py for the interface, and then http_transport.py, the default.
-
-- A *transport* moves the bytes from a *snapshot*, the donor's view of its live tensors, into an
-  *arrival*, the joiner's buffer.
-- The *manifest* describes the state without the tensors' bytes, and is sent first.
-- A *region* is the bytes of one tensor, or of several that share memory.
-- The regions are laid end to end and cut into *chunks*. A *piece* is what a chunk has of one
-  region.
-- A chunk's *digest* is its xxh3_64, and its *sample* is the digest of its first bytes.
-- Where donors differ, the bytes of the *primary* donor count. A chunk from anywhere else needs a
-  *check*: its digest must equal the primary's.
-- Ranks that hold copies each fetch one *slice* of the chunks, and get the rest from each other.
-- A *relay* is a joiner that is also the donor of other joiners.
-
-seeker.py restores the one kind of state that cannot be copied: the position of a loader.
-state_rule.py decides when a loader's `state_dict()` is trusted, also for memory/loaders/.
-generators.py saves and restores random number generators, with or without replica groups.
-"""
+"""The public names for writing a transport that moves state between replica groups."""
 
 import torch
 
@@ -39,3 +20,6 @@ from everstep.state.arrival import Arrival as Arrival
 from everstep.state.arrival import FetchReport as FetchReport
 from everstep.state.manifest import Limits as Limits
 from everstep.state.snapshot import Snapshot as Snapshot
+
+# This was a package until release 0.8. With a path, its former submodules can still be imported.
+__path__: list[str] = []

@@ -15,8 +15,8 @@ from everstep.link.operate import ask, job_status
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import CHART, EXAMPLES, Kubernetes
 from tests.clusters.typed_commands import type_commands
+from tests.commands.manual import guide
 from tests.launcher.config.typed import settings
-from tests.manual import guide
 
 pytestmark = pytest.mark.extra
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.clusters.slurm import Job, Slurm, slurm_cluster, submit
 from tests.clusters.typed_commands import type_commands
-from tests.manual import guide
+from tests.commands.manual import guide
 
 pytestmark = pytest.mark.extra
 

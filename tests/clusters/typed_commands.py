@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tests.manual import guide
+from tests.commands.manual import guide
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 240.0

@@ -12,7 +12,7 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.operate import Subscription, ask, job_report, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

@@ -15,7 +15,7 @@ import torch
 import everstep as es
 from everstep.core.error_kinds import ErrorKind, classify_error
 from everstep.storage.file_system import StorageFailed
-from tests.kit.exceptions import raised_by, raised_in_worker
+from tests.support.kit.exceptions import raised_by, raised_in_worker
 
 
 def raises(error, cause=None):

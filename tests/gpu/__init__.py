@@ -1,8 +1,8 @@
-"""Tests of the GPU path. `make gpu-emulated` runs them on emulated GPUs (tests/fakegpu)."""
+"""Tests of the GPU path. `make gpu-emulated` runs them on emulated GPUs (tests/support/fakegpu)."""
 
 import pytest
 
-from tests.fakegpu import IS_EMULATED
+from tests.support.fakegpu import IS_EMULATED
 
 EMULATED = [
     pytest.mark.gpu,

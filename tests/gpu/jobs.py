@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.agents import start_agent
+from tests.support.kit.agents import start_agent
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

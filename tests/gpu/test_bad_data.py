@@ -4,7 +4,7 @@ import pytest
 
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 pytestmark = EMULATED
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.converted_scripts.conftest import start
-from tests.converted_scripts.jobs import under_torchrun
 from tests.gpu import EMULATED
+from tests.replica_groups.converted_scripts.conftest import start
+from tests.replica_groups.converted_scripts.jobs import under_torchrun
 
 __all__ = ["start"]
 

@@ -8,10 +8,10 @@ import torch
 
 import everstep as es
 from everstep.replica_groups.checkpoints.host_copies import BLOCK_BYTES
-from tests import fakegpu
 from tests.gpu import EMULATED
-from tests.kit.groups import Processes, run_groups
-from tests.train.checkpoints.slices import assert_equal, states_by_rank, train
+from tests.replica_groups.checkpoints.slices import assert_equal, states_by_rank, train
+from tests.support import fakegpu
+from tests.support.kit.groups import Processes, run_groups
 
 pytestmark = EMULATED
 

@@ -22,8 +22,8 @@ from everstep.replica_groups.engine.reductions.module_buffers import (
 )
 from everstep.settings.nccl_variables import NCCL_VARIABLES
 from everstep.settings.torch_version import release_of
-from tests import fakegpu
 from tests.gpu import EMULATED
+from tests.support import fakegpu
 from tests.support.waiting import wait_until
 
 pytestmark = EMULATED

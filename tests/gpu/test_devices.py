@@ -17,12 +17,12 @@ from everstep.replica_groups.engine.state.live_state import LiveState
 from everstep.replica_groups.engine.state.registry import Part, Registry
 from everstep.state.layout import flatten, lay_out
 from everstep.state.packing import pack, unpack
-from tests.converted_scripts.conftest import start
 from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average
-from tests.kit.groups import Processes
-from tests.kit.loop import make_step, wrap
-from tests.kit.rejoins import with_a_rejoin
+from tests.replica_groups.converted_scripts.conftest import start
+from tests.support.kit.groups import Processes
+from tests.support.kit.loop import make_step, wrap
+from tests.support.kit.rejoins import with_a_rejoin
 
 __all__ = ["start"]
 

@@ -5,10 +5,10 @@ import torch
 
 import everstep as es
 from tests.gpu import EMULATED
-from tests.kit.groups import Processes, run_groups
-from tests.kit.loop import assert_same_weights
-from tests.kit.rejoins import with_a_rejoin
-from tests.train.known_changes import through_a_kill
+from tests.replica_groups.known_changes import through_a_kill
+from tests.support.kit.groups import Processes, run_groups
+from tests.support.kit.loop import assert_same_weights
+from tests.support.kit.rejoins import with_a_rejoin
 
 pytestmark = EMULATED
 

@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from tests.gpu import EMULATED
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 
 pytestmark = EMULATED
 

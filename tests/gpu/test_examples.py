@@ -10,8 +10,8 @@ import torch
 
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S, ROOT
-from tests.kit.agents import start_agent
 from tests.support import proc
+from tests.support.kit.agents import start_agent
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

@@ -8,7 +8,7 @@ import pytest
 from everstep.core.status.stragglers import WINDOW_S
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S, ROOT, Job
-from tests.kit.agents import start_agent
+from tests.support.kit.agents import start_agent
 from tests.support.waiting import wait_until
 
 pytestmark = EMULATED

@@ -5,9 +5,9 @@ import signal
 import pytest
 
 from tests.gpu import EMULATED
-from tests.kit.agents import stderr_of
 from tests.launcher.observed_job import lighthouse
 from tests.launcher.workers.hung_collective import DEADLINE_S, NAMES_LATE, start, wait_for
+from tests.support.kit.agents import stderr_of
 
 __all__ = ["lighthouse", "start"]
 

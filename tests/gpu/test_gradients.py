@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.engine.ranks import known_gradients
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S
-from tests.kit.agents import script, start_agent
+from tests.replica_groups.engine.ranks import known_gradients
+from tests.support.kit.agents import script, start_agent
 
 pytestmark = EMULATED
 TWO_BY_TWO = ["--replica-groups", "2", "--nproc-per-node", "2"]

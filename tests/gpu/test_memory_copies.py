@@ -9,9 +9,9 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.state_files import StateView
 from everstep.state.checksums import tensor_checksums
-from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.memory.states import load, saved
+from tests.support import fakegpu
 
 pytestmark = EMULATED
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.converted_scripts.conftest import start
 from tests.gpu import EMULATED
-from tests.kit.agents import script
+from tests.replica_groups.converted_scripts.conftest import start
+from tests.support.kit.agents import script
 
 __all__ = ["start"]
 

@@ -13,12 +13,12 @@ from everstep.replica_groups.recovery.relay import RelayedArrival
 from everstep.replica_groups.recovery.transports import transport_for
 from everstep.state.layout import flatten
 from everstep.state.staging import UPLOADS_MAX
-from tests.engine.joining.rejoining_copies import train
 from tests.gpu import EMULATED
-from tests.kit.groups import Processes
-from tests.kit.loop import assert_same_weights
-from tests.kit.rejoins import with_a_rejoin
-from tests.recovery.wires import Running, fetching, serving
+from tests.replica_groups.engine.joining.rejoining_copies import train
+from tests.replica_groups.recovery.wires import Running, fetching, serving
+from tests.support.kit.groups import Processes
+from tests.support.kit.loop import assert_same_weights
+from tests.support.kit.rejoins import with_a_rejoin
 
 pytestmark = EMULATED
 

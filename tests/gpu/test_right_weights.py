@@ -5,7 +5,7 @@ import torch
 
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S
-from tests.kit.agents import script, start_agent
+from tests.support.kit.agents import script, start_agent
 
 pytestmark = EMULATED
 

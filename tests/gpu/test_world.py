@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.converted_scripts.broadcast_load import check_loads_from_rank_0
-from tests.converted_scripts.collective_results import check_forms, results_among
-from tests.converted_scripts.conftest import start
-from tests.converted_scripts.jobs import SCRIPT
 from tests.gpu import EMULATED
-from tests.kit.agents import script
+from tests.replica_groups.converted_scripts.broadcast_load import check_loads_from_rank_0
+from tests.replica_groups.converted_scripts.collective_results import check_forms, results_among
+from tests.replica_groups.converted_scripts.conftest import start
+from tests.replica_groups.converted_scripts.jobs import SCRIPT
+from tests.support.kit.agents import script
 
 __all__ = ["start"]
 

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import everstep as es
 from everstep.replica_groups.engine.reductions.buckets import local_part
 from everstep.replica_groups.engine.reductions.header import bytes_of
-from tests import fakegpu
+from tests.support import fakegpu
 
 GROUP = int(os.environ["REPLICA_GROUP_ID"])
 GROUPS = int(os.environ["NUM_REPLICA_GROUPS"])

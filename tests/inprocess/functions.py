@@ -18,7 +18,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 import everstep as es
 from everstep.inprocess.leftovers import OBJECTS_MAX
 from everstep.running_function import fail_function
-from tests.kit.loop import sgd, wrap
+from tests.support.kit.loop import sgd, wrap
 
 Say = Callable[..., None]
 LONG_S = 1000.0

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 
@@ -254,7 +254,7 @@ IN_A_GROUP = """
 import os
 import torch
 import everstep as es
-from tests.kit.loop import make_step, sgd, wrap
+from tests.support.kit.loop import make_step, sgd, wrap
 
 net = torch.nn.Linear(4, 1)  # made once, and wrapped again in each call
 

@@ -9,7 +9,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from everstep.core.restarts.attempt_coordinator import Terms
 from everstep.inprocess.restart_server import connect_to_server
 from everstep.settings.config import GroupSettings
-from tests.kit.forks import Forked
+from tests.support.kit.forks import Forked
 
 
 def tell_the_host_of_rank_0(address: str, pipe: Connection) -> None:

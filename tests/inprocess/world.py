@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from multiprocessing.connection import Connection
 from typing import Any
 
-from tests.kit.forks import forks
+from tests.support.kit.forks import forks
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 

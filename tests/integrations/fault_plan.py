@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.monitor.saves import has_agent_signalled
-from tests.kit.agents import start_agent, stderr_of
+from tests.support.kit.agents import start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

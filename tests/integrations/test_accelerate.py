@@ -11,7 +11,7 @@ import torch
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import prepare
 from tests.integrations.two_groups import EPOCHS, STEPS, assert_trained_once, told
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 
 pytestmark = pytest.mark.extra

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integrations import spoilt_job
 from tests.integrations.spoilt_job import BATCH, NOT_FINITE, UNREADABLE
-from tests.kit.agents import start_agent, stderr_of
+from tests.support.kit.agents import start_agent, stderr_of
 
 pytestmark = pytest.mark.extra
 

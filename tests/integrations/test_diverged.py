@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 pytestmark = pytest.mark.extra
 

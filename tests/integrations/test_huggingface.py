@@ -17,8 +17,8 @@ from everstep.errors import ConfigError, GroupDrained
 from everstep.integrations.huggingface import prepare
 from tests.integrations.huggingface.tiny_trainer import make_trainer
 from tests.integrations.two_groups import EPOCHS, SAMPLES, STEPS, assert_trained_once, told
-from tests.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support import proc
+from tests.support.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

@@ -17,8 +17,8 @@ from torch.utils.data import (
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
-from tests.kit.groups import Crash, run_groups
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.groups import Crash, run_groups
+from tests.support.kit.loop import make_step, wrap
 
 DATA = list(range(24))
 

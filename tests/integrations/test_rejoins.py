@@ -8,7 +8,7 @@ import pytest
 from everstep.commands.fault_injection.checker.checks import samples_once
 from tests.integrations import rejoining_job
 from tests.integrations.two_groups import told
-from tests.kit.agents import start_agent, stderr_of
+from tests.support.kit.agents import start_agent, stderr_of
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra

@@ -12,9 +12,9 @@ import torch
 
 import everstep as es
 from everstep.core.batches.read_trial import PATIENCE_S
-from tests.kit.counting import Counting
-from tests.kit.groups import run_groups
-from tests.manual.snippets import ROOT, fences
+from tests.commands.manual.snippets import ROOT, fences
+from tests.support.kit.counting import Counting
+from tests.support.kit.groups import run_groups
 
 pytestmark = pytest.mark.extra
 

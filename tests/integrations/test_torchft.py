@@ -14,7 +14,7 @@ import torch
 from everstep.compat import torchft
 from everstep.errors import ConfigError
 from everstep.replica_groups.manager import engine_of
-from tests.kit.agents import ROOT, script, start_agent
+from tests.support.kit.agents import ROOT, script, start_agent
 from tests.support.processes import Spawner
 
 DEADLINE_S = 60.0

@@ -15,9 +15,9 @@ from everstep.settings.config import (
     name_from_agent,
     warn_of_second_name,
 )
-from tests.kit.agents import ROOT, script, start_agent
 from tests.launcher.config import typed
 from tests.support.etcd import free_ports
+from tests.support.kit.agents import ROOT, script, start_agent
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

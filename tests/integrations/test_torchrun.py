@@ -30,8 +30,8 @@ from everstep.errors import ConfigError
 from everstep.integrations.torchrun import EverstepRendezvousHandler, create_handler, get_handler
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.forks import Forked
 from tests.link.rendezvous_status import nodes_in_next_round
+from tests.support.kit.forks import Forked
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.integrations.two_groups import BATCH, EPOCHS, SAMPLES, STEPS, assert_trained_alike, told
-from tests.kit.agents import QUIET, ROOT, script, start_agent, stderr_of
 from tests.support import proc
+from tests.support.kit.agents import QUIET, ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.integrations.two_groups import told
-from tests.kit.agents import QUIET, ROOT, start_agent
+from tests.support.kit.agents import QUIET, ROOT, start_agent
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extra

@@ -13,8 +13,8 @@ from everstep.integrations.replica_groups.trainer_saves import (
     replace_when_complete,
 )
 from everstep.replica_groups.manager import engine_of
-from tests.kit.groups import DEADLINE_S, run_groups
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.groups import DEADLINE_S, run_groups
+from tests.support.kit.loop import make_step, wrap
 
 
 def test_if_the_writer_dies_the_next_group_writes_before_the_lighthouse_has_noticed():

@@ -8,7 +8,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import start_agent, stderr_of
+from tests.support.kit.agents import start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 # Importing a trainer on a busy machine takes minutes.

@@ -29,10 +29,10 @@ from everstep.link.subscribe import subscribe_events
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.config.typed import settings
 from tests.lighthouse.server import get
 from tests.support import proc
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.agents import QUIET, ROOT, script, stderr_of
+from tests.support.kit.agents import QUIET, ROOT, script, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

@@ -6,7 +6,6 @@ import pytest
 
 from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.link.operate import ask, job_status
-from tests.kit.agents import script, stderr_of
 from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
@@ -14,6 +13,7 @@ from tests.launcher.observed_job import (
     summary_when,
     wait_for,
 )
+from tests.support.kit.agents import script, stderr_of
 
 __all__ = ["lighthouse"]
 
@@ -25,7 +25,7 @@ TRAIN = """
 import os, pathlib, sys, threading, time
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 
 folder, hangs_in = pathlib.Path(sys.argv[1]), int(sys.argv[2])
 is_back = os.environ["REPLICA_GROUP_ID"] == "1" and (folder / "killed").exists()

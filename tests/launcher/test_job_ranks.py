@@ -5,8 +5,8 @@ import json
 import pytest
 
 from everstep.settings.worker_environment import job_rank_variables
-from tests.kit.agents import script, stderr_of
 from tests.launcher.observed_job import lighthouse, start
+from tests.support.kit.agents import script, stderr_of
 from tests.support.waiting import wait_until
 
 __all__ = ["lighthouse"]

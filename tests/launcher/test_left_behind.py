@@ -5,14 +5,14 @@ import signal
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import PATIENCE_S, wait_for
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.ports import reserved_port
 
 UPLOADS = """
 import os, sys, time, torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 def upload():
     while not os.path.exists(sys.argv[1]): time.sleep(0.01)

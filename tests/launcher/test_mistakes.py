@@ -13,7 +13,7 @@ import pytest
 
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import quickest, wait_until
 
@@ -21,7 +21,7 @@ LIMIT_S = 5.0
 DEADLINE_S = 60.0  # on a busy machine, where it is tried again
 HAS_NO_BATCH = """
 import torch, everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     model, optimizer = wrap(manager, net)

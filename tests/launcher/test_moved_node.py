@@ -1,8 +1,8 @@
 """A node that the lighthouse sends to other replica groups starts their workers."""
 
 from everstep.link.operate import ask
-from tests.kit.agents import QUIET, script
 from tests.launcher.observed_job import PATIENCE_S, lighthouse
+from tests.support.kit.agents import QUIET, script
 
 __all__ = ["lighthouse"]
 

@@ -14,9 +14,9 @@ from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
 from everstep.replica_groups.engine.member.group_runtime import ABANDONED_S
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import PATIENCE_S, wait_for
 from tests.support import proc
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 # The README's loop. No periodic checkpoint comes due. Files in the folder switch on the faults.
@@ -25,8 +25,8 @@ import os, pathlib, sys, time
 import torch
 from torch.utils.data import DataLoader
 import everstep as es
-from tests.kit.loop import wrap
-from tests.train.checkpoints.faulty import FAULTS
+from tests.support.kit.loop import wrap
+from tests.replica_groups.checkpoints.faulty import FAULTS
 
 folder, options = pathlib.Path(sys.argv[1]), dict(word.split("=") for word in sys.argv[2:])
 
@@ -231,7 +231,7 @@ def test_a_group_that_waits_for_another_is_not_killed_by_any_limit(run, ranks):
 EXPORTS = """
 import sys, time, torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 with es.Manager() as manager:
     model, optimizer = wrap(manager, torch.nn.Linear(4, 1))

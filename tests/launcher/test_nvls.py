@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.settings.nccl_variables import nvls_default
-from tests.kit.agents import script, start_agent
+from tests.support.kit.agents import script, start_agent
 
 PRINTS = "import os; os.write(1, f\"nvls={os.environ.get('NCCL_NVLS_ENABLE')}\\n\".encode())"
 

@@ -3,7 +3,6 @@
 import pytest
 
 from everstep.link.operate import ask
-from tests.kit.agents import script, stderr_of
 from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
@@ -11,6 +10,7 @@ from tests.launcher.observed_job import (
     summary_when,
     wait_for,
 )
+from tests.support.kit.agents import script, stderr_of
 
 __all__ = ["lighthouse"]
 
@@ -27,7 +27,7 @@ TRAIN = """
 import contextlib, sys, time
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 manager = es.Manager()
 with contextlib.ExitStack() as stack:

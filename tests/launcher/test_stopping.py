@@ -11,7 +11,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import ROOT, script, start_agent, stderr_of
+from tests.support.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -54,7 +54,7 @@ def test_ctrl_c_lets_a_script_without_groups_save_its_last_checkpoint(
 import sys
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     model, optimizer = wrap(manager, net)
@@ -78,7 +78,7 @@ STALLS = """
 import signal
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     model, optimizer = wrap(manager, net)
@@ -197,7 +197,7 @@ DIES_BEFORE_THE_END = """
 import os, signal, sys, time
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 is_first_life, finished = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0", sys.argv[1]
 while not is_first_life and not os.path.exists(finished):
     time.sleep(0.005)
@@ -234,7 +234,7 @@ def test_a_group_that_dies_just_before_the_end_does_not_train_again_from_the_beg
 TRAINS_TWICE = """
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 for phase in ("first", "second"):
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:

@@ -16,8 +16,8 @@ import pytest
 from everstep.exit_codes import ExitCode
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import QUIET, ROOT, script, start_agent, stderr_of
 from tests.support import proc
+from tests.support.kit.agents import QUIET, ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
@@ -261,7 +261,7 @@ IN_CGROUP = """
 import os, sys
 with open(sys.argv[1], "w") as file:
     file.write(str(os.getpid()))
-os.execv(sys.executable, [sys.executable, "-u", "-m", "tests.kit.agents", *sys.argv[2:]])
+os.execv(sys.executable, [sys.executable, "-u", "-m", "tests.support.kit.agents", *sys.argv[2:]])
 """
 
 

@@ -10,7 +10,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
@@ -26,7 +26,7 @@ while not os.path.exists(sys.argv[1]):
 TRAINS = """
 import os, sys, time, torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 os.write(1, f"begins {os.getpid()}\\n".encode())
 with es.Manager() as manager:

@@ -13,8 +13,8 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from everstep.exit_codes import ExitCode
-from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support import proc
+from tests.support.kit.agents import ROOT, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

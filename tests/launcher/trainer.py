@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import everstep as es
-from tests.kit.loop import sgd, wrap
+from tests.support.kit.loop import sgd, wrap
 
 
 def say(line: str) -> None:

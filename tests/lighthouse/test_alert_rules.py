@@ -12,8 +12,8 @@ import yaml
 from everstep.core.job_mode import JobMode
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import start_agent
-from tests.kit.restarting_job import RestartingJob
+from tests.support.kit.agents import start_agent
+from tests.support.kit.restarting_job import RestartingJob
 
 pytestmark = pytest.mark.extra
 

@@ -20,12 +20,12 @@ from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.commands.loop_progress import RESUMED, job_that_reports
-from tests.kit.agents import script, start_agent
-from tests.kit.restarting_job import RestartingJob
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import TOKEN, Member
 from tests.support.browser import Page, browser
+from tests.support.kit.agents import script, start_agent
+from tests.support.kit.restarting_job import RestartingJob
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra
@@ -34,7 +34,7 @@ TRAIN = """
 import os, pathlib, sys, time
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 group, folder = os.environ["REPLICA_GROUP_ID"], pathlib.Path(sys.argv[1])
 (folder / f"pid {group}").write_text(str(os.getpid()))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import torch
 
-from tests.kit.agents import QUIET, ROOT, start_agent
 from tests.support import proc
+from tests.support.kit.agents import QUIET, ROOT, start_agent
 
 DEADLINE_S = 240.0
 SCRIPT = str(ROOT / "tests/memory/train.py")

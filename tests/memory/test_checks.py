@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from tests.kit.agents import start_agent, stderr_of
 from tests.memory import resumes
+from tests.support.kit.agents import start_agent, stderr_of
 
 DEADLINE_S = 240.0
 

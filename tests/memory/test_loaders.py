@@ -5,8 +5,8 @@ import re
 import pytest
 
 import everstep as es
-from tests.kit.agents import start_agent, stderr_of
 from tests.memory import loader_kinds, positions
+from tests.support.kit.agents import start_agent, stderr_of
 
 DEADLINE_S = 280.0
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.kit.agents import start_agent, stderr_of
 from tests.memory import recipes
+from tests.support.kit.agents import start_agent, stderr_of
 
 DEADLINE_S = 240.0
 

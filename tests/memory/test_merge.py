@@ -11,9 +11,9 @@ from torch import nn
 
 from everstep.errors import ConfigError
 from everstep.memory.merge import merge_ranks
-from tests.kit.agents import ROOT
 from tests.memory import sharded_states
 from tests.memory.states import saved, views
+from tests.support.kit.agents import ROOT
 
 DEADLINE_S = 240.0
 

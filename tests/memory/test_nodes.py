@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.failover.nodes import RENDEZVOUS, Nodes
-from tests.kit.agents import stderr_of
+from tests.launcher.failover.nodes import RENDEZVOUS, Nodes
 from tests.memory import jobs
 from tests.memory.jobs import DEADLINE_S, STEPS, spans, steps_run
+from tests.support.kit.agents import stderr_of
 from tests.support.namespaces import why_not
 from tests.support.waiting import wait_until
 

@@ -12,10 +12,10 @@ from everstep.core.status.explanation import headline
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from tests.kit.agents import stderr_of
 from tests.memory import jobs
 from tests.memory.jobs import DEADLINE_S, STEPS, spans, steps_run
 from tests.support import proc
+from tests.support.kit.agents import stderr_of
 from tests.support.waiting import wait_until
 
 SOAK = pytest.mark.soak

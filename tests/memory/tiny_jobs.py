@@ -15,7 +15,7 @@ from pathlib import Path
 from everstep.link.operate import ask
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from tests.kit import agents
+from tests.support.kit import agents
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 240.0

@@ -5,7 +5,7 @@ import pytest
 from everstep.core.member.group_messages import RankBeat
 from everstep.core.member.group_reporter import GroupReporter
 from everstep.core.messages import Activity, Heartbeat
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 soak = pytest.mark.soak
 DEADLINE_S = 120.0

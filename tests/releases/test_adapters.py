@@ -31,8 +31,8 @@ from everstep.link.websocket.dial import LinkTarget
 from everstep.monitor import RankMonitorClient
 from everstep.monitor.beats import Beats
 from everstep.recovery import Place
-from tests.kit.groups import run_groups
-from tests.kit.loop import wrap
+from tests.support.kit.groups import run_groups
+from tests.support.kit.loop import wrap
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 

@@ -12,10 +12,10 @@ import torch
 
 import everstep as es
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import start_agent
-from tests.manual.snippets import RUN_SNIPPETS
+from tests.commands.manual.snippets import RUN_SNIPPETS
 from tests.memory import recipes
 from tests.releases import recorded
+from tests.support.kit.agents import start_agent
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

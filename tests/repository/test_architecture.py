@@ -1,6 +1,7 @@
 """The documented layers hold for every file, and each rule catches what it forbids."""
 
 import collections
+import graphlib
 import json
 import re
 import time
@@ -68,18 +69,20 @@ def test_the_tests_obey(rule: Rule, tests: list[Source]) -> None:
 
 
 def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
-    ours = [source for source in src if source.unit in ("core", "engine", "launcher")]
+    ours = [it for it in src if it.unit in ("core", "launcher") or it.path.startswith(rules.ENGINE)]
     assert [source.path for source in ours if "TYPE_CHECKING" in source.text] == []
 
 
-def test_the_manual_has_the_same_map_of_subpackages():
+def test_the_manual_names_each_folder(src):
     page = (ROOT / "docs/internals/architecture.md").read_text()
-    for package, subpackages in rules.SUBPACKAGES.items():
-        table = page.split(f"| Subpackage of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
-        rows = re.findall(r"^\| `(\w+)/` \| .* \| (.*) \|$", table, flags=re.MULTILINE)
-        assert dict(rows) == {
-            subpackage: ", ".join(others) or "none" for subpackage, others in subpackages.items()
-        }
+    folders = {it.unit for it in src if it.path.count("/") > 2}
+    folders |= {name for subpackages in rules.SUBPACKAGES.values() for name in subpackages}
+    assert {folder for folder in folders if f"{folder}/`" not in page} == set()
+
+
+def test_the_layout_allows_no_cycle_between_the_packages():
+    graph = {unit: (others or set()) - {unit} for unit, others in rules.MAY_IMPORT.items()}
+    graphlib.TopologicalSorter(graph).prepare()
 
 
 def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says(src):
@@ -102,44 +105,72 @@ def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
-    (rules.torch_is_patched_in_one_folder, "train/a.py", "from torch import nn\nnn.Module.to = f"),
-    (rules.torch_is_patched_in_one_folder, "train/a.py", "import torch\nsetattr(torch, 'a', f)"),
-    (rules.introspection_stays_in_its_files, "train/a.py", "from gc import get_objects"),
-    (rules.introspection_stays_in_its_files, "train/a.py", "import sys\nsys._getframe()"),
-    (rules.introspection_stays_in_its_files, "train/a.py", "frame.f_locals"),
+    (
+        rules.torch_is_patched_in_one_folder,
+        "replica_groups/a.py",
+        "from torch import nn\nnn.Module.to = f",
+    ),
+    (
+        rules.torch_is_patched_in_one_folder,
+        "replica_groups/a.py",
+        "import torch\nsetattr(torch, 'a', f)",
+    ),
+    (rules.introspection_stays_in_its_files, "replica_groups/a.py", "from gc import get_objects"),
+    (rules.introspection_stays_in_its_files, "replica_groups/a.py", "import sys\nsys._getframe()"),
+    (rules.introspection_stays_in_its_files, "replica_groups/a.py", "frame.f_locals"),
     (
         rules.introspection_stays_in_its_files,
         "replica_groups/optimizer.py",
         "import ast\nframe.f_code",
     ),
     (rules.introspection_stays_in_its_files, "replica_groups/optimizer.py", ""),
-    (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.step_so_far.error = 1"),
-    (rules.the_engine_is_seen_through_one_file, "train/a.py", "engine._participant.commits"),
+    (
+        rules.the_engine_is_told_and_not_written_to,
+        "replica_groups/a.py",
+        "engine.step_so_far.error = 1",
+    ),
     (
         rules.the_engine_is_seen_through_one_file,
-        "train/a.py",
+        "replica_groups/a.py",
+        "engine._participant.commits",
+    ),
+    (
+        rules.the_engine_is_seen_through_one_file,
+        "replica_groups/a.py",
         "from everstep.replica_groups.engine.engine import Engine",
     ),
-    (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "machine.position.call = 1"),
-    (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
-    (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.catch_up_hooks.mode = mode"),
+    (
+        rules.only_the_loops_machine_changes_its_state,
+        "replica_groups/engine/a.py",
+        "machine.position.call = 1",
+    ),
+    (rules.the_session_stays_in_the_engine, "replica_groups/a.py", "engine.participant.session"),
+    (
+        rules.the_session_stays_in_the_engine,
+        "replica_groups/engine/a.py",
+        "stepper.catch_up_hooks.mode = mode",
+    ),
     (
         rules.the_members_machine_has_one_entry_point,
         "replica_groups/engine/step/voter.py",
         "runtime.replica.step",
     ),
-    (rules.the_members_machine_has_one_entry_point, "train/a.py", "with runtime.changed: pass"),
+    (
+        rules.the_members_machine_has_one_entry_point,
+        "replica_groups/a.py",
+        "with runtime.changed: pass",
+    ),
     (
         rules.subpackages_import_what_the_map_allows,
-        "engine/member/a.py",
+        "replica_groups/engine/member/a.py",
         "import everstep.replica_groups.engine.step.voter",
     ),
     (
         rules.subpackages_import_what_the_map_allows,
-        "engine/step/a.py",
+        "replica_groups/engine/step/a.py",
         "from ..engine import Engine",
     ),
-    (rules.subpackages_import_what_the_map_allows, "engine/attic/a.py", "x = 1"),
+    (rules.subpackages_import_what_the_map_allows, "replica_groups/engine/attic/a.py", "x = 1"),
     (rules.import_direction, "core/a.py", "from everstep.link.websocket.client import Client"),
     (rules.import_direction, "core/a.py", "from everstep.errors import ConfigError"),
     (rules.import_direction, "core/a.py", "def f():\n    import everstep.link"),
@@ -152,8 +183,16 @@ CAUGHT: list[tuple[Rule, str, str]] = [
         "import importlib\nimportlib.import_module('everstep.replica_groups.manager')",
     ),
     (rules.import_direction, "lighthouse/a.py", "from everstep.replica_groups import manager"),
-    (rules.import_direction, "recovery/a.py", "from everstep.replica_groups.engine import engine"),
-    (rules.import_direction, "collectives/a.py", "import everstep.recovery.http"),
+    (rules.import_direction, "memory/a.py", "from everstep.replica_groups.engine import engine"),
+    (rules.import_direction, "replica_groups/a.py", "from everstep.memory import objects"),
+    (rules.import_direction, "launcher/a.py", "from everstep.memory import objects"),
+    (rules.import_direction, "state/a.py", "from everstep.compat import torchft"),
+    (rules.import_direction, "commands/fault_injection/a.py", "import everstep.commands.status"),
+    (
+        rules.subpackages_import_what_the_map_allows,
+        "replica_groups/collectives/a.py",
+        "import everstep.replica_groups.recovery.relay",
+    ),
     (
         rules.simulator_depends_on_its_seed_alone,
         "simulator/a.py",
@@ -161,12 +200,16 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     ),
     (
         rules.import_direction,
-        "integrations/a.py",
+        "torch_private/a.py",
         "from everstep.replica_groups.collectives import gloo",
     ),
     (rules.import_direction, "errors.py", "import everstep.settings.config"),
-    (rules.import_direction, "net/fork_guard.py", "from everstep.core import types"),
-    (rules.import_direction, "engine/a.py", "from everstep.replica_groups.manager import Manager"),
+    (rules.import_direction, "net/fork_guard.py", "from everstep.link import node"),
+    (
+        rules.subpackages_import_what_the_map_allows,
+        "replica_groups/engine/a.py",
+        "from everstep.replica_groups.manager import Manager",
+    ),
     (rules.import_direction, "novelty/a.py", ""),
     (rules.import_direction, "novelty.py", ""),
     (rules.core_is_pure, "core/a.py", "import time"),
@@ -183,53 +226,57 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.torch_stays_in_its_folders, "link/a.py", "import torch.distributed"),
     (rules.torch_stays_in_its_folders, "launcher/agent.py", "def f():\n    from torch import nn"),
     (rules.torch_stays_in_its_folders, "cli.py", "import torch"),
-    (rules.tensors_name_their_device, "train/a.py", "import torch\ntorch.empty(1)"),
-    (rules.private_torch_is_in_one_folder, "train/a.py", "from torch._C import x"),
-    (rules.private_torch_is_in_one_folder, "train/a.py", "import torch._C as c"),
-    (rules.private_torch_is_in_one_folder, "train/a.py", "from torch import _C"),
-    (rules.private_torch_is_in_one_folder, "train/a.py", "import torch\ntorch._C.f()"),
+    (rules.tensors_name_their_device, "replica_groups/a.py", "import torch\ntorch.empty(1)"),
+    (rules.private_torch_is_in_one_folder, "replica_groups/a.py", "from torch._C import x"),
+    (rules.private_torch_is_in_one_folder, "replica_groups/a.py", "import torch._C as c"),
+    (rules.private_torch_is_in_one_folder, "replica_groups/a.py", "from torch import _C"),
+    (rules.private_torch_is_in_one_folder, "replica_groups/a.py", "import torch\ntorch._C.f()"),
     (
         rules.private_torch_is_in_one_folder,
-        "train/a.py",
+        "replica_groups/a.py",
         "import torch.distributed as dist\ndist._world",
     ),
     (
         rules.private_torch_is_in_one_folder,
-        "train/a.py",
+        "replica_groups/a.py",
         "from torch import distributed\ndistributed.nn._x",
     ),
-    (rules.private_torch_is_in_one_folder, "train/a.py", "import torch\ngetattr(torch, '_C')"),
-    (rules.environment_is_read_in_one_place, "train/a.py", "import os\nos.environ['A']"),
+    (
+        rules.private_torch_is_in_one_folder,
+        "replica_groups/a.py",
+        "import torch\ngetattr(torch, '_C')",
+    ),
+    (rules.environment_is_read_in_one_place, "replica_groups/a.py", "import os\nos.environ['A']"),
     (
         rules.environment_is_read_in_one_place,
-        "train/a.py",
+        "replica_groups/a.py",
         "import os as system\nsystem.getenv('A')",
     ),
     (rules.environment_is_read_in_one_place, "launcher/config.py", "from os import environ"),
-    (rules.nothing_is_pickled, "train/a.py", "import pickle"),
-    (rules.nothing_is_pickled, "train/a.py", "from marshal import loads"),
-    (rules.nothing_is_pickled, "recovery/a.py", "import torch\ntorch.save(x, f)"),
-    (rules.nothing_is_pickled, "recovery/a.py", "from torch import load"),
+    (rules.nothing_is_pickled, "replica_groups/a.py", "import pickle"),
+    (rules.nothing_is_pickled, "replica_groups/a.py", "from marshal import loads"),
+    (rules.nothing_is_pickled, "replica_groups/recovery/a.py", "import torch\ntorch.save(x, f)"),
+    (rules.nothing_is_pickled, "replica_groups/recovery/a.py", "from torch import load"),
     (
         rules.nothing_is_pickled,
-        "train/a.py",
+        "replica_groups/a.py",
         "import torch.distributed as d\nd.broadcast_object_list(x)",
     ),
-    (rules.dependencies_are_declared, "train/a.py", "import numpy as np"),
-    (rules.dependencies_are_declared, "train/a.py", "import lightning"),
+    (rules.dependencies_are_declared, "replica_groups/a.py", "import numpy as np"),
+    (rules.dependencies_are_declared, "replica_groups/a.py", "import lightning"),
     (
         rules.dependencies_are_declared,
-        "train/a.py",
+        "replica_groups/a.py",
         "import importlib\nimportlib.import_module('numpy')",
     ),
-    (rules.modules_have_docstrings, "train/a.py", "x = 1"),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD),
+    (rules.modules_have_docstrings, "replica_groups/a.py", "x = 1"),
+    (rules.broad_excepts_say_why, "replica_groups/a.py", BROAD),
     (
         rules.broad_excepts_say_why,
-        "train/a.py",
+        "replica_groups/a.py",
         BROAD.replace("Exception", "(OSError, BaseException)"),
     ),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD.replace(" Exception", "")),
+    (rules.broad_excepts_say_why, "replica_groups/a.py", BROAD.replace(" Exception", "")),
     (rules.wall_clocks_are_for_people, "link/a.py", "import time\ntime.time()"),
     (rules.wall_clocks_are_for_people, "link/a.py", "import datetime\ndatetime.datetime.now()"),
     (rules.tests_do_not_mock, "a.py", "from unittest import mock"),
@@ -239,13 +286,25 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
-    (rules.torch_is_patched_in_one_folder, "train/a.py", "import torch\nself.a = torch.a"),
+    (rules.torch_is_patched_in_one_folder, "replica_groups/a.py", "import torch\nself.a = torch.a"),
     (rules.introspection_stays_in_its_files, "replica_groups/optimizer.py", "frame.f_code"),
-    (rules.introspection_stays_in_its_files, "train/a.py", "from inspect import signature"),
-    (rules.the_session_stays_in_the_engine, "engine/a.py", "session.stepper.begin()"),
-    (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.declare(trait)"),
-    (rules.the_engine_is_seen_through_one_file, "train/a.py", "self._engine.counts"),
-    (rules.only_the_loops_machine_changes_its_state, "engine/a.py", "self._machine = machine"),
+    (
+        rules.introspection_stays_in_its_files,
+        "replica_groups/a.py",
+        "from inspect import signature",
+    ),
+    (
+        rules.the_session_stays_in_the_engine,
+        "replica_groups/engine/a.py",
+        "session.stepper.begin()",
+    ),
+    (rules.the_engine_is_told_and_not_written_to, "replica_groups/a.py", "engine.declare(trait)"),
+    (rules.the_engine_is_seen_through_one_file, "replica_groups/a.py", "self._engine.counts"),
+    (
+        rules.only_the_loops_machine_changes_its_state,
+        "replica_groups/engine/a.py",
+        "self._machine = machine",
+    ),
     (
         rules.the_members_machine_has_one_entry_point,
         "replica_groups/engine/step/stepper.py",
@@ -258,12 +317,12 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     ),
     (
         rules.subpackages_import_what_the_map_allows,
-        "engine/step/a.py",
+        "replica_groups/engine/step/a.py",
         "import everstep.replica_groups.engine.member.phases",
     ),
     (
         rules.subpackages_import_what_the_map_allows,
-        "engine/a.py",
+        "replica_groups/engine/a.py",
         "import everstep.replica_groups.engine.step.voter",
     ),
     (
@@ -274,7 +333,7 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.wall_clocks_are_for_people, "link/a.py", "import time\ntime.monotonic()"),
     (
         rules.import_direction,
-        "train/a.py",
+        "replica_groups/a.py",
         "from everstep.replica_groups.collectives import gloo\nfrom everstep.settings.config import read",
     ),
     (
@@ -301,35 +360,43 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     ),
     (rules.simulator_depends_on_its_seed_alone, "simulator/__main__.py", "import time"),
     (rules.torch_stays_in_its_folders, "launcher/workers/store_host.py", "import torch"),
-    (rules.torch_stays_in_its_folders, "train/a.py", "import torch"),
+    (rules.torch_stays_in_its_folders, "replica_groups/a.py", "import torch"),
     (
         rules.tensors_name_their_device,
-        "train/a.py",
+        "replica_groups/a.py",
         "import torch\ntorch.empty(1, device=x.device)",
     ),
-    (rules.private_torch_is_in_one_folder, "collectives/torch_private/a.py", "import torch._C"),
+    (rules.private_torch_is_in_one_folder, "torch_private/a.py", "import torch._C"),
     (
         rules.private_torch_is_in_one_folder,
-        "train/a.py",
+        "replica_groups/a.py",
         "import torch\ntorch.__version__\nself._c",
     ),
     (rules.environment_is_read_in_one_place, "settings/config.py", "import os\nos.environ"),
-    (rules.environment_is_read_in_one_place, "train/a.py", "import os\nos.getpid()"),
+    (rules.environment_is_read_in_one_place, "replica_groups/a.py", "import os\nos.getpid()"),
     (
         rules.nothing_is_pickled,
-        "train/a.py",
+        "replica_groups/a.py",
         "import torch, msgspec\nmsgspec.msgpack.encode(torch.zeros(1))",
     ),
     (rules.dependencies_are_declared, "integrations/a.py", "import lightning"),
-    (rules.dependencies_are_declared, "train/a.py", "import torch, socket\nfrom . import b"),
-    (rules.modules_have_docstrings, "train/a.py", '"""What it is."""'),
+    (
+        rules.dependencies_are_declared,
+        "replica_groups/a.py",
+        "import torch, socket\nfrom . import b",
+    ),
+    (rules.modules_have_docstrings, "replica_groups/a.py", '"""What it is."""'),
     (
         rules.broad_excepts_say_why,
-        "train/a.py",
+        "replica_groups/a.py",
         BROAD.replace(":\n    pass", ":  # thread boundary\n    pass"),
     ),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("Exception", "OSError")),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("    pass", "    undo()\n    raise")),
+    (rules.broad_excepts_say_why, "replica_groups/a.py", BROAD.replace("Exception", "OSError")),
+    (
+        rules.broad_excepts_say_why,
+        "replica_groups/a.py",
+        BROAD.replace("    pass", "    undo()\n    raise"),
+    ),
     (rules.tests_do_not_mock, "a.py", "def test(monkeypatch):\n    monkeypatch.setenv('A', '1')"),
 ]
 
@@ -383,9 +450,7 @@ print(json.dumps(sorted(seen)))
 def test_no_module_outside_the_torch_folders_imports_torch(
     spawn: Spawner, src: list[Source]
 ) -> None:
-    names = [
-        s.module for s in src if s.unit not in rules.TORCH_UNITS and s.path not in rules.TORCH_FILES
-    ]
+    names = [s.module for s in src if not s.path.startswith(rules.WITH_TORCH)]
     names = [name for name in names if not name.endswith("__main__")]
     assert {"everstep", "everstep.core.lighthouse.lighthouse"} <= set(names)
     child = spawn(["-c", IMPORT_EACH, *names])

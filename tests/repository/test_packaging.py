@@ -87,7 +87,7 @@ def test_the_wheel_ships_the_package_its_type_marker_and_its_license(wheel: Path
     assert "everstep/py.typed" in names
     assert {
         "everstep/commands/manual/moved.txt",
-        "everstep/manual/docs/reference/launcher.md",
+        "everstep/commands/manual/docs/reference/launcher.md",
     } <= set(names)
     assert [name for name in names if name.endswith("licenses/LICENSE")]
     assert {name.partition("/")[0] for name in names} == {
@@ -117,7 +117,7 @@ def test_the_wheel_prints_the_manual_where_there_is_no_checkout(
 ) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
-    page = tmp_path / "everstep/manual/docs/guides/data.md"
+    page = tmp_path / "everstep/commands/manual/docs/guides/data.md"
     page.write_text(page.read_text(encoding="utf-8") + "From the wheel.\n", encoding="utf-8")
     command = [sys.executable, "-m", "everstep.cli", "help", "data"]
     shown = subprocess.run(

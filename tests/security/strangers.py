@@ -7,7 +7,7 @@ import time
 
 from everstep.net.call import Call, complete
 from everstep.net.peer_auth import PeerCredentials
-from tests.kit.job import Job, Running
+from tests.support.kit.job import Job, Running
 from tests.support.proc import listening_ports
 
 NOISE = (

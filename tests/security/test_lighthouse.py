@@ -11,7 +11,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.discovery import local_lighthouses
 from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import start_agent
+from tests.support.kit.agents import start_agent
 from tests.support.processes import Spawner
 
 DEADLINE_S = 10.0

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from everstep.net.gate import PENDING_MAX
-from tests.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.security.strangers import Strangers
+from tests.support.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.support.proc import open_descriptors, resident_bytes
 
 MEMORY_GROWTH_MAX = 64 << 20

@@ -1,7 +1,7 @@
 """What a learner's training thread does in the virtual world (replica_groups/engine/joining/catching_up.py).
 
 Its weights are wrong until some pieces have come, one in each step. Which bytes travel is not in
-this world: tests/engine/step/test_catching_up.py has that.
+this world: tests/replica_groups/engine/step/test_catching_up.py has that.
 """
 
 import enum

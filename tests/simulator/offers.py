@@ -2,8 +2,8 @@
 
 Reading a chunk takes a while, and finds what the donor's state is by then; whether to believe it is decided after that,
 by a look at the offer. One chunk after another, each from a donor drawn at random. Which donor's digests decide where
-donors differ is not in this world (tests/recovery does that), nor are bytes, connections, retries, limits on silence,
-and stripes in parallel.
+donors differ is not in this world (tests/replica_groups/recovery does that), nor are bytes, connections, retries,
+limits on silence, and stripes in parallel.
 
 A relay serves the chunks that it has, and its reader waits for the next one.
 """

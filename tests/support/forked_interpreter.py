@@ -39,7 +39,7 @@ PRELOADED = ("torch._dynamo", "numpy.random", "everstep.cli", "everstep.launcher
 LAUNCHERS = (
     "everstep",
     "everstep.cli",
-    "tests.kit.agents",
+    "tests.support.kit.agents",
     "tests.memory.tiny_jobs",
     "torch.distributed.run",
 )

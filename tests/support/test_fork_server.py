@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.kit.agents import script, start_agent
+from tests.support.kit.agents import script, start_agent
 
 HAS_TORCH = "import sys; print('torch' in sys.modules)"
 DESCRIBES_ITSELF = """

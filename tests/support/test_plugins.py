@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.agents import ROOT
+from tests.support.kit.agents import ROOT
 
 OVERLAPPING = """
 import os, pathlib, time, pytest

@@ -20,8 +20,7 @@ from everstep.net.sockets import (
     open_sockets,
     shut_down,
 )
-from everstep.replica_groups.collectives.nccl_group import condemn_all_groups
-from everstep.torch_private.script_groups import abort_nccl_groups
+from everstep.torch_private.script_groups import abort_nccl_groups, condemn_own_groups
 from everstep.torch_private.script_stores import reconnect_store
 
 STORE_CONNECT_TIMEOUT_S = 5.0
@@ -58,7 +57,7 @@ class Connections:
 
     def cut_collectives(self) -> list[OpenSocket]:
         """Make every collective of this process fail. Return Gloo's sockets."""
-        condemn_all_groups()
+        condemn_own_groups()
         abort_nccl_groups()
         gloo_sockets = watched_by_gloo()
         self._cut(gloo_sockets)

@@ -1,7 +1,8 @@
-"""What a training script uses: the Manager, DistributedDataParallel, Optimizer and the samplers.
+"""Replica groups: several copies of a model, of which the others train on when one fails.
 
 Begin with manager.py. The files here define the public classes, and the subpackages hold their
-internals. engine/ runs the steps.
+internals. engine/ runs the steps, collectives/ has the process groups that can be aborted and
+rebuilt, and recovery/ moves state to a group that joins.
 """
 
 import torch

@@ -4,7 +4,7 @@ So this is the folder to read when a new release of torch breaks Everstep. Each 
 private names that it uses, and says why the public ones do not serve. They were checked with
 torch 2.13. No other file imports a private name of torch, but a few spell one out: see the end.
 
-The code that patches torch's modules and classes is here too, apart from commands/fault_injection/probe.py.
+The code that patches torch's modules and classes is here too, apart from the campaign's probe.py.
 What a Manager needs is undone at its end, except for dcp_defaults.py.
 
     patches.py           replaces a function for as long as somebody needs that
@@ -30,6 +30,7 @@ What a Manager needs is undone at its end, except for dcp_defaults.py.
     loader_errors.py     recognises a DataLoader's errors, and wraps its handler of SIGCHLD
     loaders.py           tells whether a DataLoader can be recreated from its settings
     stateful_loader.py   skips the indices of torchdata's StatefulDataLoader
+    wrapper_prefix.py    the prefix `module.` in the state dict of a wrapped module
     numa.py              the CPUs that are near each GPU
 
 These private names are used outside this folder.
@@ -44,13 +45,13 @@ Our classes define them, because torch or a script looks for them there:
 They are attributes or keys of objects that torch or the script hands over:
 
     _allgather_base, _reduce_scatter_base   replica_groups/collectives/within_group.py
-    _ddp_params_and_buffers_to_ignore       replica_groups/ddp.py, replica_groups/engine/ranks/inner_parallelism.py
+    _ddp_params_and_buffers_to_ignore       replica_groups/ddp.py
+    _ddp_params_and_buffers_to_ignore       replica_groups/engine/ranks/inner_parallelism.py
     _ddp_params_and_buffers_to_ignore       replica_groups/engine/reductions/module_buffers.py
     _ddp_params_and_buffers_to_ignore       replica_groups/gradients/ddp_face.py
     _ddp_params_and_buffers_to_ignore       integrations/torchtitan/trainer.py
     _extra_state                            state/module_state.py, state/fit.py
     _metadata                               state/layout.py, state/manifest.py
-    _metadata                               torch_private/wrapper_prefix.py
 
 They are text in code that must not import torch, and so cannot import this folder:
 
@@ -63,3 +64,10 @@ They are text in code that must not import torch, and so cannot import this fold
     _lazy_call                              launcher/standby.py
     _engine_run_backward, _run_ddp_forward  core/hangs/stacks.py
 """
+
+import torch
+
+from everstep.settings.torch_version import check_torch
+
+# Check torch's version first, before a module imports a name that an unsupported torch lacks.
+check_torch(torch)

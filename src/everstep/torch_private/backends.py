@@ -1,7 +1,7 @@
 """Makes torch's Gloo and NCCL groups directly, one for each quorum, and their operations' options.
 
-A *group* here is a communicator between the members of a quorum, not a replica group. gloo.py and
-nccl_group.py, in the folder above, build theirs with these functions. Each section begins with the
+A *group* here is a communicator between the members of a quorum, not a replica group. The
+groups of replica_groups/collectives/ are built with these functions. Each section begins with the
 private names that it uses, and says why the public ones do not serve.
 """
 
@@ -17,10 +17,20 @@ from torch import Tensor
 from torch._C import _distributed_c10d as _c10d
 from torch._C._distributed_c10d import Store as Store
 
-from everstep.replica_groups.collectives.membership import Membership
-from everstep.replica_groups.collectives.process_group import ReduceOp
-
 _POLL_INTERVAL_S = 0.001
+
+
+class Member(Protocol):
+    """This process's place in a group, and the timeout of the group's operations."""
+
+    @property
+    def rank(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def timeout_s(self) -> float: ...
 
 
 class TorchWork(Protocol):
@@ -103,7 +113,7 @@ class _AllGatherStore(Store):
 
 
 def connect_gloo(
-    me: Membership, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
+    me: Member, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
 ) -> TorchGloo:
     """Connect to every other rank now, and return the group.
 
@@ -115,7 +125,7 @@ def connect_gloo(
 
 
 def lazy_gloo(
-    me: Membership, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
+    me: Member, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
 ) -> TorchGloo:
     """Do as `connect_gloo` for a lazy device. The group knows every rank, and connects to none."""
     store = _c10d.HashStore()
@@ -128,7 +138,7 @@ def lazy_gloo(
     return gloo
 
 
-def _new_gloo(me: Membership, threads: int, device: object, store: Store) -> TorchGloo:
+def _new_gloo(me: Member, threads: int, device: object, store: Store) -> TorchGloo:
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
     options._devices = [device]
@@ -232,13 +242,13 @@ def put_nccl_id(store: Store, nccl_id: bytes) -> None:
 # group, too. In a group of two members, we also use a broadcast as a send.
 
 
-def allreduce_options(op: ReduceOp) -> object:
-    """Return torch's options for an allreduce.
+def allreduce_options(name: str) -> object:
+    """Return torch's options for an allreduce with the operation of this name, such as "SUM".
 
     Reuse the result, since creating the options costs more than issuing the operation.
     """
     options = _c10d.AllreduceOptions()
-    options.reduceOp = _c10d.ReduceOp(getattr(_c10d.ReduceOp, op.name))
+    options.reduceOp = _c10d.ReduceOp(getattr(_c10d.ReduceOp, name))
     return options
 
 
@@ -271,17 +281,17 @@ def all_to_all(
 
 
 def start_shift(
-    gloo: TorchGloo, membership: Membership, distance: int, sent: Tensor, received: Tensor
+    gloo: TorchGloo, me: Member, distance: int, sent: Tensor, received: Tensor
 ) -> TorchWork:
     """Send to the rank that is `distance` ahead, and receive from the one that far behind.
 
     Gloo's own `send` and `recv` cannot be waited for in slices, so this is an all-to-all.
     """
-    size = membership.size
+    size = me.size
     sent_lengths = [0] * size
-    sent_lengths[(membership.rank + distance) % size] = len(sent)
+    sent_lengths[(me.rank + distance) % size] = len(sent)
     received_lengths = [0] * size
-    received_lengths[(membership.rank - distance) % size] = len(received)
+    received_lengths[(me.rank - distance) % size] = len(received)
     return all_to_all(gloo, received, sent, received_lengths, sent_lengths)
 
 

@@ -1,8 +1,8 @@
 """Reports each collective that the script runs on torch's default group.
 
-replica_groups/engine/checks/default_group.py watches them, to warn about the script. torch has no hook for collectives on
-the CPU. But every collective calls the private `_rank_not_in_group`. So that function is replaced
-for as long as somebody watches, and serves as the hook.
+replica_groups/engine/checks/default_group.py watches them, to warn about the script. torch has no
+hook for collectives on the CPU. But every collective calls the private `_rank_not_in_group`. So
+that function is replaced for as long as somebody watches, and serves as the hook.
 """
 
 import contextlib

@@ -13,11 +13,22 @@ ranks. But torch also counts a group whose creation was interrupted, and only so
 begun that group. So we set the counter before each call of a restartable function.
 """
 
-from typing import Any
+import threading
+import weakref
+from typing import Any, Protocol
 
 import torch
 import torch.distributed
 from torch._C._distributed_c10d import Store
+
+
+class _OwnGroup(Protocol):
+    def condemn(self) -> None:
+        """Reject all further results."""
+
+
+_own_groups: "weakref.WeakSet[_OwnGroup]" = weakref.WeakSet()
+_own_groups_lock = threading.Lock()
 
 
 def default_store() -> Store:
@@ -44,6 +55,23 @@ def number_process_groups(first: int) -> None:
     alive, with the addresses that were published under the earlier numbers.
     """
     torch.distributed.distributed_c10d._world.group_count = first
+
+
+def condemn_with_script_groups(group: _OwnGroup) -> None:
+    """Have `condemn_own_groups` reach this NCCL group of Everstep's, for as long as it exists."""
+    with _own_groups_lock:
+        _own_groups.add(group)
+
+
+def condemn_own_groups() -> None:
+    """Reject all further results of Everstep's NCCL groups. Call this before aborting the script's.
+
+    Their aborted kernels leave garbage in the gradients, which our next kernels would reduce.
+    """
+    with _own_groups_lock:
+        groups = list(_own_groups)
+    for group in groups:
+        group.condemn()
 
 
 def abort_nccl_groups() -> None:

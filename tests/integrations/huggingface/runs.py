@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.kit.agents import ROOT, start_agent, stderr_of
+from tests.support.kit.agents import ROOT, start_agent, stderr_of
 from tests.support.processes import Spawner
 
 JOB = str(Path(__file__).with_name("job.py"))

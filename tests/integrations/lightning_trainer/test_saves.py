@@ -14,7 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from everstep.errors import ConfigError, GroupDrained
 from tests.integrations.fault_plan import deaths_in, run, written
-from tests.kit.agents import script
+from tests.support.kit.agents import script
 
 if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lightning")):
     pytest.skip("Lightning is not installed", allow_module_level=True)

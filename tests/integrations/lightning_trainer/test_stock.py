@@ -6,7 +6,7 @@ import pytest
 
 from everstep.errors import ConfigError
 from tests.integrations.fault_plan import deaths_in, files_in, leaves, run, written
-from tests.kit.agents import script
+from tests.support.kit.agents import script
 from tests.support.ports import reserved_port
 
 if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lightning")):

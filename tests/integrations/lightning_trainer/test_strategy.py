@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from everstep.errors import ConfigError
 from tests.integrations.two_groups import EPOCHS, STEPS, assert_trained_once, told
-from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support import proc
+from tests.support.kit.agents import ROOT, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

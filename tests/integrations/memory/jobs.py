@@ -12,7 +12,7 @@ import tempfile
 import uuid
 
 from tests.integrations.memory import fork_server
-from tests.kit.agents import ROOT, start_agent, stderr_of
+from tests.support.kit.agents import ROOT, start_agent, stderr_of
 
 DEADLINE_S = 300.0
 ENVIRONMENT = {

@@ -13,7 +13,7 @@ def test_importing_the_adapters_imports_nothing_for_replica_groups(spawn):
         "from everstep.integrations.huggingface import checkpoint_in_memory",
         "from everstep.integrations.lightning import MemoryCheckpointCallback",
         "from everstep.integrations.torchtitan import checkpoint_in_memory",
-        "found = [it for it in sys.modules if it.startswith(('everstep.replica_groups.engine', 'everstep.replica_groups'))]",
+        "found = [it for it in sys.modules if it.startswith('everstep.replica_groups')]",
         "assert not found, found",
     ]
     process = spawn(["-c", "\n".join(lines)])

@@ -16,8 +16,8 @@ from everstep.launcher.config.settings import settings_of
 from everstep.launcher.health.start_checks import check_start
 from everstep.launcher.run import run as run_launcher
 from everstep.launcher.workers.worker_variables import common_environment
-from tests.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.launcher.config.typed import TOKEN, settings
+from tests.support.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.support.processes import Spawner
 
 AT_A_LIGHTHOUSE = "--lighthouse 127.0.0.1:1"

@@ -8,7 +8,7 @@ import pytest
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
 from everstep.launcher.health.exclusion import NodeHealth
 from everstep.launcher.health.node_health import Finding, Subject
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

@@ -12,7 +12,6 @@ from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.errors import ConfigError
 from everstep.link.operate import ask
 from everstep.link.subscribe import target
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import (
     PATIENCE_S,
     lighthouse,
@@ -22,6 +21,7 @@ from tests.launcher.observed_job import (
 )
 from tests.launcher.reports.unattended_job import TRAIN, everstep, told
 from tests.launcher.workers.plain_scripts import line_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import SECRET, webhook

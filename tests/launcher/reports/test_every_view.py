@@ -9,7 +9,6 @@ import urllib.request
 import pytest
 
 from everstep.link.subscribe import target
-from tests.kit.agents import ROOT, script, stderr_of
 from tests.launcher.observed_job import (
     PATIENCE_S,
     QUICK,
@@ -20,6 +19,7 @@ from tests.launcher.observed_job import (
 )
 from tests.launcher.reports.unattended_job import everstep, told
 from tests.lighthouse.server import get
+from tests.support.kit.agents import ROOT, script, stderr_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
@@ -79,7 +79,7 @@ ROWS = {
     "Two groups cannot reach each other, but both reach the lighthouse.": "needs real hosts",
     "All groups fall silent at once.": ALL_CUT_OFF,
     "A second group dies while a failure is handled, or during a copy of the state.": "is two of the first row",
-    "The lighthouse dies.": "needs real hosts: tests/restarts and tests/failover",
+    "The lighthouse dies.": "needs real hosts: tests/launcher/restarts and tests/launcher/failover",
     "No node can reach the lighthouse for a while.": ALL_CUT_OFF,
     "The wall clock jumps.": NO_FAILURE,
 }

@@ -9,7 +9,7 @@ import pytest
 
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import QUIET, script, start_agent, stderr_of
+from tests.support.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -231,7 +231,7 @@ if os.environ["REPLICA_GROUP_ID"] == "b":
     import no_such_module
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager(replica_groups=1) as manager:
     model, optimizer = wrap(manager, net)
@@ -378,7 +378,7 @@ TRAINS = """
 import os, sys, time
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 
 torch.set_num_threads(1)
 group, restart = os.environ["REPLICA_GROUP_ID"], os.environ["TORCHELASTIC_RESTART_COUNT"]
@@ -440,7 +440,7 @@ ONE_GROUP_FINISHES = """
 import os, sys
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 last_restart, restarts_stopped = sys.argv[1:]
 with es.Manager(min_replicas=1) as manager:
@@ -477,7 +477,7 @@ CLEANS_UP_INSIDE = """
 import os, sys, time
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 
 torch.set_num_threads(1)
 group, continued = os.environ["REPLICA_GROUP_ID"], sys.argv[1]
@@ -520,7 +520,7 @@ HANGS = """
 import os, sys, threading
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 def read_from_nfs():
     threading.Event().wait()
 net = torch.nn.Linear(4, 1)
@@ -599,7 +599,7 @@ def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path:
 FORGETS_TO_STEP = """
 import torch
 import everstep as es
-from tests.kit.loop import wrap
+from tests.support.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     model, optimizer = wrap(manager, net)
@@ -625,7 +625,7 @@ RESUMES = """
 import sys
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 torch.set_num_threads(1)
 net = torch.nn.Linear(4, int(sys.argv[1]))
 with es.Manager() as manager:

@@ -10,8 +10,8 @@ from everstep.errors import ConfigError
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import stderr_of
-from tests.kit.restarting_job import DEADLINE_S, FIRST_STEP, RestartingJob
+from tests.support.kit.agents import stderr_of
+from tests.support.kit.restarting_job import DEADLINE_S, FIRST_STEP, RestartingJob
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
 

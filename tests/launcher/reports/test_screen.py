@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.agents import ROOT
+from tests.support.kit.agents import ROOT
 from tests.support.tmux import tmux
 from tests.support.waiting import wait_until
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 TWO_GROUPS = ("--nproc-per-node", "2", "--replica-groups", "auto", "--no-standby")
 PATIENCE_S = 180.0
@@ -10,7 +10,7 @@ TRAIN = """
 import sys
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)

@@ -8,9 +8,9 @@ import signal
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import PATIENCE_S, wait_for
 from tests.launcher.reports.unattended_job import TRAIN, everstep
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 # A group fails once for each of its files `bug GROUP ...`, and then runs the script's last line.

@@ -1,7 +1,7 @@
 """A training script, and what its operator sees: the output of commands, and notifications."""
 
-from tests.kit.agents import QUIET, stderr_of
 from tests.launcher.observed_job import PATIENCE_S
+from tests.support.kit.agents import QUIET, stderr_of
 from tests.support.waiting import wait_until
 
 # While the file `break 1` or `hang 1` exists, group 1 raises or hangs in each start's first step.
@@ -9,7 +9,7 @@ TRAIN = """
 import os, pathlib, sys, threading, time
 import torch
 import everstep as es
-from tests.kit.loop import make_step, wrap
+from tests.support.kit.loop import make_step, wrap
 
 group, folder = os.environ.get("REPLICA_GROUP_ID"), pathlib.Path(sys.argv[1])
 with es.Manager() as manager:

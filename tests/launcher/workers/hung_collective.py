@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.workers.plain_scripts import line_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 120.0

@@ -7,7 +7,6 @@ import pytest
 
 from everstep.link.operate import job_status
 from everstep.settings.nccl_variables import recorder_default
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import lighthouse
 from tests.launcher.workers.hung_collective import (
     DEADLINE_S,
@@ -19,6 +18,7 @@ from tests.launcher.workers.hung_collective import (
     start,
     wait_for,
 )
+from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
 

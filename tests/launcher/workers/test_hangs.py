@@ -12,7 +12,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
 from everstep.link.subscribe import line, target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import ROOT, script, start_agent, stderr_of
+from tests.support.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawner
 
 PLAIN = ("--standalone", "--no-standby")

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from everstep.link.operate import ask
-from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.observed_job import PATIENCE_S, QUICK, lighthouse, start, summary_when, wait_for
 from tests.launcher.workers import plain_scripts
 from tests.launcher.workers.plain_scripts import line_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 __all__ = ["lighthouse"]
 

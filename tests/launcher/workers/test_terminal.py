@@ -12,7 +12,7 @@ import pytest
 
 from everstep.launcher.workers.terminal import TerminalWriter
 from everstep.logs import LINE_START
-from tests.kit.agents import script
+from tests.support.kit.agents import script
 
 OURS = f"{LINE_START}INFO news\n"
 

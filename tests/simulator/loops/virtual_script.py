@@ -1,4 +1,4 @@
-"""One process of a script like those in tests/generated_scripts. Its whole state is a few counts."""
+"""One process of a script like those in tests/replica_groups/generated_scripts. Its whole state is a few counts."""
 
 import collections
 import copy

@@ -1,4 +1,4 @@
-"""Shells that lack one rule of the offer each: what replica_groups/engine/step/stepper.py and recovery/ do beside the machines."""
+"""Shells that lack one rule of the offer each: what the Stepper and the transports do beside the machines."""
 
 from collections.abc import Sequence
 

@@ -169,8 +169,8 @@ def _page_name(file: str, pages: Container[str]) -> str:
 def _pages() -> dict[str, Path]:
     """Return the files by topic: those of the wheel, or else those of the checkout."""
     package = Path(__file__).resolve().parent
-    # In a checkout this package is src/everstep/commands/manual, three levels below the root.
-    root = package if (package / "docs").is_dir() else package.parents[2]
+    # In a checkout this package is src/everstep/commands/manual, four levels below the root.
+    root = package if (package / "docs").is_dir() else package.parents[3]
     pages = {
         path.stem: path
         for directory in DIRECTORIES

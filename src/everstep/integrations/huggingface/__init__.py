@@ -1,6 +1,6 @@
 """Protects Hugging Face's Trainer, with one of two calls before `trainer.train()`.
 
-    checkpoint_in_memory(trainer)   in-memory checkpoints; see ../memory/huggingface.py
+    checkpoint_in_memory(trainer)   in-memory checkpoints; see memory.py
     prepare(trainer)                replica groups; see replica_group.py, and the rest of this folder
 
 Each is imported when it is first used, so that neither brings in the code of the other.

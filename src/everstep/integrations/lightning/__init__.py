@@ -1,8 +1,8 @@
 """Protects Lightning's Trainer.
 
-    MemoryCheckpointCallback    in-memory checkpoints; see ../memory/lightning.py
+    MemoryCheckpointCallback    in-memory checkpoints; see memory.py
     EverstepStrategy            replica groups; see strategy.py, and the rest of this folder
-    FaultToleranceCallback      hang detection, with either or neither; see ../lightning_callback.py
+    FaultToleranceCallback      hang detection, with either or neither; see callback.py
 
 Each is imported when it is first used, so that none brings in the code of the others.
 """

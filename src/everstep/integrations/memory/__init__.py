@@ -1,4 +1,4 @@
-"""In-memory checkpoints for trainers. Nothing here imports the integrations for replica groups.
+"""What the trainers' adapters for in-memory checkpoints share.
 
 Every adapter works in the same way:
 
@@ -14,6 +14,7 @@ Read the files in this order:
     steps.py        drives the MemorySession of everstep.memory from a trainer's steps
     loader.py       takes the place of a training loader, so that its position is known
     attributes.py   warns about state in subclasses and callbacks that is not saved
-    huggingface.py, lightning.py, torchtitan.py
-                    each has all the private names that are used of its trainer
+
+The adapters are the files memory.py in the trainers' folders. Each has all the private names that
+are used of its trainer.
 """

@@ -1,16 +1,17 @@
 """Protects torchtitan, with any of its configurations.
 
-`checkpoint_in_memory` is in memory/torchtitan.py. The rest of this file is for replica groups:
+`checkpoint_in_memory` is in memory.py. The rest of this file is for replica groups:
 
     --module everstep.integrations.torchtitan --config torchtitan_recipes.models.llama3.llama3_8b
 
 torchtitan imports this module, and asks it for the configuration that `--config` names. The answer
 is that configuration with a few more settings, and with a trainer that works as a replica group
-(torchtitan_trainer.py).
+(trainer.py).
 """
 
 import dataclasses
 import importlib
+import pkgutil
 import types
 from collections.abc import Callable
 from typing import Any, Literal
@@ -20,6 +21,8 @@ from everstep.integrations.torchtitan.memory import checkpoint_in_memory
 from everstep.integrations.versions import check_version, lacks
 
 __all__ = ["checkpoint_in_memory", "over_groups"]
+
+_SUBMODULES = {module.name for module in pkgutil.iter_modules(__path__)}
 
 
 def _find_adapter() -> str:
@@ -50,7 +53,8 @@ def __getattr__(name: str) -> Callable[[], Any]:
     For `--config recipes.llama`, torchtitan looks up "recipes.llama" in this module. The function
     loads what `--module recipes --config llama` would, and adapts it to replica groups.
     """
-    if name.startswith("_"):
+    # The import system asks for a submodule's name before it imports that submodule.
+    if name.startswith("_") or name in _SUBMODULES:
         raise AttributeError(name)
     module, _, function = name.rpartition(".")
     if not module:

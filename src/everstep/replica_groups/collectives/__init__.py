@@ -10,10 +10,3 @@ in which a group ends.
   until its timeout. It is then *abandoned*: it keeps its tensor, and the member continues without
   waiting for it.
 """
-
-import torch
-
-from everstep.settings.torch_version import check_torch
-
-# Check torch's version first, before a module imports a name that an unsupported torch lacks.
-check_torch(torch)

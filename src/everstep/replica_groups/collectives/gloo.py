@@ -56,7 +56,7 @@ TAKE_DOWN_TIMEOUT_S = 1.0
 # Up to this size, a ring is a full mesh.
 _RING_IS_MESH_SIZE = 3
 HELPER_NAME = "everstep-gloo"
-_OPTIONS = {op: backends.allreduce_options(op) for op in ReduceOp}
+_OPTIONS = {op: backends.allreduce_options(op.name) for op in ReduceOp}
 
 
 class _Introduction(msgspec.Struct, frozen=True, array_like=True):

@@ -35,7 +35,7 @@ _REFUSED_VALUES = {
 # that of a full bucket of gradients.
 WARM_UP_BYTES = (4 << 10, 64 << 10, 1 << 20, 25 << 20)
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("everstep.collectives.nccl")
 
 
 class NcclProcessGroup(RebuiltProcessGroup):

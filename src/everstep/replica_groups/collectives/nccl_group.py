@@ -30,7 +30,6 @@ import dataclasses
 import logging
 import threading
 import time
-import weakref
 from collections.abc import Callable
 
 import torch
@@ -47,6 +46,7 @@ from everstep.replica_groups.collectives.quorum_group import QuorumGroup
 from everstep.replica_groups.collectives.wires import Wires
 from everstep.torch_private import backends
 from everstep.torch_private.backends import Store, TorchNccl, TorchWork
+from everstep.torch_private.script_groups import condemn_with_script_groups
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
@@ -57,22 +57,9 @@ _FREE_TIMEOUT_S = 2.0
 _ISSUE_GRACE_S = 1.0
 _DRAIN_PAUSE_S = 500e-6
 _ERROR_CHARS_MAX = 500
-_OPTIONS = {op: backends.allreduce_options(op) for op in ReduceOp}
+_OPTIONS = {op: backends.allreduce_options(op.name) for op in ReduceOp}
 
 _log = logging.getLogger("everstep.collectives.nccl")
-_groups: "weakref.WeakSet[NcclGroup]" = weakref.WeakSet()
-_groups_lock = threading.Lock()
-
-
-def condemn_all_groups() -> None:
-    """Reject all further NCCL results. Call this before aborting the script's process groups.
-
-    Their aborted kernels leave garbage in the gradients, which our next kernels would reduce.
-    """
-    with _groups_lock:
-        groups = list(_groups)
-    for group in groups:
-        group.condemn()
 
 
 def _run_on_helper(work: Callable[[], None], *, wait_s: float) -> None:
@@ -379,8 +366,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         gpu = self.gpu
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
-        with _groups_lock:
-            _groups.add(self)
+        condemn_with_script_groups(self)
         confirmer = threading.Thread(target=self._confirm, name=HELPER_NAME, daemon=True)
         confirmer.start()
         self._confirmer = confirmer

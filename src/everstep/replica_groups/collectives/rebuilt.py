@@ -48,7 +48,7 @@ _CUT_INTERVAL_S = 0.001
 # If a build overruns its own timeout by this much, the thread that waits for it condemns it.
 BUILD_GRACE_S = 15.0
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("everstep.collectives.rebuilt")
 _trim_lock = threading.Lock()
 
 

@@ -72,9 +72,8 @@ class WithinGroup:
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
         """Combine the ranks' tensors. On the CPU they also compare `what`, the operation's name."""
         if tensor.is_cuda:
-            return GpuWork(
-                self._nccl_group(tensor.device).allreduce([tensor], allreduce_options(op))
-            )
+            options = allreduce_options(op.name)
+            return GpuWork(self._nccl_group(tensor.device).allreduce([tensor], options))
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:

@@ -1,8 +1,8 @@
-"""The engine that runs a training step. Scripts import nothing from here: replica_groups/ calls it for them.
+"""The engine that runs a training step. Scripts import nothing from here.
 
-api.py is the interface for replica_groups/ and integrations/. Behind it, begin with engine.py, which starts
-and ends one Manager, and decides its steps. script_loop.py begins them. Each folder says its job in
-its `__init__.py`. docs/internals/architecture.md has the map, and what each may import.
+api.py is the interface for the public classes and for integrations/. Behind it, begin with
+engine.py, which starts and ends one Manager, and decides its steps. loop/script_loop.py begins
+them. Each folder says its job in its `__init__.py`.
 
 - A step *begins* at the first sign of it, such as an iteration's start or a forward pass. That is
   where state is sent to joiners, or fetched.
@@ -10,10 +10,3 @@ its `__init__.py`. docs/internals/architecture.md has the map, and what each may
   ends only with a vote.
 - A *machine* is a state machine of core/: the member's (core/member/), or the loop's (core/loop/).
 """
-
-import torch
-
-from everstep.settings.torch_version import check_torch
-
-# This runs first, so that an unsupported torch gives a clear error instead of a failed import.
-check_torch(torch)

@@ -6,11 +6,11 @@ import secrets
 
 from everstep.core.member.learners import NCCL_REENTRY_S
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.recovery import HttpTransport
 from everstep.replica_groups.engine.joining.recovering import Recovery
 from everstep.replica_groups.engine.member.group_runtime import make_runtime
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.step.stepper import Stepper
+from everstep.replica_groups.recovery.http_transport import HttpTransport
 from everstep.settings.config import ManagerSettings
 
 

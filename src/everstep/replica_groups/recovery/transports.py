@@ -26,23 +26,16 @@ from torch import Tensor
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StepInterrupted
 from everstep.net.peer_auth import sign
-from everstep.recovery import (
-    Arrival,
-    FetchReport,
-    HttpTransport,
-    Limits,
-    Place,
-    RecoveryTransport,
-    Snapshot,
-    Transfer,
-)
 from everstep.replica_groups.collectives.gloo import GlooProcessGroup
 from everstep.replica_groups.collectives.membership import Membership
 from everstep.replica_groups.collectives.process_group import ReduceOp, Work
+from everstep.replica_groups.recovery.http_transport import HttpTransport
 from everstep.replica_groups.recovery.relay import ArrivingSnapshot
+from everstep.replica_groups.recovery.transport import Place, RecoveryTransport, Transfer
 from everstep.settings.hosts import is_loopback
-from everstep.state.manifest import DIGEST_BYTES
-from everstep.state.snapshot import digest_of
+from everstep.state.arrival import Arrival, FetchReport
+from everstep.state.manifest import DIGEST_BYTES, Limits
+from everstep.state.snapshot import Snapshot, digest_of
 
 # The ranks of joiner and donor in their own process group.
 JOINER = 0

@@ -5,7 +5,7 @@ import pytest
 from everstep.core.loop.kinds import RANGE_EPOCHS
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Event, Phase
-from tests.generated_scripts.habits import Habits
+from tests.replica_groups.generated_scripts.habits import Habits
 from tests.simulator.loops.virtual_script import VirtualScript
 from tests.simulator.scenarios.loops.broken_machines import AdmitsAtAnyStep
 

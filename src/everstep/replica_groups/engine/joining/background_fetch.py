@@ -5,7 +5,7 @@ import threading
 import torch
 
 from everstep.errors import EverstepError, RemoteProtocolError, StepInterrupted
-from everstep.recovery import Fetching
+from everstep.replica_groups.recovery.transport import Fetching
 
 
 class BackgroundFetch:

@@ -9,8 +9,8 @@ import time
 import msgspec
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
-from everstep.recovery import FetchReport
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
+from everstep.state.arrival import FetchReport
 
 
 class CatchUpReport:

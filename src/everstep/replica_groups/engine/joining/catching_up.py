@@ -32,7 +32,6 @@ from everstep.core.member.replica_events import DropOut
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, first_line
-from everstep.recovery import Peer
 from everstep.replica_groups.engine.divergence.comparison import Comparison
 from everstep.replica_groups.engine.joining.background_fetch import BackgroundFetch
 from everstep.replica_groups.engine.joining.catch_up_report import CatchUpReport
@@ -45,6 +44,7 @@ from everstep.replica_groups.engine.joining.sweep import Sweep
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.state.live_state import LiveState
 from everstep.replica_groups.recovery.pieces import Pieces, Repair, StateNotServed
+from everstep.replica_groups.recovery.transport import Peer
 from everstep.state.arrival import ChunkName
 from everstep.state.fit import NAMED_MAX
 

@@ -16,7 +16,7 @@ from everstep.errors import (
     StepInterrupted,
     first_line,
 )
-from everstep.recovery import FetchReport
+from everstep.state.arrival import FetchReport
 
 REPORT_INTERVAL_S = 0.25
 

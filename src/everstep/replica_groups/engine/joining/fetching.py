@@ -19,7 +19,6 @@ from everstep.core.member.moves import Recover
 from everstep.core.member.replica_events import CollectiveFailed, DropOut, StateRecovered
 from everstep.core.recovery import RecoveryReport
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
-from everstep.recovery import Arrival
 from everstep.replica_groups.engine.joining.fetch_watch import reporting_progress
 from everstep.replica_groups.engine.joining.first_weights import FirstWeights, bytes_in
 from everstep.replica_groups.engine.joining.held_state import HeldState
@@ -29,7 +28,7 @@ from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.state.live_state import LiveState
 from everstep.replica_groups.recovery.pieces import StateNotServed
 from everstep.replica_groups.recovery.relay import RelayedArrival
-from everstep.state.arrival import Allocations
+from everstep.state.arrival import Allocations, Arrival
 
 # The pause after a failed fetch doubles with each failure, between these bounds.
 RETRY_PAUSE_MIN_S = 0.05

@@ -19,10 +19,10 @@ from everstep.core.member.moves import Recover
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage
 from everstep.errors import RecoveryFailed
-from everstep.recovery import Peer
 from everstep.replica_groups.engine.joining.first_weights import FirstWeights
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.state.live_state import LiveState
+from everstep.replica_groups.recovery.transport import Peer
 
 
 class OwnStart(NamedTuple):

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from everstep.core.member.replica_events import TransfersEnded
 from everstep.core.recovery import RecoveryPlan
 from everstep.core.types import Lineage, Quorum
-from everstep.recovery import Meeting, Peer, Snapshot, Transfer
 from everstep.replica_groups.engine.joining.rank_claim import RankClaim
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
+from everstep.replica_groups.recovery.transport import Meeting, Peer, Transfer
+from everstep.state.snapshot import Snapshot
 
 
 class QuorumTransfers:

@@ -20,7 +20,6 @@ from everstep.core.member.replica_events import BarrierEnded
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import NO_ROUND, Quorum, initial_lineage
 from everstep.errors import BuildFailed, PeerLost
-from everstep.recovery import Snapshot
 from everstep.replica_groups.collectives.membership import Membership
 from everstep.replica_groups.engine.joining.fetching import Fetcher
 from everstep.replica_groups.engine.joining.first_weights import FirstWeights
@@ -40,6 +39,7 @@ from everstep.replica_groups.engine.reductions.reduction_log import ReductionLog
 from everstep.replica_groups.engine.state.live_state import Checkpoints, LiveState
 from everstep.replica_groups.recovery.relay import snapshot_for_relays
 from everstep.replica_groups.recovery.transports import can_relay
+from everstep.state.snapshot import Snapshot
 
 # A joiner waits this much longer for a quorum's members, since the one with the state may first
 # have to read a checkpoint. A member that never comes is found by the holders' own timeout.

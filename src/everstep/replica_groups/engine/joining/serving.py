@@ -21,12 +21,13 @@ import torch
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.types import QuorumId
-from everstep.recovery import HttpTransport, Snapshot
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.state.live_state import LiveState
 from everstep.replica_groups.engine.state.registry import Registry
+from everstep.replica_groups.recovery.http_transport import HttpTransport
 from everstep.replica_groups.recovery.pieces import NO_PARAMETER, LiveSnapshot, Role, Roles
 from everstep.state.inspection.parameter_bytes import local_values
+from everstep.state.snapshot import Snapshot
 
 
 class Moment(enum.Enum):

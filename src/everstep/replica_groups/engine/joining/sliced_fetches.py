@@ -15,10 +15,12 @@ import xxhash
 
 from everstep.core.member.moves import Recover
 from everstep.errors import PeerLost
-from everstep.recovery import Arrival, Fetching, HttpTransport, Transfer
 from everstep.replica_groups.collectives.store import StoreClient
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
+from everstep.replica_groups.recovery.http_transport import HttpTransport
 from everstep.replica_groups.recovery.slices import Slices
+from everstep.replica_groups.recovery.transport import Fetching, Transfer
+from everstep.state.arrival import Arrival
 
 # Up to this many consecutive ranks share their fetches. Each needs a thread, a connection and a
 # chunk's buffer for every other one.

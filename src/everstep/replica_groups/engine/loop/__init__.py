@@ -1,4 +1,5 @@
 """Tracks a worker's training loop, and notifies other features of the loop's events.
 
-The state machine and its terms are in core/loop/. Begin with listeners.py, which has the events.
+The state machine and its terms are in core/loop/. Begin with script_loop.py, which begins the steps,
+and listeners.py, which has the events. range_loop.py and batch_loop.py are the script's iterators.
 """

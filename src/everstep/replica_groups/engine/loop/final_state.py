@@ -26,7 +26,6 @@ from typing import Any
 from everstep.errors import first_line
 from everstep.monitor import agent_notes, saves
 from everstep.net.memory_file import free_memory_bytes
-from everstep.recovery import Snapshot
 from everstep.replica_groups.engine.joining.held_state import KeptStart
 from everstep.replica_groups.engine.participant import Participant
 from everstep.replica_groups.engine.ranks.rank_layout import RankLayout
@@ -36,6 +35,7 @@ from everstep.replica_groups.engine.state.registry import Part
 from everstep.settings.worker_environment import final_state_paths
 from everstep.state.layout import flatten
 from everstep.state.sharded import Meshes, is_sharded, offsets_of
+from everstep.state.snapshot import Snapshot
 
 # The copy may take this share of the free host memory. The code after the loop may need some too.
 FREE_MEMORY_SHARE = 0.5

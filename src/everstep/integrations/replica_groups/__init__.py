@@ -1,0 +1,1 @@
+"""What the trainers' adapters for replica groups share. Begin with trainer.py."""

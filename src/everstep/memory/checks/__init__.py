@@ -1,0 +1,8 @@
+"""Checks that a checkpoint is worth saving, and that a resume from it is exact.
+
+health.py      whether the state is worth saving
+ddp_check.py   warns if DDP's parameters differ between the ranks
+forgotten.py   warns about objects that the script has not passed
+step_check.py  compares the first repeated steps with their first execution
+norms.py       the norms of a step's gradients and weights, for that comparison
+"""

@@ -1,0 +1,4 @@
+"""Warns the author of a script of mistakes with which the job continues.
+
+Begin with advice.py.
+"""

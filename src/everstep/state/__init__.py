@@ -1,0 +1,18 @@
+"""Describes, compares and loads a script's objects, for in-memory checkpoints and replica groups.
+
+- The *manifest* describes a state without the bytes of its tensors (manifest.py).
+- A *region* is the bytes of one tensor, or of several that share memory (layout.py).
+- The regions are laid end to end and cut into *chunks*. A *piece* is what a chunk has of one
+  region (chunk_plan.py).
+
+seeker.py restores the one kind of state that cannot be copied: the position of a loader.
+state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
+random number generators. inspection/ finds the state that a script has not registered.
+"""
+
+import torch
+
+from everstep.settings.torch_version import check_torch
+
+# Check torch's version first, before a module imports a name that an unsupported torch lacks.
+check_torch(torch)

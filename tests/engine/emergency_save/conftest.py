@@ -1,5 +1,0 @@
-"""An emergency save writes a checkpoint, so its tests have the fixtures of those."""
-
-from tests.train.checkpoints.conftest import faulty, no_last_line
-
-__all__ = ["faulty", "no_last_line"]

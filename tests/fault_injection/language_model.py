@@ -1,6 +1,0 @@
-"""The location of the language model that the benchmarks and these tests train."""
-
-from pathlib import Path
-
-ROOT = Path(__file__).parents[2]
-LANGUAGE_MODEL = ROOT / "bench/language_model"

@@ -1,0 +1,1 @@
+"""Tests of src/everstep/replica_groups/, and of real replica groups under faults."""

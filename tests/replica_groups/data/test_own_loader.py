@@ -1,0 +1,119 @@
+"""A restarted rank gets the samples that its first process would have got, also with augmentation."""
+
+import random
+import time
+
+import pytest
+import torch
+
+from everstep.errors import ConfigError
+from everstep.replica_groups.data.own_loader import OwnLoader
+from everstep.replica_groups.engine.loop.batch_loop import STATE_EVERY_BATCHES
+from tests.replica_groups.generated_scripts.loaders import ShuffledStream
+
+SAMPLES = 3 * STATE_EVERY_BATCHES
+LATE = STATE_EVERY_BATCHES + 5
+
+both_ways = pytest.mark.parametrize("prepares", [False, True], ids=["joins", "prepares"])
+
+
+def augment(number):
+    return number + random.random() / 2
+
+
+class AugmentedStream(ShuffledStream):
+    reads = 0
+
+    def __iter__(self):
+        for number in super().__iter__():
+            self.reads += 1
+            yield augment(number)
+
+
+def remaining_samples(first_loader, second_loader, *, prepares, batch=LATE):
+    """Return the samples from `batch` on, of an undisturbed reader and of a restarted one."""
+    first, second = OwnLoader(first_loader), OwnLoader(second_loader)
+    for _ in range(batch):
+        first.read()
+    second.forget_scripts_state()
+    if prepares and not second.jumps():
+        while second.position < batch - 1:
+            second.read()
+    assert second.seek(batch, first.latest_state(call=1))
+    return [[int(it) for (it,) in iter(reader.read, [])] for reader in (first, second)]
+
+
+@both_ways
+@pytest.mark.parametrize("saves_buffer", [True, False])
+def test_an_augmented_stream_is_read_again_if_its_state_lacks_the_buffer(prepares, saves_buffer):
+    loaders = [AugmentedStream(range(SAMPLES), saves_buffer=saves_buffer) for _ in range(2)]
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+    assert got == expected
+    assert (loaders[1].reads < SAMPLES) == saves_buffer
+
+
+@both_ways
+def test_a_stream_that_repeats_nothing_continues_by_its_state_with_a_warning(prepares, caplog):
+    class WithTimestamp(AugmentedStream):
+        def state_dict(self):
+            return super().state_dict() | {"time": time.monotonic_ns()}
+
+    loaders = [WithTimestamp(range(SAMPLES), saves_buffer=True) for _ in range(2)]
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+    assert got == expected
+    assert "cannot be checked" in caplog.text
+
+
+@both_ways
+def test_a_pass_that_has_begun_elsewhere_is_not_read_from_the_start_of_the_data(prepares):
+    loaders = [ShuffledStream(range(SAMPLES), saves_buffer=False) for _ in range(2)]
+    loaders[0].load_state_dict({"read": 30, "buffer": []})
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+    assert got
+    assert set(got) <= set(expected) | set(range(30 + STATE_EVERY_BATCHES, SAMPLES))
+
+
+def test_a_loader_with_workers_that_cannot_be_rewound_is_refused():
+    class Stuck(ShuffledStream):
+        num_workers = 2
+
+        def load_state_dict(self, state):
+            super().load_state_dict({"read": 30, "buffer": []})
+
+    with pytest.raises(ConfigError, match="load_state_dict"):
+        OwnLoader(Stuck(range(SAMPLES), saves_buffer=False)).jumps()
+
+
+class WorkersStream(ShuffledStream, torch.utils.data.IterableDataset):
+    def __iter__(self):
+        worker = torch.utils.data.get_worker_info()
+        for number in super().__iter__():
+            yield {"n": number + (worker.id * SAMPLES if worker else 0)}
+
+
+def real_loader(kind, workers, *, is_augmented):
+    import datasets
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def collate(rows):
+        return torch.tensor(augment(rows[0]["n"]) if is_augmented else rows[0]["n"])
+
+    data = datasets.Dataset.from_dict({"n": range(SAMPLES)})
+    if kind == "stream":
+        data = data.to_iterable_dataset(num_shards=2)
+    if kind == "shuffled stream":
+        data = WorkersStream(range(SAMPLES), saves_buffer=False)
+    shuffle = kind == "shuffled table"
+    return StatefulDataLoader(data, shuffle=shuffle, num_workers=workers, collate_fn=collate)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("batch", "prepares"), [(5, False), (LATE, True)])
+@pytest.mark.parametrize("is_augmented", [False, True], ids=["plain", "augmented"])
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("kind", ["stream", "shuffled stream", "shuffled table"])
+def test_torchdatas_loader_continues_with_its_samples(kind, workers, is_augmented, batch, prepares):
+    loaders = [real_loader(kind, workers, is_augmented=is_augmented) for _ in range(3)]
+    expected, got = remaining_samples(*loaders[:2], prepares=prepares, batch=batch)
+    assert got == expected
+    assert OwnLoader(loaders[2]).jumps() == (kind != "shuffled stream")

@@ -1,0 +1,184 @@
+"""An optimizer's state keeps its types and bits, and an edited setting is used or mentioned."""
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
+
+import everstep as es
+from tests.support.kit.groups import Crash, run_groups
+from tests.support.kit.loop import make_step, wrap
+
+
+class Momentum(torch.optim.Optimizer):
+    """Keeps state of other types than its parameters have."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            if not state:
+                state["momentum"] = torch.zeros_like(parameter, dtype=torch.float32)
+                state["more"] = {"counts": [torch.tensor(1001)], "kind": "plain"}
+            state["momentum"].mul_(0.9).add_(parameter.grad.float() / 3)
+            parameter.sub_(0.01 * state["momentum"])
+
+
+def make(manager):
+    net = torch.nn.Linear(4, 4, bias=False).bfloat16()
+    torch.nn.init.constant_(net.weight, 0.3)
+    model, optimizer = wrap(manager, net, Momentum(net.parameters()))
+
+    def step():
+        return make_step(model, optimizer, torch.ones(2, 4).bfloat16())
+
+    def described():
+        state = optimizer.state[net.weight]
+        return state["momentum"].dtype, state["momentum"].tolist(), repr(state["more"])
+
+    return step, described
+
+
+def test_state_of_other_types_than_the_weights_comes_back_from_a_file_as_it_was(tmp_path):
+    def start(folder, steps):
+        with es.Manager() as manager:
+            step, described = make(manager)
+            es.Checkpointer(manager, tmp_path / folder)
+            while manager.current_step() < steps:
+                step()
+            return described()
+
+    start("in two parts", 2)
+    assert start("in two parts", 4) == start("in one", 4)
+
+
+def test_a_group_that_rejoins_has_that_state_as_the_others_have_it():
+    deaths = [1]
+
+    def script(manager, group):
+        step, described = make(manager)
+        while True:
+            result = step()
+            if group in deaths and result.step == 2:
+                deaths.clear()
+                raise Crash
+            if result.step > 3 and result.participants == 2:
+                return described()
+
+    stayed, rejoined = run_groups(2, script)
+    assert rejoined == stayed
+
+
+def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, step: None):
+    net = torch.nn.Linear(4, 1)
+    with es.Manager() as manager:
+        sgd = torch.optim.SGD(net.parameters(), lr=lr, momentum=0.9)
+        scheduler = schedule(sgd)
+        model, optimizer = wrap(manager, net, sgd)
+        es.Checkpointer(manager, folder)
+        for step in manager.steps(steps):
+            then(sgd, step)
+            optimizer.zero_grad()
+            model(torch.ones(2, 4)).sum().backward()
+            optimizer.step()
+            if isinstance(scheduler, ReduceLROnPlateau):
+                scheduler.step(1.0)
+            elif scheduler is not None:
+                scheduler.step()
+    return sgd.param_groups[0]["lr"]
+
+
+def test_an_edited_learning_rate_is_mentioned_at_every_start(tmp_path, caplog):
+    start(tmp_path, 1)
+    assert [start(tmp_path, steps, lr=0.5) for steps in (2, 3)] == [0.1, 0.1]
+    assert (
+        caplog.text.count("those of the checkpoint take precedence: lr=0.5 (the job has 0.1)") == 2
+    )
+
+
+def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):
+    def set_it(sgd, step):
+        sgd.param_groups[0]["lr"] = 0.5
+
+    start(tmp_path, 1)
+    assert start(tmp_path, 2, lr=0.5, then=set_it) == 0.5
+    caplog.clear()
+    start(tmp_path, 3, lr=0.5, then=set_it)
+    assert "not used" not in caplog.text
+
+
+def test_a_learning_rate_from_the_scripts_own_checkpoint_is_not_mentioned(tmp_path, caplog):
+    start(tmp_path, 2)
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+        optimizer.load_state_dict(torch.optim.SGD(model.parameters(), lr=0.05).state_dict())
+        es.Checkpointer(manager, tmp_path)
+        assert manager.current_step() == 2
+    assert "not used" not in caplog.text
+
+
+def test_an_edited_schedule_is_mentioned(tmp_path, caplog):
+    start(tmp_path, 2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=10))
+    start(tmp_path, 3, lr=0.2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=20))
+    said = "initial_lr=0.2 (the job has 0.1), CosineAnnealingLR.T_max=20 (the job has 10). "
+    assert said in caplog.text
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"schedule": lambda sgd: OneCycleLR(sgd, max_lr=0.1, total_steps=10)},
+        {"schedule": lambda sgd: ReduceLROnPlateau(sgd, patience=0)},
+        {"then": lambda sgd, step: sgd.param_groups[0].update(lr=0.1 / (step + 1))},
+    ],
+)
+def test_a_learning_rate_that_has_only_moved_is_not_mentioned(tmp_path, caplog, how):
+    start(tmp_path, 3, **how)
+    start(tmp_path, 4, **how)
+    assert "not used" not in caplog.text
+
+
+def test_a_group_that_rejoins_with_an_edited_learning_rate_is_told(caplog):
+    rates = [0.1, 0.1]
+
+    def script(manager, group):
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(manager, net, torch.optim.SGD(net.parameters(), lr=rates[group]))
+        while True:
+            optimizer.zero_grad()
+            model(torch.zeros(2, 4)).sum().backward()
+            result = optimizer.step()
+            if group == 1 and result.step == 2:
+                rates[1] = 0.5
+                raise Crash
+            if result.step > 3 and result.participants == 2:
+                return
+
+    run_groups(2, script)
+    assert "those of the running job take precedence: lr=0.5 (the job has 0.1)" in caplog.text
+
+
+def test_an_optimizer_that_is_registered_by_hand_keeps_its_types_too(tmp_path):
+    for _ in range(2):
+        weight = torch.nn.Parameter(torch.ones(2).bfloat16())
+        weight.grad = torch.ones_like(weight)
+        optimizer = Momentum([weight])
+        with es.Manager() as manager:
+            manager.register("optimizer", optimizer)
+            es.Checkpointer(manager, tmp_path)
+            for _ in manager.steps(1):
+                assert manager.should_commit()
+                optimizer.step()
+    assert optimizer.state[weight]["momentum"].tolist() == (torch.ones(2) / 3).tolist()
+
+
+def test_layers_that_the_script_freezes_and_the_checkpoint_does_not_are_mentioned(tmp_path, caplog):
+    start(tmp_path, 1)
+    start(tmp_path, 2, schedule=lambda sgd: freeze(sgd.param_groups[0]["params"][0]))
+    assert "the checkpoint have different settings: 1 parameters are frozen" in caplog.text
+
+
+def freeze(parameter):
+    parameter.requires_grad_(False)
