@@ -5,11 +5,13 @@
 PYTHON has the release of CHECKOUT installed, and the trainers too where that release knows them.
 The folder gets:
 
-    surface.txt     a line for each name, argument, option, variable, route, key and message
+    surface.txt     a line for each name, argument, option, variable, route, key, message and
+                    event of the JSON logs
     programs/       the examples, the Python blocks of the manual that run alone, and the loops with
                     in-memory checkpoints from tests/memory/recipes.py
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
     final/          the `everstep-final-*` of a job whose export has failed
+    directories/    what the jobs of memory_jobs.py have left in their `directory`
 
 The objects of pickled_objects.py go to pickled/VERSION.pt, and the checkpoints of unwrapping_jobs.py
 to unwrapped/VERSION.zip.
@@ -26,8 +28,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+import memory_directories
 import offered_answers
 import offered_commands
+import offered_logs
 import offered_messages
 import offered_names
 import stored_jobs
@@ -78,7 +82,7 @@ def write_surface(checkout: Path, folder: Path) -> None:
     files += [*checkout.glob("examples/**/*.md"), *checkout.glob("examples/**/*.py")]
     pages = "\n".join(file.read_text("utf-8") for file in sorted(files))
     lines = offered_names.offered(pages) | offered_commands.offered(pages)
-    lines |= offered_answers.offered(possible_routes(checkout))
+    lines |= offered_answers.offered(possible_routes(checkout)) | offered_logs.offered()
     if folder.name != HAS_ITS_OWN_PROTOCOL:
         lines |= offered_messages.offered()
     (folder / "surface.txt").write_text("".join(f"{line}\n" for line in sorted(lines)))
@@ -175,6 +179,7 @@ def main() -> None:
     write_programs(checkout, folder / "programs")
     write_stored(folder / "stored")
     write_final(folder / "final")
+    memory_directories.record_all(folder / "directories")
     pickled = HERE / "pickled" / f"{folder.name}.pt"
     subprocess.run([sys.executable, HERE / "pickled_objects.py", pickled], check=True)
     unwrapped = HERE / "unwrapped" / f"{folder.name}.zip"

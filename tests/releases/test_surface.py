@@ -11,6 +11,7 @@ import everstep
 from tests.releases import (
     offered_answers,
     offered_commands,
+    offered_logs,
     offered_messages,
     offered_names,
     recorded,
@@ -26,6 +27,7 @@ DIGESTS = {
     "0.5.0": "97ccc6e9af6ff28c",
     "0.6.0": "b74523d61df86e75",
     "0.7.0": "598175a576db614b",
+    "0.8.0": "18674673fa563031",
 }
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 
@@ -66,6 +68,11 @@ def test_every_route_answers_and_every_key_is_in_its_answer() -> None:
     today = offered_answers.offered({line.split()[2] for line in lines_of("route")})
     lines = lines_of("route", "key", "metric")
     assert broken(lines, lambda line: "" if line in today else "it is gone") == []
+
+
+def test_every_event_and_key_of_the_json_logs_is_still_logged() -> None:
+    today = offered_logs.offered()
+    assert broken(lines_of("log", "log:"), lambda line: "" if line in today else "it is gone") == []
 
 
 def test_a_field_that_a_message_has_gained_has_a_default() -> None:

@@ -23,6 +23,7 @@ COMMITS = {
     "0.5.0": "fe9bb451",
     "0.6.0": "1f748c5f",
     "0.7.0": "1aaf1cb8",
+    "0.8.0": "e339314b",
 }
 DEADLINE_S = 240.0
 
@@ -253,6 +254,8 @@ def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(
         ("", "0.6.0", "the job's workers run 0.6.0"),
         ("0.7.0", "0.7.0", "the job's workers run 0.7.0"),
         ("", "0.7.0", "the job's workers run 0.7.0"),
+        ("0.8.0", "0.8.0", "the job's workers run 0.8.0"),
+        ("", "0.8.0", "the job's workers run 0.8.0"),
     ],
 )
 def test_a_worker_of_today_waits_beside_the_job_of_a_release(

@@ -1,0 +1,134 @@
+"""Records the directories that the jobs of memory_jobs.py leave, and unpacks them for tests.
+
+A release's directories/KIND.zip has a directory for each way in which the job has ended. KIND.json
+has the weights after each step of an undisturbed job. All jobs have two ranks.
+
+    stopped      by SIGTERM, after step 6 of 8
+    finished     after the 4 steps of one epoch
+    rejected     the script has discarded its checkpoints after step 5, and failed
+    incomplete   the agent was killed while it wrote step 6, and has left its claim
+    damaged      a job has set the damaged step 6 aside, and was stopped after repeating it
+"""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+SCRIPT = HERE / "memory_jobs.py"
+EPOCHS = 2
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "DS_ACCELERATOR": "cpu",
+    "HF_HUB_OFFLINE": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+}
+ENDINGS = {
+    "ddp": ("stopped", "finished", "rejected", "incomplete", "damaged"),
+    "fsdp2": ("stopped", "finished"),
+    "stages": ("stopped", "finished"),
+    "zero2": ("stopped",),
+    "zero3": ("stopped", "finished"),
+    "huggingface": ("stopped", "finished"),
+    "lightning": ("stopped", "finished"),
+}
+AGENT = "import runpy; runpy.run_module('everstep.cli', run_name='__main__')"
+AGENT_THAT_DIES = f"""
+import os, re, sys
+def die_within_a_write(event, arguments):
+    if event == "os.rename" and re.search("step-6.*rank-1", str(arguments[0])):
+        os.kill(os.getpid(), 9)
+sys.addaudithook(die_within_a_write)
+{AGENT}
+"""
+
+
+def unpack(release: str, kind: str, ending: str, directory: Path) -> Path:
+    """Create `directory` as a job of this release has left it, and return it."""
+    with tempfile.TemporaryDirectory() as scratch:
+        shutil.unpack_archive(HERE / release / "directories" / f"{kind}.zip", scratch)
+        return Path(shutil.copytree(Path(scratch, ending), directory))
+
+
+def undisturbed_weights(release: str, kind: str) -> dict[int, list[float]]:
+    """Return the weights after each step of this release's undisturbed job."""
+    return weights_in((HERE / release / "directories" / f"{kind}.json").read_text())
+
+
+def weights_in(output: str) -> dict[int, list[float]]:
+    """Return the weights after each step that a job has printed."""
+    lines = [json.loads(line) for line in output.splitlines() if line.startswith('{"step"')]
+    return {line["step"]: line["weights"] for line in lines}
+
+
+def run(
+    folder: Path,
+    kind: str,
+    *,
+    code: int,
+    epochs: int = EPOCHS,
+    stop_at: int | None = None,
+    agent: str = AGENT,
+    **variables: str,
+) -> str:
+    """Run a job that must exit with this code, and return its lines about the steps."""
+    folder.mkdir(exist_ok=True)
+    options = ["--standalone", "--no-standby", "--nproc-per-node=2", "--max-restarts=0"]
+    command = [sys.executable, "-c", agent, "run", *options, str(SCRIPT), kind, str(epochs)]
+    environment = os.environ | ENVIRONMENT | {"PAUSE_S": "0.5"} | variables
+    lines = []
+    with subprocess.Popen(
+        command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
+    ) as job:
+        for line in filter(weights_in, job.stdout):
+            lines.append(line)
+            if stop_at in weights_in(line):
+                job.send_signal(signal.SIGTERM)
+    assert job.returncode == code, (kind, job.returncode)
+    assert stop_at is None or stop_at in weights_in(lines[-1]), "the stop came too late"
+    return "".join(lines)
+
+
+def leave_directory(folder: Path, kind: str, ending: str) -> None:
+    match ending:
+        case "stopped":
+            run(folder, kind, code=92, stop_at=6)
+        case "finished":
+            run(folder, kind, code=0, epochs=1)
+        case "rejected":
+            run(folder, kind, code=1, DISCARDS_AT="5")
+        case "incomplete":
+            run(folder, kind, code=-signal.SIGKILL, agent=AGENT_THAT_DIES)
+            for claim in folder.glob("resume/.claim-*"):
+                claim.write_text(claim.read_text().replace(socket.gethostname(), "node-0"))
+        case "damaged":
+            shutil.copytree(folder.with_name("stopped"), folder)
+            (part,) = folder.glob("resume/step-6-*/rank-1.bin")
+            part.write_bytes(part.read_bytes()[:-100])
+            run(folder, kind, code=92, stop_at=6)
+
+
+def record(folder: Path, kind: str) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        lines = run(Path(scratch, "undisturbed"), kind, code=0, PAUSE_S="0")
+        (folder / f"{kind}.json").write_text(lines)
+        with zipfile.ZipFile(folder / f"{kind}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+            for ending in ENDINGS[kind]:
+                leave_directory(Path(scratch, ending), kind, ending)
+                directory = Path(scratch, ending, "resume")
+                for file in sorted(filter(Path.is_file, directory.rglob("*"))):
+                    assert scratch.encode() not in file.read_bytes(), file
+                    archive.write(file, ending / file.relative_to(directory))
+
+
+def record_all(folder: Path) -> None:
+    folder.mkdir()
+    for kind in ENDINGS:
+        record(folder, kind)
