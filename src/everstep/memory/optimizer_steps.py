@@ -97,9 +97,9 @@ class OptimizerSteps:
 
     def restore_gradients(self, gradients: Gradients) -> None:
         """Call this after the final load, when the optimizers have all of their groups."""
-        for name, saved in gradients.items():
+        for name in gradients.keys() & self._given.keys():
             parameters = parameters_of(self._given[name])
-            for index, gradient in saved.items():
+            for index, gradient in gradients[name].items():
                 parameter = parameters[index]
                 parameter.grad = torch.zeros_like(parameter) if gradient is None else gradient
 

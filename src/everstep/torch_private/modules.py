@@ -38,6 +38,8 @@ from torch.nn.modules.module import _IncompatibleKeys
 QUICK_LOAD_CHILDREN_MAX = 128
 # A state dict has the result of a module's `get_extra_state()` under this name.
 EXTRA_STATE = "_extra_state"
+# A state dict has the version of each layer in this attribute.
+STATE_METADATA = "_metadata"
 _WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 # This gets a layer, its entries, the prefix of their keys, and a function that loads as torch does.

@@ -15,8 +15,9 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.deepspeed import EngineAdapter, is_engine
 from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
 from everstep.memory.contents.in_place import refill
-from everstep.memory.contents.modules import ModuleAdapter, module_adapter
+from everstep.memory.contents.modules import FlatModuleAdapter, ModuleAdapter, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter
+from everstep.memory.contents.wrappers import with_own_keys
 from everstep.state.manifest import Tagged
 
 
@@ -84,6 +85,8 @@ def load_completely(
 
     They cannot be compared beforehand: an object may create or resize tensors as it loads them.
     """
+    if isinstance(adapter, ModuleAdapter | FlatModuleAdapter) and isinstance(saved.content, dict):
+        saved = Tagged(saved.tag, with_own_keys(saved.content, adapter.state().content))
     # Asking a loader for its state may start its workers. The other adapters check for themselves.
     is_opaque = isinstance(adapter, StatefulAdapter) and not isinstance(adapter.stateful, Iterable)
     if not is_opaque and not isinstance(adapter, ModuleAdapter):

@@ -8,7 +8,7 @@ it.
 
 import collections
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -36,7 +36,13 @@ OMITTED = object()
 class Decoder:
     """Decodes one state. Its methods raise StateMismatch for a value that they cannot make."""
 
-    def __init__(self, current_dtensors: Iterable[torch.Tensor] = ()) -> None:
+    def __init__(
+        self,
+        current_dtensors: Iterable[torch.Tensor] = (),
+        keeps_key: Callable[[str], bool] | None = None,
+    ) -> None:
+        """`keeps_key` gets the path of each key that only the script has, and may return True."""
+        self._keeps_key = keeps_key
         self._dtensors = dtensors.Builder(current_dtensors)
         self._find = functools.cache(classes.find)
         self._instances: dict[int, object] = {}
@@ -48,17 +54,24 @@ class Decoder:
         kind = type(saved)
         if kind is Tagged:
             return self.decode_tagged(saved, current, path)
-        if kind in DICTS and not SCALARS.issuperset(map(type, saved.values())):
-            entries = current if isinstance(current, dict) else {}
-            for key, item in list(saved.items()):
-                saved[key] = self.decode(item, entries.get(key), join(path, key))
-                if saved[key] is OMITTED:
-                    del saved[key]
+        if kind in DICTS:
+            self._decode_dict(saved, current if isinstance(current, dict) else {}, path)
         elif kind in SEQUENCES and not SCALARS.issuperset(map(type, saved)):
             entries = dict(enumerate(current)) if isinstance(current, SEQUENCES) else {}
             items = [self.decode(it, entries.get(n), join(path, n)) for n, it in enumerate(saved)]
             return sequence_like(saved, [None if it is OMITTED else it for it in items])
         return saved
+
+    def _decode_dict(self, saved: dict[Any, Any], current: dict[Any, Any], path: str) -> None:
+        if not SCALARS.issuperset(map(type, saved.values())):
+            for key, item in list(saved.items()):
+                saved[key] = self.decode(item, current.get(key), join(path, key))
+                if saved[key] is OMITTED:
+                    del saved[key]
+        if self._keeps_key is not None:
+            for key, item in current.items():
+                if key not in saved and self._keeps_key(join(path, key)):
+                    saved[key] = item
 
     def decode_tagged(self, saved: Tagged, current: Any, path: str) -> Any:
         content = saved.content

@@ -3,7 +3,8 @@
 A resume from an in-memory checkpoint reports them, for example if the user has resized a layer.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+import dataclasses
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -18,6 +19,19 @@ DIFFERENCES_MAX = 5
 
 # A callback for differences that do not prevent loading. It may raise, or only warn.
 OnDifference = Callable[[str], None]
+
+
+@dataclasses.dataclass
+class AllowedDifferences:
+    """In what the script's objects may differ from a checkpoint's, and what a load has found."""
+
+    # The objects of these names may be missing on either side.
+    optional: Collection[str] = ()
+    # This gets the path of a key that only the script has, and returns whether the key stays.
+    keeps_key: Callable[[str], bool] | None = None
+    # A load fills in which of the optional objects were missing.
+    only_in_script: set[str] = dataclasses.field(default_factory=set)
+    only_in_checkpoint: set[str] = dataclasses.field(default_factory=set)
 
 
 def refuse(difference: str) -> None:

@@ -11,12 +11,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
 from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
 from everstep.memory.contents.in_place import overwrite
+from everstep.memory.contents.wrappers import own_names
 from everstep.state.manifest import Tagged
 from everstep.torch_private.modules import is_flattened, without_wrappers
 from everstep.torch_private.optimizer_steps import has_own_loader
@@ -64,7 +66,7 @@ class OptimizerAdapter:
         class_name = type(unwrapped(optimizer)).__name__
         require_equal({path: saved.tag.class_name}, {path: class_name}, self._on_difference)
         state = saved.content["state_dict"]
-        numbers = self._match_groups(saved.tag.groups, path)
+        numbers = self._match_groups(self._with_own_names(saved.tag.groups), path)
         starts = list(itertools.accumulate(map(len, saved.tag.groups), initial=0))
         indices = [index for it in numbers for index in range(starts[it], starts[it + 1])]
 
@@ -86,6 +88,21 @@ class OptimizerAdapter:
         elif is_standard(state):
             # The script has yet to add some of the saved groups. Load those that it has.
             _load(optimizer, _with_groups(state, numbers))
+
+    def _with_own_names(self, saved: Sequence[Group]) -> list[Group]:
+        """Name the saved parameters as the script does, which may have added or removed a wrapper."""
+        own = [name for name, _ in self._named()]
+        renamed = {
+            owner: own_names(
+                [it.name for it in itertools.chain(*saved) if it.module == owner],
+                [name for module, name in own if module == owner],
+            )
+            for owner in self._modules
+        }
+        return [
+            [replace(it, name=renamed.get(it.module, {}).get(it.name, it.name)) for it in group]
+            for group in saved
+        ]
 
     def _match_groups(self, saved: Sequence[Group], path: str) -> list[int]:
         """Return the number that each of the optimizer's groups has in the checkpoint."""

@@ -25,10 +25,10 @@ import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from everstep.replica_groups.engine.api import EngineApi
-from everstep.replica_groups.optim.edited_settings import flatten_setting
 from everstep.replica_groups.optim.optimizer_checks import required_arguments
 from everstep.replica_groups.optim.scheduler_search import SchedulerSearch
 from everstep.state.layout import check_travels
+from everstep.state.optimizer_settings import flatten_setting
 from everstep.torch_private.schedulers import (
     STEP_COUNTERS,
     inner_schedulers,

@@ -7,13 +7,11 @@ common:
 - A dtype is omitted. Training does not change it, so each process keeps the one of its script.
 """
 
-from collections import deque
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
-_BUILTIN_CONTAINERS = (list, tuple, dict, deque, range, str, bytes, bytearray)
+from everstep.state.optimizer_settings import as_builtin
 
 
 def sendable_state_dict(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -37,17 +35,6 @@ def with_own_dtypes(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> 
     for group, own in zip(groups, optimizer.param_groups, strict=False):
         group.update({name: value for name, value in own.items() if _is_dtype(value)})
     return {**state, "param_groups": groups}
-
-
-def as_builtin(value: Any) -> Any:
-    """Return another library's container as a list or a dict, and any other value as it is."""
-    if isinstance(value, _BUILTIN_CONTAINERS):
-        return value
-    if isinstance(value, Sequence):
-        return [as_builtin(item) for item in value]
-    if isinstance(value, Mapping):
-        return {key: as_builtin(item) for key, item in value.items()}
-    return value
 
 
 def _has_usual_groups(state: object) -> bool:

@@ -1,0 +1,197 @@
+"""Lets a checkpoint load into a script that the user has edited between two jobs.
+
+Each checkpoint records how the script had set up its objects before anything was loaded or trained.
+The next job compares its own setup with that:
+
+- A key of a dict or an attribute of a plain object is *new* if only this script has set it up. It
+  keeps its value. A key that both scripts have set up, and that the checkpoint lacks, was deleted
+  by the training.
+- An optimizer's or a scheduler's setting is edited if it was set up with another value. The
+  checkpoint's value still applies, with a warning.
+"""
+
+import struct
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import msgspec
+import torch
+import xxhash
+from torch.optim.lr_scheduler import LRScheduler
+
+from everstep.core.memory.messages import LogOnce
+from everstep.memory.contents import deepspeed, tags
+from everstep.memory.contents.adapters import DataAdapter, adapter_of
+from everstep.memory.contents.differences import AllowedDifferences
+from everstep.memory.contents.encoder import DICTS, SEQUENCES, Encoder
+from everstep.memory.contents.optimizers import groups_of
+from everstep.memory.objects import Objects
+from everstep.memory.random_state import is_generator
+from everstep.state.layout import join
+from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.optimizer_settings import (
+    Settings,
+    describe,
+    flatten_setting,
+    overridden,
+    settings_of,
+)
+
+KEYS_SHOWN_MAX = 20
+
+_HASH = struct.Struct("<Q")
+_HOW_TO_OVERRIDE = (
+    "To change one, set it after memory.restore(), or in a trainer's hook for the start of the "
+    "training (`everstep help memory-checkpoints`)"
+)
+
+
+class ScriptSetup(msgspec.Struct, frozen=True, kw_only=True):
+    """How a job's script has set up its objects. This is a stored format."""
+
+    # The job's random id.
+    job: str
+    # This has a hash of 8 bytes for the path of each key in the dicts and the plain objects.
+    keys: bytes
+    # The settings of the optimizers and schedulers, as the training began with them.
+    settings: Settings
+
+
+class ScriptEdits:
+    """Compares one rank's objects with those of the script that has saved a checkpoint.
+
+    Create it before the first load. Each method that returns lines leaves their logging to the caller.
+    """
+
+    def __init__(self, objects: Objects, optional: Collection[str], job: str) -> None:
+        self._objects = objects
+        hashes = sorted(set(map(_hash_of, _key_paths(objects))))
+        # The next checkpoint stores this.
+        self.setup = ScriptSetup(
+            job=job, keys=b"".join(map(_HASH.pack, hashes)), settings=_settings_in(objects)
+        )
+        self.allowed = AllowedDifferences(optional)
+        # The checkpoint is from another job, whose script may have been different.
+        self._is_from_other_job = False
+        # This stays None for a checkpoint of release 0.8.
+        self._saved: ScriptSetup | None = None
+        self._possibly_new: set[int] = set()
+        # The paths of the possibly new keys that the checkpoint lacks, in order.
+        self._lacking: dict[str, None] = {}
+
+    def note_checkpoint(self, saved: ScriptSetup | None) -> None:
+        """Take the setup that the checkpoint has recorded, before it is loaded."""
+        if saved is not None and saved.job == self.setup.job:
+            # The script is the same, but its own resume may have changed the objects since.
+            self.setup = saved
+        elif self.setup.job:
+            self._is_from_other_job = True
+            self._saved = saved
+            self._possibly_new = _hashes_in(self.setup) - _hashes_in(saved)
+            self.allowed.keeps_key = self._keeps_key if self._possibly_new else None
+
+    def _keeps_key(self, path: str) -> bool:
+        if _hash_of(path) not in self._possibly_new:
+            return False
+        self._lacking[path] = None
+        return self._saved is not None
+
+    def about_load(self) -> Iterator[LogOnce]:
+        """Say which objects and keys were missing in the loads so far."""
+        if names := _listed([repr(it) for it in sorted(self.allowed.only_in_script)]):
+            yield LogOnce(f"not restored, since the checkpoint lacks it: the optional {names}")
+        if names := _listed([repr(it) for it in sorted(self.allowed.only_in_checkpoint)]):
+            yield LogOnce(f"not restored, since the script lacks it: the optional {names}")
+        paths = _listed(self._lacking)
+        if paths and self._saved is not None:
+            yield LogOnce(f"new in the script, and not changed by the resume: {paths}")
+        elif paths:
+            text = (
+                f"the resume drops {paths}, which the checkpoint lacks. Release 0.8 has not "
+                "recorded whether the training had deleted a key. Set a new one within the loop, "
+                "as with setdefault()"
+            )
+            yield LogOnce(text, is_warning=True)
+
+    def about_settings(self, *, has_own_resume: bool, has_overrides: bool) -> Iterator[LogOnce]:
+        """Say which edited settings have no effect. Call this once, after the final load.
+
+        With `has_own_resume`, the script's values are from its own checkpoint. With
+        `has_overrides`, it has changed some of the loaded ones.
+        """
+        if not self._is_from_other_job:
+            return
+        script = self.setup.settings
+        loaded = _settings_in(self._objects)
+        initial = {} if self._saved is None else self._saved.settings
+        unused = overridden(script, initial, loaded)
+        if has_overrides:
+            # A script that sets the rate itself seldom sets `initial_lr` too.
+            unused = [it for it in unused if not it.endswith(".initial_lr")]
+        if has_own_resume:
+            # The script's own checkpoint may be of any step, so a moving value proves no edit.
+            unused = [it for it in unused if loaded[it] == initial.get(it)]
+        # Without the initial settings, a rate that the training has moved looks like an edit.
+        unsure = [it for it in unused if it not in initial and it.endswith(".lr")]
+        if edited := [it for it in unused if it not in unsure]:
+            text = (
+                "these settings of the script are not used, because those of the checkpoint take "
+                f"precedence: {describe(edited, script, loaded, 'the checkpoint')}"
+            )
+            yield LogOnce(f"{text}. {_HOW_TO_OVERRIDE}", is_warning=True)
+        if unsure:
+            values = describe(unsure, script, loaded, "the checkpoint")
+            yield LogOnce(f"the checkpoint's learning rate replaces {values}. {_HOW_TO_OVERRIDE}")
+        # An edit without effect stays an edit, so the job after this one is warned too.
+        unchanged = {it: initial.get(it, loaded[it]) for it in edited}
+        self.setup = msgspec.structs.replace(self.setup, settings=script | unchanged)
+
+
+def _settings_in(objects: Objects) -> Settings:
+    settings: Settings = {}
+    for name, it in objects.by_name.items():
+        optimizer = deepspeed.optimizer_of(it) if deepspeed.is_engine(it) else it
+        # accelerate wraps a scheduler in an object of another class.
+        scheduler = it if isinstance(it, dict) else getattr(it, "__dict__", {}).get("scheduler", it)
+        if isinstance(optimizer, torch.optim.Optimizer) and groups_of(optimizer):
+            settings |= {join(name, key): text for key, text in settings_of(optimizer, {}).items()}
+        elif isinstance(scheduler, LRScheduler):
+            settings.update(flatten_setting(name, scheduler.state_dict()))
+    return settings
+
+
+def _key_paths(objects: Objects) -> Iterator[str]:
+    """Yield the path of each key and attribute in the objects that have no `state_dict()`."""
+    for name, it in objects.by_name.items():
+        if not is_generator(it) and isinstance(adapter := adapter_of(it), DataAdapter):
+            encoded = Encoder(calls_state_dict=False).encode(adapter.state(), name)
+            yield from _paths_in(encoded, name)
+
+
+def _paths_in(encoded: Any, path: str) -> Iterator[str]:
+    if isinstance(tags.tag_of(encoded), tags.InstanceTag):
+        # The names "attributes" and "items" are no part of a path.
+        for members in encoded.content.values():
+            yield from _paths_in(members, path)
+    elif type(encoded) is Tagged:
+        yield from _paths_in(encoded.content, path)
+    elif type(encoded) in DICTS:
+        for key, item in encoded.items():
+            yield join(path, key)
+            yield from _paths_in(item, join(path, key))
+    elif type(encoded) in SEQUENCES and not SCALARS.issuperset(map(type, encoded)):
+        for index, item in enumerate(encoded):
+            yield from _paths_in(item, join(path, index))
+
+
+def _hash_of(path: str) -> int:
+    return xxhash.xxh3_64_intdigest(path.encode(errors="replace"))
+
+
+def _hashes_in(setup: ScriptSetup | None) -> set[int]:
+    return set() if setup is None else {it for (it,) in _HASH.iter_unpack(setup.keys)}
+
+
+def _listed(names: Collection[str]) -> str:
+    hidden = len(names) - KEYS_SHOWN_MAX
+    return ", ".join(list(names)[:KEYS_SHOWN_MAX]) + (f" and {hidden:,} more" if hidden > 0 else "")
