@@ -89,10 +89,10 @@ class Cluster:
             own, begins, *([retains, replicas] if drops_early else [replicas, retains])
         )
 
-    def fail(self, kind, step=12, phase="TRAINING", node=0, **details):
+    def fail(self, kind, step=12, phase="TRAINING", node=0, is_after_loop=False, **details):
         """Return whether the failure uses up no restart."""
         failure = WorkerFailure(
-            FailureKind[kind], ScriptLocation("", StagePhase[phase], step), **details
+            FailureKind[kind], ScriptLocation("", StagePhase[phase], step, is_after_loop), **details
         )
         return self.agents[node].note_failure(failure)
 
@@ -208,6 +208,11 @@ EVENTS = {
     "raise-in-load": lambda it: it.fail("RAISED", phase="RESUMING"),
     "outage-in-setup": lambda it: it.fail("RAISED", phase="SETUP"),
     "bug-in-setup": lambda it: it.fail("RAISED", phase="SETUP", is_permanent=True),
+    "upload": lambda it: it.fail("RAISED", 100, is_after_loop=True, error="RuntimeError, a.py:9"),
+    "lost-variable": lambda it: it.fail("RAISED", 100, is_after_loop=True, error="NameError"),
+    "outage": lambda it: it.fail("RAISED", is_outage=True),
+    "outage-after-loop": lambda it: it.fail("RAISED", 100, is_after_loop=True, is_outage=True),
+    "kill-after-loop": lambda it: it.fail("KILLED", 100, is_after_loop=True),
     "gpu-fault": lambda it: it.fail(GPU_FAULT),
     "oom": lambda it: it.agents[0].note_kill(100, is_confirmed=True) and it.agents[0].disable(),
     "sigkill": lambda it: (
@@ -269,6 +274,13 @@ RULES = [
     ("restart raise kill-other", {}, "RESUME", 10),
     ("restart raise lost", {}, "RESUME", 10),
     ("restart save raise", {}, "RESUME", 20),
+    (thrice("upload restart upload"), {}, "RESUME", 10),
+    (thrice("kill-after-loop"), {}, "RESUME", 10),
+    ("upload restart kill restart upload", {}, "RESUME", 10),
+    ("upload restart lost-variable", {}, "START", "failed after its last resume"),
+    ("kill restart save upload restart upload", {}, "START", "failed after its last resume"),
+    ("kill restart " + thrice("outage-after-loop"), {}, "RESUME", 10),
+    ("outage restart outage", {}, "START", "failed after its last resume"),
     ("oom no-loop oom", {}, "DISABLE", "host memory"),
     ("oom oom", {}, "RESUME", 10),
     ("oom restart save oom", {}, "RESUME", 20),
@@ -325,6 +337,13 @@ def test_only_the_failures_that_lead_to_the_scripts_own_resume_use_no_restart(
         free.append(cluster.fail(kind, step))
         run(cluster.restart())
     assert free == expected
+
+
+def test_each_repetition_of_an_error_after_the_loop_uses_a_restart():
+    cluster = Cluster((2, 2))
+    for _ in range(4):
+        assert not EVENTS["upload"](cluster)
+        run(cluster.restart())
 
 
 def test_a_job_that_has_only_its_directory_pays_for_each_failure():

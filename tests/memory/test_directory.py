@@ -240,18 +240,78 @@ def test_a_loop_that_ends_with_break_says_that_its_final_weights_are_not_stored(
     assert "has step 4, and not the final weights" in job(script("if step == 4: break")).wait().log
 
 
-def test_sigterm_to_every_process_lets_a_loaders_workers_finish_the_step(job):
-    source = """
-        t = Tiny(directory="kept", every_steps=1000)
-        for step, _ in t.memory.enumerate(torch.utils.data.DataLoader(range(12), num_workers=1)):
-            t.train()
-            if step == 4: t.halt()
+@pytest.mark.parametrize(
+    ("name", "start_method"),
+    [
+        ("SIGUSR1", "fork"),
+        *(
+            pytest.param(it, "fork", marks=SOAK)
+            for it in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2")
+        ),
+        *(pytest.param(it, "spawn", marks=SOAK) for it in ("SIGUSR1", "SIGTERM")),
+    ],
+)
+def test_a_signal_to_every_process_lets_ranks_and_loaders_finish_the_step(job, name, start_method):
+    source = f"""
+        if __name__ == "__main__":
+            t = Tiny(directory="kept", every_steps=1000)
+            options = dict(num_workers=1, multiprocessing_context={start_method!r})
+            batches = t.memory.iter(torch.utils.data.DataLoader(range(12), **options))
+            for step in t.memory.steps(12):
+                next(batches)
+                t.train()
+                if step == 4: t.halt()
     """
-    first = job(source).until_halted()
+    options = "--no-standby --signals-to-handle SIGTERM,SIGINT,SIGHUP,SIGUSR2"
+    first = job(source, options=options).until_halted()
     for pid in (*(it.pid for it in proc.descendants(first.agent.pid)), first.agent.pid):
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, signal.Signals[name])
 
     assert first.wait(92).steps + job(source).wait().steps == spans((1, 12))
+    assert "DataLoader worker" not in first.log
+
+
+@SOAK
+def test_the_scripts_own_signal_handlers_still_run(job):
+    setup = (
+        "import faulthandler; faulthandler.register(signal.SIGUSR1);"
+        'signal.signal(signal.SIGHUP, lambda *_: say("handled", "SIGHUP"))'
+    )
+    body = "if step == 4: signal.raise_signal(signal.SIGHUP); signal.raise_signal(signal.SIGUSR1)"
+    run = job(script(body, setup=setup)).wait()
+
+    assert (run.steps, run.said("handled")) == (spans((1, 12)), ["SIGHUP"])
+    assert "most recent call first" in run.log
+
+
+def test_a_job_keeps_its_first_directory_and_says_what_the_next_job_needs(job, tmp_path):
+    source = """
+        t = Tiny(directory=f"run-{os.getpid()}/kept")
+        for step in t.memory.steps(12):
+            t.train()
+            if step in (4, 8) and RANK == 0 and once(step): die()
+    """
+    run = job(source, options="--max-restarts 1 --nproc-per-node 2 --no-standby").wait(93)
+
+    (directory,) = tmp_path.glob("run-*/kept")
+    assert run.steps == spans((1, 5), (5, 9))
+    assert f"this job keeps {directory}. The next job resumes only if it names" in run.log
+    assert f"saved step 8 in {directory}" in run.log
+    assert "the same command" not in run.log
+
+
+@SOAK
+def test_a_directory_that_is_named_after_the_time_is_reported_before_any_failure(job):
+    source = """
+        t = Tiny(directory=time.strftime("outputs/%Y-%m-%d/%H-%M-%S/kept"))
+        for step in t.memory.steps(12):
+            t.train()
+            if step == 4: die()
+    """
+    log = job(source).wait(1).log
+
+    assert "seems to be named after the time of this start" in log
+    assert "the same command" not in log
 
 
 @pytest.mark.extra

@@ -139,6 +139,30 @@ def test_a_crash_that_the_scripts_resume_passes_takes_one_restart_as_under_torch
     assert "at the same place after each resume" in run.log
 
 
+@pytest.mark.parametrize(
+    ("body", "error", "starts"),
+    [
+        ("if step == 8: break", "RuntimeError", 1),
+        pytest.param("pass", "RuntimeError", 1, marks=SOAK),
+        pytest.param('if step == 2 and once("kill"): die()', "ConnectionError", 1, marks=SOAK),
+        pytest.param("if step == 8: upload()", "RuntimeError", 2, marks=SOAK),
+    ],
+)
+def test_an_upload_that_fails_twice_costs_the_training_only_within_the_loop(
+    job, body, error, starts
+):
+    source = f"""
+        def upload():
+            if once(1) or once(2): raise {error}("the model store does not answer")
+        t = Tiny()
+        for step in t.memory.steps(12):
+            t.train()
+            {body}
+        upload()
+    """
+    assert job(source, options="--max-restarts 3 --no-standby").wait().steps.count(1) == starts
+
+
 def test_weights_that_stop_being_finite_do_not_replace_the_checkpoint(job):
     source = """
         t = Tiny()

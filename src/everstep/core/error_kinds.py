@@ -148,6 +148,11 @@ _HARDWARE_FAULT = re.compile(
     r"|over nvlink or a hardware error|GPU has fallen off the bus|GPU is lost"
 )
 
+# A service or a file system does not answer. The patterns are for a class's name and a message.
+_OUTAGE_CLASS = re.compile(r"Connect|Timeout|HTTP|URLError|SSL|gaierror|Unavailable|StorageFailed")
+# These are EIO, ENOSPC, ESTALE, and the errors of the network.
+_OUTAGE_MESSAGE = re.compile(r"\[Errno (5|28|116|10[0-47]|11[0-3])\]")
+
 # torch puts these words before the traceback of a worker's exception.
 _FROM_LOADERS_WORKER = re.compile(r"Caught \w+ in .*\nOriginal ")
 _BETWEEN_CAUSES = re.compile(
@@ -180,6 +185,14 @@ def has_child_died(traceback: str) -> bool:
 
 def is_hardware_fault(traceback: str) -> bool:
     return _HARDWARE_FAULT.search(traceback) is not None
+
+
+def is_outage(traceback: str) -> bool:
+    """Return whether the exception, or one of its causes, shows a service or a storage is down."""
+    return any(
+        _OUTAGE_CLASS.search(cause.classes[0]) or _OUTAGE_MESSAGE.search(cause.message)
+        for cause in _causes_in_text(traceback)
+    )
 
 
 def chain_of(error: BaseException | None) -> Iterator[BaseException]:

@@ -20,7 +20,7 @@ They use these:
 
     options.py          the script's arguments
     errors.py           the errors that it gets
-    stop_signal.py      turns SIGTERM into a stop
+    stop_signal.py      turns the agent's signals into a stop
     objects.py          reads and loads the state of the script's objects
     contents/           what is stored for each kind of object and value
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet

@@ -4,6 +4,7 @@ import contextlib
 import traceback
 from collections.abc import Iterator
 
+from everstep.core.error_kinds import is_outage
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
 from everstep.errors import ConfigError, PeerLost, first_line
@@ -26,13 +27,9 @@ def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigErr
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
 
 
-def _kind_of(error: BaseException) -> FailureKind:
-    if not isinstance(error, Exception):
-        # An `es.restartable` function was interrupted, because it hung or another rank failed.
-        return FailureKind.COMMUNICATION
-    return kind_of_exception("".join(traceback.format_exception(error)))
-
-
 def report_failed_attempt(agent: AgentClient, rank: int, error: BaseException) -> None:
     cause = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
-    agent.tell(messages.EndAttempt(rank, _kind_of(error), cause))
+    text = "".join(traceback.format_exception(error))
+    # Anything but an Exception has interrupted the function, since it hung or another rank failed.
+    kind = kind_of_exception(text) if isinstance(error, Exception) else FailureKind.COMMUNICATION
+    agent.tell(messages.EndAttempt(rank, kind, cause, type(error).__name__, is_outage(text)))

@@ -1,19 +1,18 @@
-"""Turns a SIGTERM to a worker into a request to save and stop.
+"""Turns a signal that stops the agent into a request to save and stop, if a worker gets it too.
 
 This applies to an es.MemoryCheckpointer with a directory. The agent requests a stop without a
 signal. But a scheduler or a shutdown may signal every process.
 """
 
-import functools
 import os
 import signal
 import threading
-import traceback
-
-from torch.utils.data import DataLoader
+from types import FrameType
+from typing import Any
 
 from everstep.exit_codes import ExitCode
 from everstep.memory.saving.saver import Saver
+from everstep.monitor.stop_signals import has_default_action, stop_signals
 
 
 class TrainingStopped(SystemExit):
@@ -24,69 +23,64 @@ class TrainingStopped(SystemExit):
 
 
 class StopSignal:
-    """The handler of SIGTERM."""
+    """The handler of those `stop_signals` for which the script has none."""
 
     def __init__(self, saver: Saver) -> None:
         self._saver = saver
+        # The default handler of each signal that this one has taken over.
+        self._replaced: dict[int, Any] = {}
+        self._received: int | None = None
 
-    def __call__(self, *_: object) -> None:
-        if self._saver.is_running or self._saver.has_stopped:
+    def __call__(self, number: int = signal.SIGTERM, frame: FrameType | None = None) -> None:
+        if number != signal.SIGTERM and signal.getsignal(number) is not self:
+            # The script has its own use for this signal, and passes it on to the earlier handler.
+            if callable(default := self._replaced.get(number)):
+                default(number, frame)
+        elif self._saver.is_running or self._saver.has_stopped:
+            self._received = number
             self._saver.wants_stop = True
         else:
-            _reset()
-            signal.raise_signal(signal.SIGTERM)
+            self.put_back_defaults()
+            signal.raise_signal(number)
 
     def install(self) -> bool:
-        """Install the handler. Return False if the script has its own, or off the main thread."""
-        if not _is_main_thread() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-            return False
-        signal.signal(signal.SIGTERM, self)
-        return True
+        """Install the handler, if this is the main thread. Return whether it has got SIGTERM."""
+        for number in stop_signals() if _is_main_thread() else ():
+            # A library's handler in C would end the process at SIGTERM, so that one is replaced.
+            is_sigterm = number == signal.SIGTERM and signal.getsignal(number) is signal.SIG_DFL
+            if is_sigterm or has_default_action(number):
+                self._replaced[number] = signal.signal(number, self)
+        return signal.SIGTERM in self._replaced
 
     def remove(self) -> None:
-        """Restore the default handler, and raise a SIGTERM again that has not led to a stop.
+        """Restore the default handlers, and raise a signal again that has not led to a stop.
 
-        After a stop the handler stays, so that a further SIGTERM does not end the exiting script.
+        After a stop the handler stays, so that a further signal does not end the exiting script.
         """
-        is_installed = signal.getsignal(signal.SIGTERM) is self
-        if is_installed and _is_main_thread() and not self._saver.has_stopped:
-            _reset()
-            if self._saver.wants_stop:
-                signal.raise_signal(signal.SIGTERM)
+        if not _is_main_thread() or self._saver.has_stopped:
+            return
+        received = self._received
+        is_unanswered = received is not None and signal.getsignal(received) is self
+        self.put_back_defaults()
+        if received is not None and is_unanswered:
+            signal.raise_signal(received)
 
-
-@functools.cache
-def shield_loader_workers() -> None:
-    """Let the DataLoader workers that are forked from now on take SIGTERM only from their rank.
-
-    Otherwise a signal to every process would end them, and the rank could not finish its step.
-    """
-    os.register_at_fork(after_in_child=_shield_if_loader_worker)
-
-
-def _shield_if_loader_worker() -> None:
-    # The script's other loaders need this too, and torch has no hook for all workers.
-    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)]
-    if DataLoader.__module__ in modules:
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        threading.Thread(target=_exit_at_sigterm_from, args=(os.getppid(),), daemon=True).start()
-
-
-def _exit_at_sigterm_from(parent: int) -> None:
-    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent and os.getppid() == parent:
-        pass
-    # torch's own handler exits in the same way.
-    os._exit(0)
+    def put_back_defaults(self) -> None:
+        for number, default in self._replaced.items():
+            if signal.getsignal(number) is self:
+                signal.signal(number, default)
 
 
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _reset() -> None:
-    if isinstance(signal.getsignal(signal.SIGTERM), StopSignal):
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+def _reset_in_child() -> None:
+    for number in stop_signals():
+        if isinstance(handler := signal.getsignal(number), StopSignal):
+            handler.put_back_defaults()
 
 
-# `multiprocessing` ends its children with SIGTERM.
-os.register_at_fork(after_in_child=_reset)
+# `multiprocessing` ends its children with SIGTERM. This runs before the hook of loaders/shield.py,
+# which is registered later.
+os.register_at_fork(after_in_child=_reset_in_child)

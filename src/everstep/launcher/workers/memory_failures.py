@@ -6,7 +6,7 @@ checkpoint itself may be the cause, and whether to resume from it.
 
 import signal
 
-from everstep.core.error_kinds import ErrorKind, has_child_died
+from everstep.core.error_kinds import ErrorKind, has_child_died, is_outage
 from everstep.core.memory.history import (
     FailureKind,
     ScriptLocation,
@@ -29,6 +29,8 @@ def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) ->
         # From WRONG_VALUE on, the kinds suggest a bug or a full GPU, rather than an outage.
         is_permanent=failure.raised is not None and failure.raised.kind >= ErrorKind.WRONG_VALUE,
         cause=f"rank {failure.rank}: {failure.cause}",
+        error="" if failure.raised is None else failure.raised.type_and_line,
+        is_outage=failure.raised is not None and is_outage(failure.raised.stack),
     )
 
 

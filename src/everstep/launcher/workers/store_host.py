@@ -22,6 +22,7 @@ from collections.abc import Callable, Mapping
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError
+from everstep.monitor.stop_signals import stop_signals
 from everstep.settings.hosts import is_ipv6, is_loopback
 
 ANY_PORT = 0
@@ -190,7 +191,7 @@ def serve() -> None:
     the socket, so the address is known from the start, and connections wait until torch has loaded.
     """
     # A scheduler may signal every process of the job. The workers need their store while they save.
-    for number in (signal.SIGTERM, signal.SIGUSR1):
+    for number in stop_signals():
         signal.signal(number, signal.SIG_IGN)
     # torch's type stubs do not export this name.
     from torch.distributed import TCPStore  # type: ignore[attr-defined]

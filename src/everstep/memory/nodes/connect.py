@@ -36,6 +36,7 @@ _NEEDS_AGENT = (
     "nothing would be written to {}, since {}. Start the script with `everstep run` and without "
     "replica groups, or pass directory=None"
 )
+_OTHER_RELEASE = "the running agent is of another release. Start `everstep run` again"
 _WAITING = (
     "waiting for all ranks to call restore() or enter the loop of their es.MemoryCheckpointer"
 )
@@ -55,10 +56,19 @@ def find_node(agent: AgentClient) -> NodeInfo | str:
             return "the job has replica groups, or an agent of an earlier release"
         return "the script does not run under `everstep run`"
     try:
-        node = agent.ask(GetNode(), NodeInfo)
+        node = agent.ask(GetNode(VERSION), NodeInfo)
     except OSError as error:
         return f"this worker cannot reach its agent ({error})"
-    return node if node.version == VERSION else "the running agent is of another release"
+    return node if node.version == VERSION else _OTHER_RELEASE
+
+
+def _warn_without_checkpoints(agent: AgentClient, why: str) -> None:
+    text = f"training continues without in-memory checkpoints: {why}"
+    try:
+        # The agents of all releases understand this message.
+        agent.warn(text)
+    except OSError:
+        log.warning("%s", text)
 
 
 def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | None:
@@ -73,7 +83,10 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
     if isinstance(node, str):
         if options.directory:
             raise ConfigError(_NEEDS_AGENT.format(options.directory, node))
-        if rank == 0:
+        if memory_server_address():
+            # The user expects checkpoints here, so a line of information is not enough.
+            _warn_without_checkpoints(agent, node)
+        elif rank == 0:
             announce(log, "in-memory checkpoints are off: %s", node)
         return None
     if size > 1 and not has_group:

@@ -26,6 +26,7 @@ from everstep.memory.nodes.peers import Peers
 from everstep.memory.nodes.transfer import UnusablePart
 from everstep.memory.options import Options
 from everstep.memory.resuming import stored
+from everstep.memory.resuming.first_directory import check_named_directory, with_first_directory
 
 # A part is requested from at most this many nodes. All nodes have the shared state.
 SOURCES_MAX = 3
@@ -43,7 +44,7 @@ def begin(
     own = {peers.node: agent.ask(GetHoldings(), Holdings)} if is_first else {}
     by_node = peers.all_reduce(own, lambda one, other: one | other, dict[int, Holdings])
     holdings = [by_node[node] for node in range(len(by_node))]
-    situation = peers.all_reduce(situation, _merge)
+    situation = with_first_directory(peers.all_reduce(situation, _merge), holdings)
     choice = choose(holdings, situation, Stored())
 
     parts = []
@@ -61,6 +62,7 @@ def begin(
         choice = start.claim()
         if choice.action is ResumeAction.START:
             choice, parts = start.load(holdings)
+        choice = check_named_directory(agent, peers, options.directory, choice)
 
     if is_first and choice.action is not ResumeAction.REFUSE:
         agent.tell(BeginGeneration(choice, tuple(peers.local_ranks)))
