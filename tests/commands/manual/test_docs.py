@@ -31,6 +31,7 @@ PAGES_THAT_RUN = (
     "migrate/from-torchft",
 )
 STEPS = 20
+MODES = [ROOT / "src/everstep" / it for it in ("launcher", "memory", "replica_groups")]
 CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("**/")]
 
 
@@ -58,7 +59,7 @@ def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path
     # The reader's own script is train.py, or a file that the page tells them to save.
     readers_own = {"train.py", *re.findall(r"<!-- file: (\S+) -->", text)}
     for name in set(re.findall(r"`((?:[\w-]+/)*[\w-]+\.py)(?:`|: )", text)) - readers_own:
-        places = [ROOT, path.parent, ROOT / "src/everstep", ROOT / "src", *CORE]
+        places = [ROOT, path.parent, ROOT / "src/everstep", ROOT / "src", *CORE, *MODES]
         assert any((place / name).is_file() for place in places), f"{path.name} mentions {name}"
     for name, function in re.findall(r"`([\w/]+\.py): (\w+)`", text):
         file = next(
