@@ -7,7 +7,7 @@ from everstep.memory.state_files import StateView, read_state
 
 def saved(objects, slices=0):
     """Return a rank's own file, and the slices. With any of those, the large tensors are shared."""
-    state = Objects(objects).state(())
+    state = _wrapped(objects).state(())
     live = StateView(state, b"", StateView(state, b"", set()).large_keys() if slices else set())
     own, slice_ = Buffer(), Buffer()
     files = []
@@ -20,11 +20,15 @@ def saved(objects, slices=0):
     return files
 
 
+def _wrapped(objects):
+    return objects if isinstance(objects, Objects) else Objects(objects)
+
+
 def views(files):
     return list(map(memoryview, files))
 
 
 def load(files, objects, is_final=True, **options):
-    objects = Objects(objects)
+    objects = _wrapped(objects)
     state = read_state(views(files), objects.state(()), objects.dicts(), **options)
     objects.load(state, is_final=is_final, **options)

@@ -16,6 +16,8 @@ RELEASES = [it for it in recorded.RELEASES if (recorded.HERE / it / "directories
 # The newest usable checkpoint has this step, by the way in which the job has ended.
 STORED_STEP = {"stopped": 6, "finished": 4, "rejected": 0, "incomplete": 5, "damaged": 6}
 DIRECTORIES = [(kind, it) for kind, endings in memory_directories.ENDINGS.items() for it in endings]
+# A second epoch would not extend the first of the two stages.
+CONTINUED = [it for it in DIRECTORIES if it != ("stages", "finished")]
 NEEDS_TRAINERS = ("zero2", "zero3", "huggingface", "lightning")
 QUICK = [("ddp", "stopped"), ("fsdp2", "finished")]
 
@@ -54,7 +56,7 @@ def test_the_newest_weights_can_be_read(
     assert [it.sum() for key, it in state.items() if key.endswith("twos")] == [8192]
 
 
-@pytest.mark.parametrize(("kind", "ending"), [marked(*it) for it in DIRECTORIES])
+@pytest.mark.parametrize(("kind", "ending"), [marked(*it) for it in CONTINUED])
 def test_the_job_continues_as_if_it_had_never_stopped(
     release: str,
     kind: str,
@@ -70,7 +72,11 @@ def test_the_job_continues_as_if_it_had_never_stopped(
 
     job = run(spawn, tmp_path, kind, EPOCHS, code=0)
 
-    assert memory_directories.weights_in(job.stdout_path.read_text()) == {
+    trained = memory_directories.weights_in(job.stdout_path.read_text())
+    if kind == "stages":
+        # The first stage is too short for a checkpoint within its loop, and so may run again.
+        trained = {step: weights for step, weights in trained.items() if step > 2}
+    assert trained == {
         step: pytest.approx(weights, abs=1e-4)
         for step, weights in memory_directories.undisturbed_weights(release, kind).items()
         if step > STORED_STEP[ending]
@@ -79,13 +85,14 @@ def test_the_job_continues_as_if_it_had_never_stopped(
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("kind", ["ddp", "stages"])
 def test_a_finished_job_does_not_run_again(
-    release: str, spawn: Spawner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, kind: str, spawn: Spawner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unpack(release, "ddp", "finished", tmp_path / "resume")
+    unpack(release, kind, "finished", tmp_path / "resume")
     monkeypatch.chdir(tmp_path)
 
-    job = run(spawn, tmp_path, "ddp", epochs=1, code=90)
+    job = run(spawn, tmp_path, kind, epochs=1, code=90)
 
     assert "has finished" in stderr_of(job)
     assert not memory_directories.weights_in(job.stdout_path.read_text())

@@ -18,10 +18,10 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.assembly import Assembly, ShardTag, cannot_merge, have_equal_bytes
 from everstep.memory.contents.decoder import Decoder
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
-from everstep.memory.contents.optimizers import is_standard
 from everstep.memory.state_files import HostReader
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.optimizers import is_standard
 
 # No earlier rank has had a value at this path.
 _ABSENT: Any = object()

@@ -9,14 +9,17 @@ import torch
 from everstep.errors import ConfigError
 from everstep.memory import random_state
 from everstep.memory.contents import classes, deepspeed, tags
-from everstep.memory.contents.adapters import Adapter, adapter_of, has_state_dict, load_completely
+from everstep.memory.contents.adapters import Adapter, adapter_of, load_completely
 from everstep.memory.contents.differences import OnDifference, refuse
 from everstep.memory.contents.encoder import Encoder
-from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of
+from everstep.memory.contents.optimizers import OptimizerAdapter
 from everstep.state.generators import global_generators
 from everstep.state.inspection.parameter_bytes import float_values
 from everstep.state.layout import check_travels
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.optimizers import parameters_of
+from everstep.state.param_groups import TensorSettings, groups_of
+from everstep.state.stateful import has_state_dict
 
 
 class Objects:
@@ -28,6 +31,8 @@ class Objects:
         self.by_name: dict[str, Any] = dict(objects)
         self._engines = [it for it in objects.values() if deepspeed.is_engine(it)]
         self.modules = {name: it for name, it in objects.items() if isinstance(it, torch.nn.Module)}
+        optimizers = (it for it in objects.values() if isinstance(it, torch.optim.Optimizer))
+        self._tensor_settings = {id(it): TensorSettings(groups_of(it)) for it in optimizers}
 
     def generators(self) -> dict[str, Any]:
         """Return the process's random number generators, and those among the objects."""
@@ -112,7 +117,11 @@ class Objects:
     ) -> Adapter:
         if isinstance(it, torch.optim.Optimizer):
             return OptimizerAdapter(
-                it, self.modules, is_final=is_final, on_difference=on_difference
+                it,
+                self.modules,
+                given=self._tensor_settings.get(id(it)),
+                is_final=is_final,
+                on_difference=on_difference,
             )
         return adapter_of(it)
 

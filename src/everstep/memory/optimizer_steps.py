@@ -13,7 +13,8 @@ import torch
 from torch.optim import Optimizer
 
 from everstep.memory.contents import deepspeed
-from everstep.memory.contents.optimizers import groups_of, parameters_of
+from everstep.state.optimizers import parameters_of
+from everstep.state.param_groups import groups_of
 from everstep.state.sharded import local_of
 from everstep.torch_private.tensors import writes_to
 

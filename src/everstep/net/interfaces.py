@@ -4,11 +4,15 @@ Workers and agents choose among them the address at which their peers connect. P
 library has the interfaces' names, but not their addresses.
 """
 
+import contextlib
 import ctypes
 import ipaddress
 import os
 import socket
+from typing import Any
 
+# A route is found by connecting a UDP socket. Any port will do, since nothing is sent.
+PROBE_PORT = 9
 # These flags come from linux/if.h. With either, the interface is up and has a carrier.
 _IFF_RUNNING = 0x40
 _IFF_LOWER_UP = 0x10000
@@ -62,10 +66,27 @@ def _usable_address(entry: _Entry) -> str | None:
     return None if needs_scope else str(address)
 
 
-def route_to(address: tuple[str, int]) -> str:
-    """Return the numeric local address from which this host reaches `address`. Nothing is sent."""
-    family, kind, protocol, _, target = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind, protocol) as probe:
+def route_to(address: tuple[str, int], family: socket.AddressFamily = socket.AF_UNSPEC) -> str:
+    """Return the numeric local address from which this host reaches `address`. Nothing is sent.
+
+    Raise OSError if the name is unknown, or if there is no route.
+    """
+    family, _, _, _, target = socket.getaddrinfo(*address, family, socket.SOCK_DGRAM)[0]
+    # A dual-stack socket reports an IPv4 address in IPv6 form.
+    return _source_address(family, target).removeprefix("::ffff:")
+
+
+def has_local_address(host: str) -> bool:
+    """Return whether `host` resolves to an address of this machine. Raise OSError if unknown."""
+    for family, _, _, _, target in socket.getaddrinfo(host, PROBE_PORT, type=socket.SOCK_DGRAM):
+        with contextlib.suppress(OSError):
+            # Only the route to an own address has that same address as its source.
+            if _source_address(family, target) == target[0]:
+                return True
+    return False
+
+
+def _source_address(family: socket.AddressFamily, target: Any) -> str:
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)
-        # A dual-stack socket reports an IPv4 address in IPv6 form.
-        return str(probe.getsockname()[0]).removeprefix("::ffff:")
+        return str(probe.getsockname()[0])

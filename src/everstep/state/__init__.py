@@ -5,6 +5,7 @@
 - The regions are laid end to end and cut into *chunks*. A *piece* is what a chunk has of one
   region (chunk_plan.py).
 
+optimizers.py loads an optimizer exactly, and param_groups.py keeps its parameter groups in place.
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
 random number generators. inspection/ finds the state that a script has not registered.

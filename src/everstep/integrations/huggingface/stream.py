@@ -35,6 +35,7 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.sharded_loader import ShardedLoader
 from everstep.state.batch_checksum import checksum_of
 from everstep.state.packing import pack
+from everstep.state.stateful import has_state_dict
 
 # With `max_steps` the trainer ends the training, so the loader must never run out of epochs.
 _ENDLESS_EPOCHS = 1 << 40
@@ -142,7 +143,7 @@ class StreamLoader(ShardedLoader[int]):
         # With workers, only their own copies of the dataset know the position.
         holder = loader if loader.num_workers else dataset
         cut = _Cut(part, self._parts, self._ranks)
-        if _has_state(dataset) and _has_state(holder):
+        if has_state_dict(dataset) and has_state_dict(holder):
             return _ResumablePart(loader, cut, guard, holder, has_own_shuffle=has_own_shuffle)
         return _Part(loader, cut, guard)
 
@@ -156,7 +157,7 @@ class StreamLoader(ShardedLoader[int]):
         # The workers' seeds come from this generator, and must be the same in all processes.
         settings["generator"] = torch.Generator().manual_seed(self._seed + epoch)
         kind = DataLoader
-        if _has_state(dataset) and importlib.util.find_spec("torchdata"):
+        if has_state_dict(dataset) and importlib.util.find_spec("torchdata"):
             kind = importlib.import_module("torchdata.stateful_dataloader").StatefulDataLoader
         return kind(dataset, **settings)
 
@@ -375,15 +376,11 @@ def _is_of_datasets(dataset: object) -> bool:
     return isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
 
 
-def _has_state(holder: object) -> bool:
-    return hasattr(holder, "state_dict") and hasattr(holder, "load_state_dict")
-
-
 def _unread(dataset: Any) -> Any:
     """Return the dataset at its beginning. One that keeps its own position is copied for that."""
     if _is_of_datasets(dataset):
         return dataset.shard(1, 0)
-    if not _has_state(dataset):
+    if not has_state_dict(dataset):
         return dataset
     try:
         return copy.deepcopy(dataset)

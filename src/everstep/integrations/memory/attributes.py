@@ -14,11 +14,11 @@ from collections.abc import Collection
 
 import torch
 
-from everstep.memory.contents.adapters import has_state_dict
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import get_state, is_generator
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import samples_of
+from everstep.state.stateful import has_state_dict
 
 # These bound the sample that is taken of each attribute: how deeply containers are followed, how
 # many of their last items are taken, and about how many elements of a NumPy array.

@@ -1,6 +1,5 @@
 """Finds out what this machine has: its devices, CPUs, names and addresses. It imports no torch."""
 
-import contextlib
 import functools
 import importlib.metadata
 import json
@@ -13,13 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from everstep.net.interfaces import has_local_address
 from everstep.settings.hosts import is_loopback
 from everstep.settings.torch_version import release_of
 
 # The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
 IMPORT_TIMEOUT_S = 600.0
-# `is_this_host` needs a port to connect a UDP socket to. Any will do, since nothing is sent.
-PROBE_PORT = 9
 
 log = logging.getLogger("everstep.launcher")
 
@@ -134,14 +132,6 @@ def is_this_host(host: str) -> bool:
     if is_loopback(host) or host in (socket.gethostname(), socket.getfqdn()):
         return True
     try:
-        found = socket.getaddrinfo(host, PROBE_PORT, type=socket.SOCK_DGRAM)
+        return has_local_address(host)
     except (OSError, UnicodeError):
         return False
-    for family, kind, _, _, address in found:
-        with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-            # Connecting a UDP socket only selects the source address. If the destination is one of
-            # this machine's addresses, the source address equals the destination.
-            probe.connect(address)
-            if probe.getsockname()[0] == address[0]:
-                return True
-    return False

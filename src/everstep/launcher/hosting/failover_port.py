@@ -14,9 +14,10 @@ from collections.abc import Iterable
 
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError
-from everstep.launcher.config.machine import PROBE_PORT, is_this_host
+from everstep.launcher.config.machine import is_this_host
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.listener import BACKLOG
+from everstep.net.interfaces import PROBE_PORT, route_to
 from everstep.settings.hosts import is_loopback
 
 ANY_PORT = 0
@@ -102,9 +103,7 @@ def _local_address_towards(host: str, family: socket.AddressFamily) -> str | Non
     No packet is sent.
     """
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, PROBE_PORT))
-            local_address = str(probe.getsockname()[0])
+        local_address = route_to((host, PROBE_PORT), family)
     except (OSError, UnicodeError):
         return None
     return None if is_loopback(local_address) else local_address

@@ -14,13 +14,14 @@ from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
 from everstep.memory.contents import deepspeed, tags
-from everstep.memory.contents.adapters import adapter_of, has_state_dict
+from everstep.memory.contents.adapters import adapter_of
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
 from everstep.state.inspection.saved_values import SavedValues
 from everstep.state.inspection.script_variables import STATEFUL, find_objects
 from everstep.state.inspection.stateful_objects import HasStateDict, StatefulObjects
 from everstep.state.inspection.unsaved_objects import UnsavedObjects
+from everstep.state.stateful import has_state_dict
 from everstep.torch_private.loaders import LoaderIterator
 
 _NOT_REGISTERED = (

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 import torch
 from torch.optim import Optimizer
 
-from everstep.memory.contents.optimizers import parameters_of
 from everstep.state.inspection.parameter_bytes import float_values
+from everstep.state.optimizers import parameters_of
 
 # The tensors are divided among this many norms. Clipping would make a single one constant.
 NORMS_MAX = 64

@@ -19,6 +19,7 @@ from everstep.memory.contents.modules import FlatModuleAdapter, ModuleAdapter, m
 from everstep.memory.contents.optimizers import OptimizerAdapter
 from everstep.memory.contents.wrappers import with_own_keys
 from everstep.state.manifest import Tagged
+from everstep.state.stateful import has_state_dict
 
 
 class Adapter(Protocol):
@@ -57,14 +58,6 @@ class DataAdapter:
                 f"{path} is a {type(saved.content).__name__} in the checkpoint, whose contents the "
                 f"script's {type(self._data).__name__} cannot take"
             )
-
-
-def has_state_dict(value: object) -> bool:
-    try:
-        return all(callable(getattr(value, it, None)) for it in ("state_dict", "load_state_dict"))
-    except KeyError:
-        # This is a dict that offers its items as attributes.
-        return False
 
 
 def adapter_of(value: Any) -> Adapter:

@@ -22,6 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import DataLoader, Dataset
 
 from everstep.state.manifest import DTYPES, dtype_name
+from everstep.state.nested import make_tuple
 
 # Training changes nothing in these, or nothing that a restarted process could use.
 WITHOUT_STATE = (
@@ -36,11 +37,6 @@ class Conversion(NamedTuple):
 
     describe: Callable[[Any], object]
     make: Callable[[Any, Any], object]
-
-
-def make_tuple(kind: Any, items: Any) -> Any:
-    # The named tuples that are written in C, such as the result of `torch.max`, have this.
-    return kind(items) if hasattr(kind, "n_fields") else tuple.__new__(kind, items)
 
 
 def _construct(kind: Any, description: object) -> object:

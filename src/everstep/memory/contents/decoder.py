@@ -16,7 +16,7 @@ import torch
 from everstep.errors import StateMismatch
 from everstep.memory import random_state
 from everstep.memory.contents import classes, dtensors, tags
-from everstep.memory.contents.adapters import adapter_of, has_state_dict, load_completely
+from everstep.memory.contents.adapters import adapter_of, load_completely
 from everstep.memory.contents.encoder import (
     DICTS,
     SEQUENCES,
@@ -28,6 +28,7 @@ from everstep.memory.contents.in_place import refill, replace_items
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.sharded import local_of
+from everstep.state.stateful import has_state_dict
 
 # A dict's entry with this value is omitted.
 OMITTED = object()

@@ -16,8 +16,9 @@ from everstep.errors import ConfigError
 from everstep.memory.contents import tags
 from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.modules import is_partitioned, module_adapter
-from everstep.memory.contents.optimizers import OptimizerAdapter, parameters_of, unwrapped
+from everstep.memory.contents.optimizers import OptimizerAdapter, unwrapped
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.optimizers import parameters_of
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
 # These entries of the optimizer's state describe its layout, which a new engine has too.

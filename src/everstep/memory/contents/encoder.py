@@ -16,10 +16,11 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from everstep.errors import ConfigError
 from everstep.memory import random_state
 from everstep.memory.contents import classes, dtensors, tags
-from everstep.memory.contents.adapters import adapter_of, has_state_dict
+from everstep.memory.contents.adapters import adapter_of
 from everstep.state.layout import join
 from everstep.state.manifest import DEPTH_MAX, SCALARS, Tagged
 from everstep.state.sharded import is_sharded, local_of
+from everstep.state.stateful import has_state_dict
 from everstep.torch_private.subclasses import has_own_memory, sparse_parts
 
 DICTS = (dict, collections.OrderedDict, collections.Counter)

@@ -7,9 +7,9 @@ from typing import Any
 import numpy
 import torch
 
-from everstep.memory.contents.classes import make_tuple
 from everstep.state.inspection.parameter_bytes import plain_tensors
 from everstep.state.manifest import SCALARS
+from everstep.state.nested import make_tuple
 
 
 def refill(current: Any, saved: Any) -> Any:

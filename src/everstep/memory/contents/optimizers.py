@@ -6,13 +6,11 @@ added during the training can be added again.
 """
 
 import itertools
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from msgspec.structs import replace
-from torch.optim import Optimizer
 
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
@@ -20,8 +18,10 @@ from everstep.memory.contents.differences import OnDifference, refuse, require_e
 from everstep.memory.contents.in_place import overwrite
 from everstep.memory.contents.wrappers import own_names
 from everstep.state.manifest import Tagged
+from everstep.state.nested import map_tensors
+from everstep.state.optimizers import is_standard, is_zero_redundancy, load_optimizer, parameters_of
+from everstep.state.param_groups import TensorSettings, groups_of, settings_in, tensor_settings_in
 from everstep.torch_private.modules import is_flattened, without_wrappers
-from everstep.torch_private.optimizer_steps import has_own_loader
 
 Group = Sequence[tags.Parameter]
 
@@ -32,16 +32,18 @@ class OptimizerAdapter:
         optimizer: Any,
         modules: Mapping[str, torch.nn.Module],
         *,
+        given: TensorSettings | None = None,
         is_final: bool = True,
         on_difference: OnDifference = refuse,
     ) -> None:
         """A resume may load several times, as in `memory.restore()` and again in the loop.
 
         Only the last load, which `is_final`, adds missing parameter groups. Before that, the script
-        may add them itself.
+        may add them itself. `given` has the tensors that were settings before the training.
         """
         self._optimizer = optimizer
         self._modules = modules
+        self._given = given or TensorSettings(groups_of(optimizer))
         self._is_final = is_final
         self._on_difference = on_difference
 
@@ -49,16 +51,18 @@ class OptimizerAdapter:
         optimizer = self._optimizer
         parameters = parameters_of(optimizer)
         shard = None
-        if _is_zero(optimizer):
-            settings = [_settings_of(group) for group in optimizer.param_groups]
-            state = {"shard": optimizer.optim.state_dict(), "groups": settings}
+        if is_zero_redundancy(optimizer):
+            settings = [settings_in(group) for group in optimizer.param_groups]
+            inner = _with_copied_settings(optimizer.optim.state_dict())
+            state = {"shard": inner, "groups": map_tensors(_copy_if_scalar, settings)}
             indices = {id(it): index for index, it in enumerate(parameters)}
             shard = tuple(indices[id(it)] for it in parameters_of(optimizer.optim))
         else:
-            state = optimizer.state_dict()
+            state = _with_copied_settings(optimizer.state_dict())
         groups = self._groups()
         is_flat = any(map(is_flattened, parameters))
-        tag = tags.OptimizerTag(type(unwrapped(optimizer)).__name__, groups, shard, is_flat)
+        in_use = tuple(self._given.in_use(groups_of(optimizer)))
+        tag = tags.OptimizerTag(type(unwrapped(optimizer)).__name__, groups, shard, is_flat, in_use)
         return Tagged(tag, {"state_dict": state, "parameters": self._unnamed(groups)})
 
     def load(self, saved: Tagged, path: str) -> None:
@@ -78,16 +82,21 @@ class OptimizerAdapter:
             if value.shape == parameter.shape:
                 overwrite(parameter.detach(), value)
 
-        is_complete = numbers == list(range(len(saved.tag.groups)))
-        if _is_zero(optimizer):
-            _load(optimizer.optim, _with_groups(state["shard"], numbers))
-            for group, number in zip(optimizer.param_groups, numbers, strict=True):
-                group.update(state["groups"][number])
-        elif is_complete:
-            _load(optimizer, state)
-        elif is_standard(state):
+        if is_zero_redundancy(optimizer):
+            # A scheduler changes the settings only in the outer optimizer.
+            pairs = zip(state["shard"]["param_groups"], state["groups"], strict=True)
+            state = state["shard"] | {"param_groups": [inner | outer for inner, outer in pairs]}
+        if numbers != list(range(len(saved.tag.groups))):
             # The script has yet to add some of the saved groups. Load those that it has.
-            _load(optimizer, _with_groups(state, numbers))
+            if not is_standard(state):
+                return
+            state = _with_groups(state, numbers)
+        groups = groups_of(optimizer)
+        in_use = saved.tag.tensor_settings
+        targets = self._given.targets(
+            groups, tensor_settings_in(groups) if in_use is None else in_use
+        )
+        load_optimizer(optimizer, state, targets)
 
     def _with_own_names(self, saved: Sequence[Group]) -> list[Group]:
         """Name the saved parameters as the script does, which may have added or removed a wrapper."""
@@ -161,19 +170,10 @@ class OptimizerAdapter:
             optimizer.add_param_group({"params": parameters})
             numbers.append(number)
         if numbers != sorted(numbers):
-            if _is_zero(optimizer):
+            if is_zero_redundancy(optimizer):
                 raise StateMismatch(f"the parameter groups of {path} were added in another order")
             by_number = dict(zip(numbers, optimizer.param_groups, strict=True))
             optimizer.param_groups[:] = [by_number[number] for number in sorted(numbers)]
-
-
-def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
-    # A class that only holds other optimizers may have skipped the constructor.
-    return getattr(optimizer, "param_groups", [])
-
-
-def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [parameter for group in groups_of(optimizer) for parameter in group["params"]]
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -182,22 +182,19 @@ def unwrapped(optimizer: Any) -> Any:
     return unwrapped(inner) if hasattr(inner, "step") and inner is not optimizer else optimizer
 
 
-def is_standard(state: object) -> bool:
-    """Return whether this has the form of torch's own `Optimizer.state_dict()`."""
-    if not isinstance(state, dict) or not isinstance(state.get("state"), dict):
-        return False
-    groups = state.get("param_groups")
-    return isinstance(groups, list) and all("params" in group for group in groups)
+def _with_copied_settings(state: Any) -> Any:
+    """Return the state dict with copies of the scalar tensors among its settings.
+
+    A resume overwrites the state's tensors in place, but must not always overwrite these.
+    """
+    if not is_standard(state):
+        return state
+    groups = [it | map_tensors(_copy_if_scalar, settings_in(it)) for it in state["param_groups"]]
+    return state | {"param_groups": groups}
 
 
-def _is_zero(optimizer: object) -> bool:
-    """Recognize a ZeroRedundancyOptimizer, whose `state_dict()` needs all shards on one rank."""
-    module = sys.modules.get("torch.distributed.optim")
-    return module is not None and isinstance(optimizer, module.ZeroRedundancyOptimizer)
-
-
-def _settings_of(group: dict[str, object]) -> dict[str, object]:
-    return {key: value for key, value in group.items() if key != "params"}
+def _copy_if_scalar(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().clone() if tensor.numel() == 1 else tensor
 
 
 def _names_of(group: Group) -> list[tuple[str, str]]:
@@ -232,33 +229,3 @@ def _with_groups(state: dict[str, Any], numbers: Sequence[int]) -> dict[str, Any
     dropped = {key for n, group in enumerate(groups) if n not in numbers for key in group["params"]}
     kept = {key: it for key, it in state["state"].items() if key not in dropped}
     return state | {"state": kept, "param_groups": [groups[number] for number in numbers]}
-
-
-def _load(optimizer: Optimizer, state: Any) -> None:
-    """Load a state dict, and keep the dtype and the device of each tensor.
-
-    torch converts the state to those of its parameter. That would round float32 moments, and move
-    offloaded ones to the GPU.
-    """
-    if not is_standard(state):
-        optimizer.load_state_dict(state)
-        return
-    keys = [key for group in state["param_groups"] for key in group["params"]]
-    unlike = [
-        (parameter, key, name, value)
-        for key, parameter in zip(keys, parameters_of(optimizer), strict=False)
-        if isinstance(entries := state["state"].get(key), dict)
-        for name, value in entries.items()
-        if isinstance(value, torch.Tensor)
-        if (value.dtype, value.device) != (parameter.dtype, parameter.device)
-    ]
-    if not has_own_loader(optimizer):
-        # torch gets empty tensors instead, so that its copies take no memory.
-        state = state | {"state": dict(state["state"])}
-        for _, key, name, value in unlike:
-            if value.numel() > 1:
-                state["state"][key] = state["state"][key] | {name: torch.empty(0, device="cpu")}
-    optimizer.load_state_dict(state)
-    for parameter, _, name, value in unlike:
-        if isinstance(optimizer.state[parameter].get(name), torch.Tensor):
-            optimizer.state[parameter][name] = value

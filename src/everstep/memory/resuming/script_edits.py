@@ -24,7 +24,6 @@ from everstep.memory.contents import deepspeed, tags
 from everstep.memory.contents.adapters import DataAdapter, adapter_of
 from everstep.memory.contents.differences import AllowedDifferences
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, Encoder
-from everstep.memory.contents.optimizers import groups_of
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import is_generator
 from everstep.state.layout import join
@@ -36,6 +35,7 @@ from everstep.state.optimizer_settings import (
     overridden,
     settings_of,
 )
+from everstep.state.param_groups import groups_of
 
 KEYS_SHOWN_MAX = 20
 

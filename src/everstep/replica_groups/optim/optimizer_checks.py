@@ -12,7 +12,7 @@ from everstep.replica_groups.members_group import (
     MembersGroup,
     refuse_shards_across_groups,
 )
-from everstep.replica_groups.optim.optimizer_state import is_zero_redundancy
+from everstep.state.optimizers import is_zero_redundancy
 
 
 def check_optimizer(optimizer: Any) -> None:

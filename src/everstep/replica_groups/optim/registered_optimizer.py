@@ -13,9 +13,13 @@ import torch
 
 from everstep.replica_groups.engine.api import EngineApi
 from everstep.replica_groups.engine.state.registry import Part
-from everstep.replica_groups.optim.optimizer_state import load_exactly
+from everstep.replica_groups.optim.optimizer_state import (
+    TENSOR_SETTINGS_KEY,
+    load_state_of,
+    state_of,
+)
 from everstep.replica_groups.optim.scheduler_states import FURTHER_SCHEDULERS_KEY, SchedulerStates
-from everstep.replica_groups.optim.sendable_settings import sendable_state_dict
+from everstep.state.param_groups import TensorSettings, groups_of
 
 
 def register_optimizer(
@@ -34,20 +38,24 @@ def register_optimizer(
     schedulers = SchedulerStates(engine, updates, optimizer)
     # Find the schedulers that exist already. A loaded state is not required to have the same ones.
     schedulers.search(are_required=False)
+    tensor_settings = TensorSettings(groups_of(optimizer))
 
     def save() -> dict[str, Any]:
         schedulers.refresh()
         # The schedulers go under one more key of the optimizer's state. They are not registered
         # separately, since they come and go, and a checkpoint must have every registered name.
-        return {**sendable_state_dict(optimizer), **schedulers.further_state()}
+        state = {**state_of(optimizer), **schedulers.further_state()}
+        if in_use := tensor_settings.in_use(groups_of(optimizer)):
+            state[TENSOR_SETTINGS_KEY] = in_use
+        return state
 
     def load(state: dict[str, Any]) -> None:
-        own = {key: value for key, value in state.items() if key != FURTHER_SCHEDULERS_KEY}
-        # This loads the schedulers first. `load_exactly` keeps the dtypes of the saved state, which
-        # `load_state_dict` would cast to those of the parameters.
+        own = dict(state)
+        further = own.pop(FURTHER_SCHEDULERS_KEY, {})
+        targets = tensor_settings.targets(groups_of(optimizer), own.pop(TENSOR_SETTINGS_KEY, ()))
+        # This loads the schedulers first.
         schedulers.load(
-            {FURTHER_SCHEDULERS_KEY: state.get(FURTHER_SCHEDULERS_KEY, {})},
-            lambda: load_exactly(optimizer, own),
+            {FURTHER_SCHEDULERS_KEY: further}, lambda: load_state_of(optimizer, own, targets)
         )
 
     # A Part is one named entry of the state. The engine refreshes the schedulers during the loop,

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from everstep.state.optimizer_settings import as_builtin
+from everstep.state.param_groups import settings_in
 
 
 def sendable_state_dict(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -26,14 +27,14 @@ def sendable_state_dict(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     return {**state, "param_groups": groups}
 
 
-def with_own_dtypes(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the state with the dtypes that `sendable_state_dict` has omitted."""
+def with_own_settings(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Return the state with the optimizer's settings that it lacks, such as the omitted dtypes."""
     if not _has_usual_groups(state):
         return state
-    groups = [dict(group) for group in state["param_groups"]]
+    groups = list(state["param_groups"])
     # If the numbers of groups differ, torch's `load_state_dict` raises the error.
-    for group, own in zip(groups, optimizer.param_groups, strict=False):
-        group.update({name: value for name, value in own.items() if _is_dtype(value)})
+    for number, own in enumerate(optimizer.param_groups[: len(groups)]):
+        groups[number] = settings_in(own) | groups[number]
     return {**state, "param_groups": groups}
 
 

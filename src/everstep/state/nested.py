@@ -1,0 +1,47 @@
+"""Finds and replaces the tensors within dicts, lists, tuples and deques, and keeps their classes."""
+
+import collections
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+
+def items_of(value: object) -> dict[Any, Any]:
+    """Return a container's items by their keys or indices. Any other value has none."""
+    if isinstance(value, dict):
+        return dict(value)
+    return dict(enumerate(value)) if isinstance(value, list | tuple | collections.deque) else {}
+
+
+def tensors_in(value: object) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    for item in items_of(value).values():
+        yield from tensors_in(item)
+
+
+def with_items(container: Any, items: Mapping[Any, Any]) -> Any:
+    """Return a copy of the container with these items, which have the keys of `items_of`."""
+    if isinstance(container, tuple):
+        return make_tuple(type(container), items.values())
+    changed = copy.copy(container)
+    for key, item in items.items():
+        changed[key] = item
+    return changed
+
+
+def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
+    """Return the value with new containers, and with the function's result for each tensor."""
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    items = {key: map_tensors(function, item) for key, item in items_of(value).items()}
+    has_changed = any(item is not value[key] for key, item in items.items())
+    is_mutable = isinstance(value, dict | list | collections.deque)
+    return with_items(value, items) if has_changed or is_mutable else value
+
+
+def make_tuple(kind: Any, items: Any) -> Any:
+    # The named tuples that are written in C, such as the result of `torch.max`, have this.
+    return kind(items) if hasattr(kind, "n_fields") else tuple.__new__(kind, items)
