@@ -2,7 +2,9 @@
 
 import importlib
 import os
+import re
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -150,6 +152,21 @@ class Data(pl.LightningDataModule):
         self.loader.load_state_dict(state)
 
 
+class Rates(pl.Callback):
+    """Changes the learning rate in a start hook, and notes the rate of each step."""
+
+    def __init__(self, hook, operation, value):
+        def change(trainer, _):
+            for group in trainer.optimizers[0].param_groups:
+                group["lr"] = value if operation == "set" else group["lr"] * value
+
+        setattr(self, hook, change)
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        with open("rates", "a") as rates:
+            print(optimizer.param_groups[0]["lr"], file=rates)
+
+
 class Forgetful(pl.Callback):
     def __init__(self):
         self.batches = 0
@@ -204,6 +221,13 @@ def train(attempt):
     if get("default_directory"):
         saves = pl.callbacks.ModelCheckpoint(monitor="error", mode="max")
         options["logger"] = pl.loggers.CSVLogger("logs")
+    if get("dated_folder"):
+        folder = f"runs/{time.time_ns()}"
+        saves = pl.callbacks.ModelCheckpoint(folder, monitor="error", mode="max", save_last=True)
+    if get("counts_versions"):
+        saves = pl.callbacks.ModelCheckpoint(
+            "out", every_n_train_steps=8, save_top_k=-1, save_last=True
+        )
     if get("zero"):
         options |= {"strategy": DeepSpeedOnCpus(config=zero_config(get("zero")))}
     if get("fsdp"):
@@ -212,6 +236,10 @@ def train(attempt):
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**17, growth_interval=2)
         options["plugins"] = pl.plugins.MixedPrecision("16-mixed", "cpu", scaler)
     callbacks = [saves, *(CALLBACKS[name]() for name in get("callbacks", ()))]
+    if get("dated_folder"):
+        callbacks.append(pl.callbacks.ModelCheckpoint(folder, "newest-{epoch}"))
+    if get("hook"):
+        callbacks.append(Rates(*get("hook")))
     if not get("plain"):
         callbacks.append(MemoryCheckpointCallback({"given": module.given}, **attempt.options))
     devices = int(os.environ["WORLD_SIZE"])
@@ -230,5 +258,5 @@ def train(attempt):
         progress=trainer.fit_loop.epoch_loop.state_dict()
         | trainer.fit_loop.epoch_progress.state_dict(),
         scaler=trainer.precision_plugin.state_dict(),
-        best=os.path.relpath(saves.best_model_path),
+        best=re.sub(r"runs/\d+", "runs", os.path.relpath(saves.best_model_path)),
     )

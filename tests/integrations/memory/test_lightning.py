@@ -1,6 +1,9 @@
 """MemoryCheckpointCallback gives the weights, metrics, counters and files of an undisturbed run."""
 
 import importlib.metadata
+import re
+import shutil
+from pathlib import Path
 
 import pytest
 
@@ -94,3 +97,88 @@ def test_steps_that_are_repeated_across_a_disk_checkpoint_match_their_first_exec
     assert jobs.starts() == [0, 6]
     assert "matches its first execution in the learning rates" in log
     jobs.assert_undisturbed()
+
+
+def checkpoints_by_folder(jobs, name):
+    folders = sorted((jobs.folder / name).glob("runs/*"))
+    return [sorted(it.name for it in folder.iterdir()) for folder in folders]
+
+
+def test_a_folder_that_is_named_after_the_time_changes_no_best_checkpoint(jobs):
+    jobs.assert_kills_change_nothing([7], dated_folder=True)
+    assert checkpoints_by_folder(jobs, "job") == checkpoints_by_folder(jobs, "plain")
+
+
+@pytest.mark.extra
+def test_the_next_job_knows_the_best_checkpoint_and_leaves_the_last_jobs_folder_alone(jobs):
+    jobs.run(code=92, stop=6, directory="resume", dated_folder=True)
+    before = {it: it.read_bytes() for it in jobs.folder.glob("job/runs/*/*")}
+    jobs.run(directory="resume", dated_folder=True)
+
+    jobs.assert_undisturbed(dated_folder=True)
+    assert {it: it.read_bytes() for it in before} == before
+    assert checkpoints_by_folder(jobs, "job")[1] == ["newest-epoch=2.ckpt"]
+
+
+@pytest.mark.extra
+def test_the_next_job_chooses_among_its_own_checkpoints_if_the_best_is_gone(jobs):
+    jobs.run(code=92, stop=6, directory="resume", dated_folder=True)
+    shutil.rmtree(jobs.folder / "job/runs")
+
+    assert "the last job's best checkpoint" in jobs.run(directory="resume", dated_folder=True)
+    assert Path(jobs.results()[0]["best"]).name in checkpoints_by_folder(jobs, "job")[0]
+
+
+@pytest.mark.extra
+def test_a_repeated_step_replaces_its_own_files_and_no_others(jobs):
+    for name in ("job", "plain"):
+        (jobs.folder / name / "out").mkdir(parents=True)
+        (jobs.folder / name / "out/epoch=1-step=8.ckpt").write_text("another training")
+    jobs.run(kills=[9], every_steps=6, counts_versions=True)
+
+    assert jobs.starts() == [0, 6]
+    jobs.assert_undisturbed(counts_versions=True)
+    assert (jobs.folder / "job/out/epoch=1-step=8.ckpt").read_text() == "another training"
+
+
+def rates_of_next_job(jobs, first, second):
+    """Stop a job after 7 steps. Return the next job's learning rates, and its log."""
+    jobs.run(code=92, stop=6, directory="resume", hook=first)
+    (jobs.folder / "job/rates").unlink(missing_ok=True)
+    log = jobs.run(directory="resume", hook=second)
+    return [float(it) for it in (jobs.folder / "job/rates").read_text().split()], log
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (None, ["on_train_start", "set", 0.01]),
+        *(
+            pytest.param(first, second, marks=pytest.mark.extra)
+            for first, second in [
+                (["on_train_start", "set", 0.1], ["on_train_start", "set", 0.01]),
+                (None, ["on_fit_start", "set", 0.01]),
+                (None, ["on_train_epoch_start", "set", 0.01]),
+            ]
+        ),
+    ],
+)
+def test_the_next_job_keeps_a_learning_rate_that_its_hook_sets_differently(jobs, first, second):
+    rates, log = rates_of_next_job(jobs, first, second)
+
+    assert rates[:2] == [0.01, 0.01 * 0.95]
+    assert re.search(r"sets optimizer.0.param_groups\[0\].lr from .* to 0.01, unlike in the", log)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    "hook",
+    [
+        ["on_train_start", "set", 0.01],
+        ["on_train_start", "multiply", 0.5],
+        ["on_train_epoch_start", "multiply", 0.5],
+    ],
+)
+def test_a_hook_that_always_does_the_same_changes_nothing_in_the_next_job(jobs, hook):
+    assert "a start hook" not in rates_of_next_job(jobs, hook, hook)[1]
+    jobs.assert_undisturbed(hook=hook)
