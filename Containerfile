@@ -8,7 +8,9 @@ FROM python:${PYTHON}-slim AS build
 ARG TORCH=torch
 RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir $TORCH numpy
 COPY . /source
-RUN /opt/venv/bin/pip install --no-cache-dir /source
+# A bucket needs its client, such as s3fs or gcsfs.
+ARG PACKAGES=
+RUN /opt/venv/bin/pip install --no-cache-dir /source $PACKAGES
 
 FROM python:${PYTHON}-slim
 # Without these, NCCL cannot use InfiniBand or RoCE, and silently falls back to TCP.

@@ -62,6 +62,8 @@ spec:
                     - {name: EVERSTEP_LIGHTHOUSE, value: "everstep-lighthouse:29520"}
                     # A new pod finds what torch.compile has compiled in the others.
                     - {name: TORCHINDUCTOR_CACHE_DIR, value: /job/compile-cache}
+                    # Triton's cache stays in the pod, since simultaneous compilations can crash on NFS.
+                    - {name: TRITON_CACHE_DIR, value: /tmp/triton-cache}
                     - name: EVERSTEP_TOKEN
                       valueFrom:
                         secretKeyRef: {name: everstep-token, key: token}

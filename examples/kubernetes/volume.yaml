@@ -8,4 +8,6 @@ spec:
   accessModes: [ReadWriteMany]
   resources:
     requests:
-      storage: 100Gi
+      # It needs room for three checkpoints: two are kept while a third is written. In
+      # jobset-in-memory.yaml, one has 100 GiB from each of four pods. The rest is for other files.
+      storage: 1300Gi

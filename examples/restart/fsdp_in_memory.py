@@ -23,6 +23,7 @@ import everstep as es
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=100)
 parser.add_argument("--output", type=Path, default=Path("output"))
+parser.add_argument("--directory", help="a path or URL for checkpoints; default: OUTPUT/resume")
 args = parser.parse_args()
 
 device, backend = ("cuda", "nccl") if torch.cuda.is_available() else ("cpu", "gloo")
@@ -45,7 +46,7 @@ progress = {"loss": 0.0}
 
 memory = es.MemoryCheckpointer(
     {"model": model, "optimizer": optimizer, "scheduler": scheduler, "progress": progress},
-    directory=args.output / "resume",
+    directory=args.directory or args.output / "resume",
 )
 for epoch in memory.epochs(0, args.epochs):
     sampler.set_epoch(epoch)
@@ -63,6 +64,7 @@ for epoch in memory.epochs(0, args.epochs):
 on_rank_0 = StateDictOptions(full_state_dict=True, cpu_offload=True)
 weights = get_model_state_dict(model, options=on_rank_0)
 if rank == 0:
+    args.output.mkdir(parents=True, exist_ok=True)
     unfinished = args.output / "model.tmp"
     torch.save(weights, unfinished)
     unfinished.replace(args.output / "model.pt")

@@ -118,11 +118,21 @@ rm -rf "$folder/unfinished" "$folder/ended" "$folder/failures" && mkdir -p "$fol
 addresses=$(head -5 <<<"$nodes" | sed "s/$/:$port/" | paste -sd,) # each leads to the lighthouse
 echo "everstep status --lighthouse $addresses --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
 
-trap exit TERM # scancel: end when srun has, and do not queue again
+on_sigterm() { # never queue again after scancel. At the time limit do it now, since Slurm may kill a slow save
+  [ -z "$is_terminated" ] || return
+  is_terminated=1
+  [ "$(squeue --noheader --jobs "$self" --format %r)" != TimeLimit ] || scontrol requeue "$self"
+}
+is_terminated=
+trap on_sigterm TERM
+trap : INT # in an interactive allocation, srun handles Ctrl-C
 
 export -f train on_each_node check_port log_to_file watch_nodes nobody_leads end_without_batch_host
 srun --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
-  bash -c 'on_each_node "$@"' bash "$@"
+  bash -c 'on_each_node "$@"' bash "$@" <&0 &
+srun=$!
+while kill -0 $srun 2>/dev/null; do wait $srun; done
+wait $srun
 code=$?
-[ -e "$folder/unfinished" ] && scontrol requeue "$self"
+[ -z "$is_terminated" ] && [ -e "$folder/unfinished" ] && scontrol requeue "$self"
 exit $code

@@ -179,6 +179,8 @@ class Pod:
             "OMP_NUM_THREADS": "1",
             "EVERSTEP_NO_STANDBY": "1",
         }
+        for source in self._container.get("envFrom", []):
+            variables |= self._secret(source["secretRef"]["name"])
         for entry in self._container.get("env", []):
             if "valueFrom" in entry:
                 variables[entry["name"]] = self._look_up(entry["valueFrom"])
@@ -186,10 +188,13 @@ class Pod:
                 variables[entry["name"]] = _expanded(entry.get("value", ""), variables)
         return variables
 
+    def _secret(self, name: str) -> dict[str, str]:
+        found = self._plane.request("GET", f"{NAMESPACE}/secrets/{name}")
+        return {key: base64.b64decode(value).decode() for key, value in found["data"].items()}
+
     def _look_up(self, source: Any) -> str:
         if secret := source.get("secretKeyRef"):
-            found = self._plane.request("GET", f"{NAMESPACE}/secrets/{secret['name']}")
-            return base64.b64decode(found["data"][secret["key"]]).decode()
+            return self._secret(secret["name"])[secret["key"]]
         path = source["fieldRef"]["fieldPath"]
         if keyed := re.fullmatch(r"metadata\.(\w+)\['(.*)'\]", path):
             return self.manifest["metadata"][keyed[1]][keyed[2]]

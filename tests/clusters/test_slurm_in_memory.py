@@ -18,6 +18,7 @@ from tests.clusters.slurm import slurm_cluster, submit
 pytestmark = pytest.mark.extra
 
 SBATCH = str(Path(__file__).parents[2] / "examples/slurm/in_memory.sbatch")
+SBATCH_FOR_GROUPS = SBATCH.replace("in_memory", "train")
 TRAIN = (str(RUN_SLOWLY), str(EXAMPLE), EPOCHS)
 
 
@@ -27,7 +28,7 @@ def slurm():
         yield cluster
 
 
-def start(slurm, *arguments, nodes=3, partition="urgent", **variables):
+def start(slurm, *arguments, nodes=3, partition="urgent", sbatch=SBATCH, **variables):
     variables |= {"OMP_NUM_THREADS": 1, "EVERSTEP_NO_STANDBY": 1}
     exported = ",".join(f"{name}={value}" for name, value in variables.items())
     size = (
@@ -36,7 +37,7 @@ def start(slurm, *arguments, nodes=3, partition="urgent", **variables):
         "--gpus-per-node=1",
         "--cpus-per-task=1",
     )
-    return submit(slurm, *size, f"--export=ALL,{exported}", SBATCH, *arguments)
+    return submit(slurm, *size, f"--export=ALL,{exported}", sbatch, *arguments)
 
 
 def train_some_steps(job):
@@ -56,7 +57,8 @@ def finish(slurm, job):
 
 
 def test_two_time_limits_and_a_lost_node_change_no_weight(undisturbed, slurm):
-    job = start(slurm, *TRAIN)
+    # Each run stores a checkpoint, so none counts towards this limit.
+    job = start(slurm, *TRAIN, UNSAVED_RUNS_MAX=1)
     for _ in range(2):
         train_some_steps(job)
         # Slurm now finds that the end is near enough for the signal.
@@ -117,3 +119,81 @@ def test_nodes_that_are_always_unhealthy_do_not_requeue_the_job_forever(slurm):
     job.start_again()
     job.expect_state("FAILED")
     assert "2 runs in a row have lost nodes" in job.log
+
+
+# In the job's first run, this ignores every request to stop until there is a file `hurry`.
+SLOW_TO_STOP = """
+trap '' TERM USR1
+echo "run ${SLURM_RESTART_COUNT:-0} has begun, with $TRITON_CACHE_DIR"
+until [ -e hurry ]; do sleep 0.1; done
+"""
+
+
+def start_slow_to_stop(slurm, **options):
+    (slurm.home / "slow.sh").write_text(SLOW_TO_STOP)
+    job = start(slurm, "--no-python", "bash", "slow.sh", nodes=1, **options)
+    job.expect("run 0 has begun")
+    return job
+
+
+@pytest.mark.parametrize("sbatch", [SBATCH, SBATCH_FOR_GROUPS], ids=["in_memory", "train"])
+def test_a_stop_that_overruns_the_time_limit_is_requeued_but_not_after_scancel(slurm, sbatch):
+    late, canceled = (start_slow_to_stop(slurm, sbatch=sbatch) for _ in range(2))
+    slurm.run("scancel", "--signal=USR1", canceled.id)
+    slurm.run("scancel", canceled.id)
+    slurm.run("scontrol", "update", f"JobId={late.id}", "EndTime=now+2")
+    late.expect("DUE TO TIME LIMIT")
+    late.wait(lambda: late.ask("Restarts") == "1", 30.0, "it is requeued")
+    (slurm.home / "hurry").touch()
+
+    late.expect_state("PENDING")
+    slurm.run("scontrol", "update", f"JobId={late.id}", "TimeLimit=60")
+    late.start_again()
+    late.expect("run 1 has begun")
+    canceled.expect_state("CANCELLED")
+    assert canceled.ask("Restarts") == "0"
+
+
+def test_the_cache_of_triton_is_private_to_the_node_and_is_deleted(slurm):
+    job = start_slow_to_stop(slurm)
+    cache = Path(job.log.partition("has begun, with ")[2].split()[0])
+    assert slurm.home not in cache.parents
+    assert cache.stat().st_mode & 0o777 == 0o700
+    finish(slurm, job)
+    assert not cache.exists()
+
+
+NEVER_STEPS = """
+import time, torch, everstep as es
+memory = es.MemoryCheckpointer({"model": torch.nn.Linear(1, 1)}, directory="resume")
+memory.restore()
+print("it compiles", flush=True)
+time.sleep(1000)
+"""
+
+
+def test_the_job_gives_up_after_three_runs_that_have_stored_nothing(slurm):
+    (slurm.home / "never.py").write_text(NEVER_STEPS)
+    job = start(slurm, "never.py", nodes=1, STOP_SECONDS=1)
+    for run in range(3):
+        if run:
+            job.start_again()
+        job.expect("it compiles", DEADLINE_S)
+        slurm.run("scancel", "--signal=USR1", job.id)
+    job.expect_state("FAILED")
+    assert job.ask("Restarts") == "2"
+    assert "3 runs in a row have stored no new checkpoint" in job.log
+
+
+@pytest.mark.parametrize(
+    ("variables", "remedy"),
+    [
+        ({"MIN_NODES": 2}, "Set MIN_NODES"),
+        ({"SPARES": 1}, "Set SPARES"),
+        ({"UNSAVED_RUNS_MAX": 0}, "Set UNSAVED_RUNS_MAX"),
+    ],
+)
+def test_a_wrong_variable_ends_the_job_at_once(slurm, variables, remedy):
+    job = start(slurm, "my.py", nodes=1, **variables)
+    job.expect_state("FAILED")
+    assert remedy in job.log

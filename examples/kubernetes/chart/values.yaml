@@ -14,8 +14,10 @@ env: []
 
 # Above 0, the job has no replica groups: this many pods train one model, and all their workers
 # restart after a failure. That is the mode for es.MemoryCheckpointer, and for an unchanged script.
-# The next three values apply only to it, and `groups` and `nodesPerGroup` do not.
+# The next four values apply only to it, and `groups` and `nodesPerGroup` do not.
 nodes: 0
+# Above 0, a script with `resizable=True` continues on as few pods as this while others are missing.
+minNodes: 0
 # This many further pods wait with their GPUs, and replace a lost one at once.
 spares: 0
 # The size of the weights and the optimizer state in one pod. The pod requests five times as much
@@ -49,11 +51,21 @@ extraVolumeMounts: []
 
 # The job's working directory, with its checkpoints. All pods write to it, so it needs ReadWriteMany.
 # `helm uninstall` leaves it, and the next release of the same name resumes from it.
+# It needs room for three checkpoints.
 volume:
   size: 100Gi
   storageClassName: ""
   # The name of a claim of yours, in place of a new one.
   existingClaim: ""
+
+# A bucket for the checkpoints, in place of the volume. /job is then each pod's own, and is lost with
+# it, unless `volume` has an `existingClaim`. The image needs the bucket's client, such as s3fs.
+bucket:
+  # The pods get this as CHECKPOINT_URL. Pass it to the script: [..., --directory, $(CHECKPOINT_URL)].
+  url: ""
+  # A Secret of yours whose keys become variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
+  # and AWS_ENDPOINT_URL. Leave it empty if `serviceAccountName` gives access to the bucket.
+  secret: ""
 
 # A Secret of yours whose key `token` is the job token. Without one the chart makes a token. Tools
 # that only render the chart, such as Argo CD, need yours: they would make a new token each time.

@@ -85,3 +85,15 @@ affinity:
 {{- end }}
 {{- add (ceil (mulf 5 .Values.stateGiBPerNode)) (mul 8 (include "everstep.workers" .)) }}Gi
 {{- end }}
+
+{{/* The claim that the pods mount on /job, or nothing if a bucket takes its place. */}}
+{{- define "everstep.claim" -}}
+{{ .Values.volume.existingClaim | default (ternary .Release.Name "" (empty (.Values.bucket).url)) }}
+{{- end }}
+
+{{/* The GiB in a quantity of Kubernetes, such as 1.5Ti or 500G, or 0 if it has another form. */}}
+{{- define "everstep.gib" -}}
+{{- $bytes := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
+{{- $number := regexFind "^[0-9.]+([eE][0-9]+)?" (toString .) }}
+{{- divf (mulf $number (get $bytes (trimPrefix $number (toString .)))) 1073741824 }}
+{{- end }}

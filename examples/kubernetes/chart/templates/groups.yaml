@@ -17,8 +17,18 @@
 {{- if not (or ($resources.requests).memory ($resources.limits).memory) }}
 {{- $resources = merge $resources (dict "requests" (dict "memory" (include "everstep.memory" .))) }}
 {{- end }}
-{{- else if or .Values.spares .Values.stateGiBPerNode }}
-{{- fail "`spares` and `stateGiBPerNode` need `nodes`: set it to the number of pods that train" }}
+{{- if gt (int .Values.minNodes) $nodes }}
+{{- fail "`minNodes` is above `nodes`: set `nodes` to the most pods that train, and `minNodes` to the fewest" }}
+{{- end }}
+{{- else if or .Values.spares .Values.stateGiBPerNode .Values.minNodes }}
+{{- fail "`spares`, `minNodes` and `stateGiBPerNode` need `nodes`: set it to the number of pods that train" }}
+{{- end }}
+{{- $minNodes := int (.Values.minNodes | default $nodes) }}
+{{- $bucket := .Values.bucket | default dict }}
+{{- if and $bucket.url (not (regexMatch "^[a-z0-9]+://." $bucket.url)) }}
+{{- fail "`bucket.url` must be a URL such as s3://bucket/run-7. For a path, use `volume`" }}
+{{- else if and $bucket.secret (not $bucket.url) }}
+{{- fail "`bucket.secret` needs `bucket.url`: set it to a URL such as s3://bucket/run-7" }}
 {{- end }}
 {{- range $group := until $jobs }}
 {{- with $ }}
@@ -35,10 +45,11 @@ spec:
   {{- if .Values.nodes }}
   # One preemption of all pods would use up a limit that they share.
   backoffLimitPerIndex: {{ int .Values.retries }}
-  maxFailedIndexes: {{ int .Values.spares }}
-  # A spare that is still pending at the end would start then, and wait for a job that is over.
+  maxFailedIndexes: {{ sub (add $nodes .Values.spares) $minNodes }}
+  # A pod that is still pending at the end would start then, and wait for a job that is over. The
+  # spares alone are not enough, since they exit before the others have written the last checkpoint.
   successPolicy:
-    rules: [{succeededCount: {{ $nodes }}}]
+    rules: [{succeededCount: {{ min $nodes (max $minNodes (add1 .Values.spares)) }}}]
   {{- else }}
   backoffLimit: {{ int .Values.retries }}
   {{- end }}
@@ -85,7 +96,7 @@ spec:
           workingDir: /job
           command: [everstep, run]
           args:
-            - --nnodes={{ $nodes }}
+            - --nnodes={{ if lt $minNodes $nodes }}{{ $minNodes }}:{{ end }}{{ $nodes }}
             - --nproc-per-node={{ include "everstep.workers" . }}
             - --max-restarts=auto
             - --term-timeout={{ sub .Values.terminationSeconds 10 }}
@@ -107,8 +118,10 @@ spec:
           env:
             {{- include "everstep.variables" . | nindent 12 }}
             {{- if .Values.nodes }}
-            # A new pod finds what torch.compile has compiled in the others.
+            # On a volume, a new pod finds what torch.compile has compiled in the others.
             - {name: TORCHINDUCTOR_CACHE_DIR, value: /job/compile-cache}
+            # Triton's cache stays in the pod, since simultaneous compilations can crash on NFS.
+            - {name: TRITON_CACHE_DIR, value: /tmp/triton-cache}
             {{- else }}
             - {name: NUM_REPLICA_GROUPS, value: "{{ int .Values.groups }}"}
             - {name: REPLICA_GROUP_ID, value: "{{ $group }}"}
@@ -122,9 +135,16 @@ spec:
             # The user number has no name and no home. Libraries ask for both.
             - {name: USER, value: everstep}
             - {name: HOME, value: /tmp}
+            {{- with $bucket.url }}
+            - {name: CHECKPOINT_URL, value: {{ quote . }}}
+            {{- end }}
             {{- range .Values.env }}
             - {{ toJson . }}
             {{- end }}
+          {{- with $bucket.secret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           resources: {{ toJson $resources }}
           {{- include "everstep.container" . | nindent 10 }}
           volumeMounts:
@@ -136,8 +156,12 @@ spec:
             {{- end }}
       volumes:
         - name: job
+          {{- with include "everstep.claim" . }}
           persistentVolumeClaim:
-            claimName: {{ .Values.volume.existingClaim | default .Release.Name | quote }}
+            claimName: {{ quote . }}
+          {{- else }}
+          emptyDir: {}
+          {{- end }}
         - name: tmp
           emptyDir: {}
         - name: shm

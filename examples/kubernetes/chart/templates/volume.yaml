@@ -1,4 +1,4 @@
-{{- if not .Values.volume.existingClaim }}
+{{- if not (or .Values.volume.existingClaim (.Values.bucket).url) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
