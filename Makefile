@@ -145,7 +145,10 @@ soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
 	@scripts/compat.sh '$(COMPAT_PYTHONS)' '$(COMPAT_TORCH)' $(COMPAT_TESTS)
 
-BENCHES := converted timeline steady_state node_cost checkpoints memory_checkpoints memory_directory memory_scale comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
+BENCHES := $(addprefix launcher/,rendezvous restart monitor step_watch inprocess) \
+	$(addprefix memory/,checkpoints directory scale) \
+	$(addprefix replica_groups/,converted timeline steady_state node_cost checkpoints comparison sharded) \
+	$(addprefix replica_groups/,recovery live_recovery failures failover lighthouse scale)
 bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
@@ -161,14 +164,14 @@ bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Ev
 	touch $@
 
 bench-rival: bench-venv ## the benchmarks that compare Everstep with torchft, both in the same run
-	@for bench in steady_state node_cost recovery kills live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
+	@for bench in steady_state node_cost recovery kills live_recovery; do echo "== bench/replica_groups/$$bench.py"; .venv-bench/bin/python bench/replica_groups/$$bench.py --with torchft; done
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=
 campaign: bench-venv ## fault injection: a language model through injected faults, in turns with torchft and torchrun; results in build/campaign
 	$(if $(findstring gpt2,$(CAMPAIGN)),.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt transformers)
 	rm -rf build/campaign
-	.venv-bench/bin/python bench/language_model $(CAMPAIGN)
+	.venv-bench/bin/python bench/replica_groups/language_model $(CAMPAIGN)
 
 # The machine's own Python: it has the torch with CUDA, and may have no network to make a venv from.
 gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; at most 15 minutes, without a network

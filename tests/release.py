@@ -76,7 +76,7 @@ def _long_parts(seed: int, is_full: bool) -> list[Part]:
     simulator = _python("tests.soak_seeds", "--minutes")
     faults = _python(*SOAK, "tests/replica_groups/faults_by_line")
     soak = _python(*SOAK, "--durations=15", *_ignoring(["replica_groups/faults_by_line"]))
-    memory = (sys.executable, "bench/soak.py", "--minutes")
+    memory = (sys.executable, "bench/replica_groups/soak.py", "--minutes")
     if is_full:
         return [
             Part("simulator-full", (*simulator, "20")),
@@ -117,7 +117,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
         Part("oldest-trainers", _make("test-oldest-trainers")),
         Part("torchtitan", _make("test-torchtitan")),
         *_long_parts(seed, is_full),
-        Part("goodput", (sys.executable, "bench/goodput.py")),
+        Part("goodput", (sys.executable, "bench/replica_groups/goodput.py")),
         Part("site", _make("site")),
         Part("dist", _make("dist")),
     ]

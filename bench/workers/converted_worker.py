@@ -1,4 +1,4 @@
-"""The script of bench/converted.py: plain DDP, or converted as the README shows.
+"""The script of bench/replica_groups/converted.py: plain DDP, or converted as the README shows.
 
 Each epoch waits for the benchmark's word in a store, and reports when its steps have ended.
 """

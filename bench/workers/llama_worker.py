@@ -1,4 +1,4 @@
-"""An ordinary script for bench/restart_phases.py: a Llama from transformers under FSDP2.
+"""An ordinary script for bench/launcher/restart_phases.py: a Llama from transformers under FSDP2.
 
 It reports the end of each phase of its start, and each step.
 """

@@ -1,4 +1,4 @@
-"""The training script of bench/memory_checkpoints.py. Rank 0 appends its figures to a file.
+"""The training script of bench/memory/checkpoints.py. Rank 0 appends its figures to a file.
 
 A small model makes the steps. The bulk of the state is a second module, which every save copies.
 """

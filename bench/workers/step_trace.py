@@ -1,4 +1,4 @@
-"""Records where a rank's training thread spends each step, for bench/timeline.py."""
+"""Records where a rank's training thread spends each step, for bench/replica_groups/timeline.py."""
 
 import itertools
 import os

@@ -1,4 +1,4 @@
-"""One process of bench/throughput.py: it trains a model with torch's DDP or with Everstep.
+"""One process of bench/replica_groups/throughput.py: it trains a model with torch's DDP or with Everstep.
 
 It prints a line of JSON for each step, and trains until it is stopped. `at` is the monotonic clock,
 which all processes of a machine share.

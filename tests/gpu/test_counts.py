@@ -24,7 +24,14 @@ def test_the_host_waits_once_and_makes_at_most_twice_ddps_calls(
     spawn, model, layout, exchanges, nccl_calls
 ):
     bench = spawn(
-        [str(ROOT / "bench/gpu_counts"), "--json", "--models", model, "--layouts", layout]
+        [
+            str(ROOT / "bench/replica_groups/gpu_counts"),
+            "--json",
+            "--models",
+            model,
+            "--layouts",
+            layout,
+        ]
     )
     assert bench.wait(DEADLINE_S) == 0, bench.output()
     (counts,) = json.loads(bench.stdout_path.read_text()).values()

@@ -39,6 +39,21 @@ def run(spawn: Spawner) -> Run:
     return run
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "script",
+    [
+        *ROOT.glob("bench/launcher/*.py"),
+        *ROOT.glob("bench/memory/*.py"),
+        *ROOT.glob("bench/replica_groups/[!_]*"),
+    ],
+    ids=lambda path: f"{path.parent.name}/{path.name}",
+)
+def test_every_benchmark_starts(script: Path, spawn: Spawner) -> None:
+    process = spawn([str(script), "--help"])
+    assert process.wait(DEADLINE_S) == 0, process.output()
+
+
 def test_benchmarks_and_examples_import_only_what_there_is() -> None:
     """Most of them run in the soak only."""
     for source in read_sources(ROOT, ["bench", "examples"]):
@@ -51,7 +66,7 @@ def test_benchmarks_and_examples_import_only_what_there_is() -> None:
 @pytest.mark.parametrize("ranks", ["1", "2"])
 def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None:
     options = ["--sizes", "0.1", "1", "--blocks", "2", "--ranks", ranks]
-    rows = run("bench/steady_state.py", *options)["rows"]
+    rows = run("bench/replica_groups/steady_state.py", *options)["rows"]
     assert [row["parameters"] for row in rows] == ["0.1 M", "1 M"]
     for row in rows:
         assert row["ddp"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
@@ -63,7 +78,7 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 @pytest.mark.soak
 def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run) -> None:
     options = ("--size=6", "--ranks=1", "--views=on", "--blocks=5", "--kills=1")
-    found = run("bench/converted.py", *options)
+    found = run("bench/replica_groups/converted.py", *options)
     (row,) = found["rows"]
     assert row["plain"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
     assert row["converted"]["steps_a_second"] > 0
@@ -77,7 +92,7 @@ def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run
 def test_the_timeline_has_each_phase_and_bucket_of_both_jobs(run: Run, tmp_path: Path) -> None:
     trace = tmp_path / "trace.json"
     options = ("--size=1", "--batches=4", "--starts=1", "--seconds=0", f"--trace={trace}")
-    (row,) = run("bench/timeline.py", *options)["rows"]
+    (row,) = run("bench/replica_groups/timeline.py", *options)["rows"]
     assert all(phase["ms"] > 0 for phase in row["phases"]["converted"].values())
     absent = [name for name, phase in row["phases"]["plain"].items() if not phase["ms"]]
     assert absent == ["confirmation", "set .grad", "vote"]
@@ -88,7 +103,7 @@ def test_the_timeline_has_each_phase_and_bucket_of_both_jobs(run: Run, tmp_path:
 
 @pytest.mark.soak
 def test_kills_times_each_kill_and_counts_the_survivors_cpu_time(run: Run) -> None:
-    kills = run("bench/kills.py", "--turns=1", "--kills=2")["kills"]["this checkout"]
+    kills = run("bench/replica_groups/kills.py", "--turns=1", "--kills=2")["kills"]["this checkout"]
     assert [kill["lost"] for kill in kills] == [0, 0]
     for kill in kills:
         assert 0 < kill["ms"]["seen"] < kill["ms"]["reconfigured"] < kill["ms"]["without_it"]
@@ -97,7 +112,7 @@ def test_kills_times_each_kill_and_counts_the_survivors_cpu_time(run: Run) -> No
 
 @pytest.mark.soak
 def test_node_cost_counts_the_memory_and_the_bytes_of_each_case(run: Run) -> None:
-    rows = run("bench/node_cost.py", "--ranks", "2", "--layers", "8")["rows"]
+    rows = run("bench/replica_groups/node_cost.py", "--ranks", "2", "--layers", "8")["rows"]
     ours = {row["case"]: row for row in rows if row["contender"] == "everstep"}
     sent = {"copies": 1, "copies-bf16": 0.5, "fsdp-bf16": 0.5, "diloco": 1, "diloco-8bit": 0.25}
     assert {case: ours[case]["between"] for case in sent} == pytest.approx(sent, abs=0.02)
@@ -108,14 +123,14 @@ def test_node_cost_counts_the_memory_and_the_bytes_of_each_case(run: Run) -> Non
 
 @pytest.mark.soak
 def test_sharded_pairs_hsdp_and_everstep_and_times_a_kill(run: Run) -> None:
-    found = run("bench/sharded.py", "--blocks", "2", "--steps", "2", "--kills", "1")
+    found = run("bench/replica_groups/sharded.py", "--blocks", "2", "--steps", "2", "--kills", "1")
     assert all(len(found[key]) == 3 for key in ("everstep_ms", "hsdp_ms", "ratio", "kill_costs_ms"))
 
 
 @pytest.mark.soak
 def test_fewer_bits_move_the_language_models_loss_only_a_little(spawn: Spawner) -> None:
     options = ["--model", "tiny", "--steps", "10", "--sync-every", "5"]
-    process = spawn([str(ROOT / "bench/language_model/precision.py"), *options])
+    process = spawn([str(ROOT / "bench/replica_groups/language_model/precision.py"), *options])
     for name in ("bfloat16", "float16", "8 bits"):
         row = process.expect_line(lambda line, name=name: f"| {name} |" in line, DEADLINE_S)
         assert abs(float(row.split("|")[-2])) < 0.01
@@ -124,7 +139,9 @@ def test_fewer_bits_move_the_language_models_loss_only_a_little(spawn: Spawner) 
 
 @pytest.mark.soak
 def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
-    rows = run("bench/recovery.py", "--kills", "1", "--groups", "3", "--agents")["rows"]
+    rows = run("bench/replica_groups/recovery.py", "--kills", "1", "--groups", "3", "--agents")[
+        "rows"
+    ]
     assert [row["agents"] for row in rows] == [False, True]
     for row in rows:
         assert (row["groups"], row["kills"], row["lost"], row["moved"]) == (3, 1, 0, 0)
@@ -135,7 +152,7 @@ def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
 
 @pytest.mark.soak
 def test_scale_counts_a_real_job_and_the_servers_of_a_thousand_nodes(run: Run) -> None:
-    found = run("bench/scale.py", "--groups", "8", "--transfer-s", "0.2")
+    found = run("bench/replica_groups/scale.py", "--groups", "8", "--transfer-s", "0.2")
     (job,) = found["groups"]
     assert job["start"] >= 1
     assert job["store_kb"] > 0
@@ -145,7 +162,15 @@ def test_scale_counts_a_real_job_and_the_servers_of_a_thousand_nodes(run: Run) -
 
 @pytest.mark.soak
 def test_lighthouse_times_a_failure_among_its_members(run: Run) -> None:
-    found = run("bench/lighthouse.py", "--members", "20", "--failures", "2", "--quiet-s", "0.5")
+    found = run(
+        "bench/replica_groups/lighthouse.py",
+        "--members",
+        "20",
+        "--failures",
+        "2",
+        "--quiet-s",
+        "0.5",
+    )
     assert found["members"] == 20
     for key in ("failure_to_last_grant_ms", "notice_spread_ms", "last_ready_to_last_grant_ms"):
         assert len(found[key]) == 3
@@ -154,7 +179,7 @@ def test_lighthouse_times_a_failure_among_its_members(run: Run) -> None:
 
 @pytest.mark.soak
 def test_rendezvous_times_a_join_and_a_loss(run: Run) -> None:
-    found = run("bench/rendezvous.py", "--nodes", "4", "--times", "1", "--without-torch")
+    found = run("bench/launcher/rendezvous.py", "--nodes", "4", "--times", "1", "--without-torch")
     assert found["nodes"] == 4
     assert [len(found["everstep"][key]) for key in ("join_ms", "loss_ms")] == [3, 3]
 
@@ -172,7 +197,7 @@ def test_rendezvous_times_a_join_and_a_loss(run: Run) -> None:
 def test_the_soak_tells_a_leak_from_what_comes_and_goes(
     what: str, samples: list[float], is_flat: bool | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.syspath_prepend(str(ROOT / "bench"))
+    monkeypatch.syspath_prepend(str(ROOT / "bench/replica_groups"))
     check_growth = importlib.import_module("soak").check_growth
     assert (
         check_growth("survivor", what, [value for value in samples for _ in range(3)])["is_flat"]
@@ -182,7 +207,7 @@ def test_the_soak_tells_a_leak_from_what_comes_and_goes(
 
 @pytest.mark.soak
 def test_a_short_soak_reports_every_figure(run: Run) -> None:
-    result = run("bench/soak.py", "--minutes", "0.1")
+    result = run("bench/replica_groups/soak.py", "--minutes", "0.1")
     assert [row["what"] for row in result["rows"]] == ["rss_mib", "fds", "threads"] * 2
     assert (result["lost"], result["why_lost"]) == (0, [])
     assert result["kills"] >= 1
@@ -190,14 +215,21 @@ def test_a_short_soak_reports_every_figure(run: Run) -> None:
 
 @pytest.mark.soak
 def test_a_kill_every_ten_seconds_costs_no_computed_step(run: Run) -> None:
-    found = run("bench/goodput.py", "--goal", "0", deadline_s=600.0)
+    found = run("bench/replica_groups/goodput.py", "--goal", "0", deadline_s=600.0)
     assert (found["kills"], found["lost"], found["why_lost"]) == (18, 0, [])
 
 
 @pytest.mark.soak
 def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
     rows = run(
-        "bench/recovery.py", "--kills", "1", "--groups", "3", "--in", "all", deadline_s=600.0
+        "bench/replica_groups/recovery.py",
+        "--kills",
+        "1",
+        "--groups",
+        "3",
+        "--in",
+        "all",
+        deadline_s=600.0,
     )["rows"]
     assert [row["point"] for row in rows] == [
         "forward",
@@ -214,7 +246,7 @@ def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
 @pytest.mark.soak
 def test_live_recovery_measures_transfers_beside_a_bare_socket(run: Run) -> None:
     found = run(
-        "bench/live_recovery.py",
+        "bench/replica_groups/live_recovery.py",
         "--mib",
         "64",
         "--job-mib",
@@ -236,7 +268,7 @@ def test_live_recovery_measures_transfers_beside_a_bare_socket(run: Run) -> None
 
 @pytest.mark.soak
 def test_live_recovery_compares_many_donors_with_one_in_a_series(run: Run) -> None:
-    found = run("bench/live_recovery.py", "--mib", "16", "--series", "3")
+    found = run("bench/replica_groups/live_recovery.py", "--mib", "16", "--series", "3")
     for name in ("donors", "one_again"):
         mean, low, high = found[name]
         assert 0 < low <= mean <= high
@@ -244,7 +276,7 @@ def test_live_recovery_compares_many_donors_with_one_in_a_series(run: Run) -> No
 
 @pytest.mark.soak
 def test_failures_times_a_notice(run: Run) -> None:
-    rows = run("bench/failures.py", "--times", "1", "--only", "notice")["rows"]
+    rows = run("bench/replica_groups/failures.py", "--times", "1", "--only", "notice")["rows"]
     assert list(rows) == ["notice to a subscriber, ms"]
 
 
@@ -253,7 +285,14 @@ def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(
     spawn: Spawner,
 ) -> None:
     process = start(
-        spawn, "bench/recovery.py", "--kills", "0", "--groups", "3", "--with", "torchft"
+        spawn,
+        "bench/replica_groups/recovery.py",
+        "--kills",
+        "0",
+        "--groups",
+        "3",
+        "--with",
+        "torchft",
     )
     assert process.wait(DEADLINE_S) != 0
     assert "make bench-venv" in process.stderr_path.read_text()
@@ -261,19 +300,19 @@ def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(
 
 @pytest.mark.soak
 def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
-    found = run("bench/comparison.py", "--blocks", "1")
+    found = run("bench/replica_groups/comparison.py", "--blocks", "1")
     assert [len(times) for times in found.values()] == [3] * 6
 
 
 @pytest.mark.soak
 def test_probes_times_the_watch_for_nan_within_real_steps(run: Run) -> None:
-    found = run("bench/probes.py", "--sizes", "0.1", "--steps", "5")
+    found = run("bench/replica_groups/probes.py", "--sizes", "0.1", "--steps", "5")
     assert [0 < percent < 100 for percent in found["0.1"].values()] == [True] * 4
 
 
 @pytest.mark.soak
 def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
-    found = run("bench/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
+    found = run("bench/launcher/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
     assert all(
         len(found[key]) == 3 for key in ("heartbeat_us", "with_section_us", "deadline_to_exit_ms")
     )
@@ -282,7 +321,7 @@ def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
 
 @pytest.mark.soak
 def test_inprocess_times_an_exception_until_all_are_back(run: Run) -> None:
-    found = run("bench/inprocess.py", "--ranks", "2", "--times", "3")
+    found = run("bench/launcher/inprocess.py", "--ranks", "2", "--times", "3")
     assert len(found["es.restartable, 2 ranks"]) == 3
 
 
@@ -315,7 +354,15 @@ def test_the_run_on_a_gpu_works_on_the_processor(tmp_path: Path, spawn: Spawner)
 
 @pytest.mark.soak
 def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
-    ratios = run("bench/checkpoints.py", "--megabytes", "1", "--dicts", "100", "--repeats", "1")
+    ratios = run(
+        "bench/replica_groups/checkpoints.py",
+        "--megabytes",
+        "1",
+        "--dicts",
+        "100",
+        "--repeats",
+        "1",
+    )
     assert ratios["small_stall"] > 0
     assert ratios["stall"] > 0
     assert ratios["save"] > 0
@@ -324,16 +371,16 @@ def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
 
 @pytest.mark.soak
 def test_strangers_times_steps_with_and_without_a_siege(run: Run) -> None:
-    found = run("bench/security/strangers.py", "--blocks=1", "--steps=20")
+    found = run("bench/replica_groups/strangers.py", "--blocks=1", "--steps=20")
     assert found["ratio"] == pytest.approx(found["besieged_ms"] / found["alone_ms"], rel=0.1)
 
 
 @pytest.mark.soak
 def test_simulated_nodes_save_replace_a_node_and_resume_from_their_directory(run: Run) -> None:
-    (row,) = run("bench/memory_scale.py", "--nodes", "12")["rows"]
+    (row,) = run("bench/memory/scale.py", "--nodes", "12")["rows"]
     assert 0 < row["median_s"] <= row["highest_s"]
 
 
 @pytest.mark.soak
 def test_a_write_to_the_directory_needs_no_copy_in_host_memory(run: Run) -> None:
-    assert run("bench/memory_directory.py", "--mib=128", "--rounds=1")["extra_mib"] < 16
+    assert run("bench/memory/directory.py", "--mib=128", "--rounds=1")["extra_mib"] < 16

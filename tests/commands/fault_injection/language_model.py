@@ -3,4 +3,4 @@
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-LANGUAGE_MODEL = ROOT / "bench/language_model"
+LANGUAGE_MODEL = ROOT / "bench/replica_groups/language_model"

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import everstep as es
 from everstep.campaign import note_batch
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "bench/language_model"))
+sys.path.insert(0, str(Path(__file__).parents[3] / "bench/replica_groups/language_model"))
 import task
 
 args = task.parse()

@@ -215,7 +215,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
     known = (
         r"make \w+",  # the Makefile's targets: checked above; `test` and `lint` are what runs this
         r"pip install \.(\[uvloop\])?",  # the wheel is built by test_packaging
-        r"\.venv/bin/python bench/timeline\.py",  # test_bench
+        r"\.venv/bin/python bench/replica_groups/timeline\.py",  # test_bench
         r"everstep demo( --json)?",  # tests of the demo
         r"everstep campaign .*train\.py .*",  # fault_injection/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
@@ -235,7 +235,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"for run in [\d ]+; do|code=\$\?|case \$code in [\d |]+\) break ;; esac",
         r"sleep \d+|done|exit \$code",
         r"python -m tests\.simulator --seed 7 --trace",  # below
-        r"python bench/language_model/precision\.py( --[\w-]+ \S+)*",  # test_bench
+        r"python bench/replica_groups/language_model/precision\.py( --[\w-]+ \S+)*",  # test_bench
         # sim/test_rendezvous
         r"python -m tests\.simulator --rendezvous --(seeds 0:1000|nodes 10000)",
         r"torchrun --rdzv-backend=everstep .* script\.py",  # integrations

@@ -1,4 +1,4 @@
-"""Machines lose power and networks split under real jobs. bench/failover.py says how long it takes.
+"""Machines lose power and networks split under real jobs. bench/replica_groups/failover.py says how long it takes.
 
 `Nodes.finish` checks each job: one model, no step lost, and the weights of a replay.
 """
