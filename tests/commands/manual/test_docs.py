@@ -60,6 +60,7 @@ def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path
     readers_own = {"train.py", *re.findall(r"<!-- file: (\S+) -->", text)}
     for name in set(re.findall(r"`((?:[\w-]+/)*[\w-]+\.py)(?:`|: )", text)) - readers_own:
         places = [ROOT, path.parent, ROOT / "src/everstep", ROOT / "src", *CORE, *MODES]
+        places += path.parent.glob("*/") if path.parent.name == "bench" else []
         assert any((place / name).is_file() for place in places), f"{path.name} mentions {name}"
     for name, function in re.findall(r"`([\w/]+\.py): (\w+)`", text):
         file = next(
