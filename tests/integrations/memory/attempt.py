@@ -17,7 +17,8 @@ class Attempt:
     """One rank, from its start to its end."""
 
     def __init__(self, plan):
-        os.chdir(plan["folder"])
+        self._folder = Path(plan["folder"])
+        os.chdir(self._folder)
         self.get = plan.get
         self.rank = int(os.environ["RANK"])
         self._is_last_rank = self.rank + 1 == int(os.environ["WORLD_SIZE"])
@@ -33,7 +34,7 @@ class Attempt:
         if self._first is None:
             self._first = done
             if self.rank == 0:
-                with open("starts", "a") as starts:
+                with open(self._folder / "starts", "a") as starts:
                     print(done, file=starts)
         if self.get("plain"):
             return
@@ -41,7 +42,7 @@ class Attempt:
         # Waiting for each save keeps a busy machine from changing the step of a resume.
         while done >= self._first + 2 and not saver.schedule.is_idle and saver.is_running:
             time.sleep(0.001)
-        marker = Path(f"failed-{done}")
+        marker = self._folder / f"failed-{done}"
         if not self._is_last_rank or marker.exists():
             return
         if done in self.get("kills", ()):
@@ -50,7 +51,7 @@ class Attempt:
         if done == self.get("stop"):
             marker.touch()
             # A scheduler signals the agent and the workers.
-            os.kill(int(Path("agent").read_text()), signal.SIGTERM)
+            os.kill(int((self._folder / "agent").read_text()), signal.SIGTERM)
             signal.raise_signal(signal.SIGTERM)
             while saver.schedule.stop_step == float("inf"):
                 time.sleep(0.001)

@@ -3,6 +3,8 @@
 import copy
 import importlib
 import os
+import re
+import tempfile
 from pathlib import Path
 
 import datasets
@@ -42,6 +44,18 @@ class SavedAverage(Average):
 
     def load_state_dict(self, state):
         self.average.load_state_dict(state)
+
+
+class Rates(TrainerCallback):
+    """Multiplies the learning rate when the training begins."""
+
+    def __init__(self, factor):
+        self.factor = factor
+
+    def on_train_begin(self, *_, optimizer, lr_scheduler, **__):
+        lr_scheduler.base_lrs = [it * self.factor for it in lr_scheduler.base_lrs]
+        for group in optimizer.param_groups:
+            group["lr"] *= self.factor
 
 
 class Counting(Trainer):
@@ -168,6 +182,7 @@ def make_trl_trainer(get, rows):
 def train(attempt):
     get = attempt.get
     transformers.set_seed(0)
+    folder = Path.cwd()
     rows = torch.randint(3, WORDS, (18 * int(os.environ["WORLD_SIZE"]), 8)).tolist()
     trainer = (make_trl_trainer if get("trl") else make_trainer)(get, rows)
 
@@ -175,11 +190,18 @@ def train(attempt):
         def on_optimizer_step(self, args, state, control, **_):
             attempt.within_step(state.global_step)
 
+    if get("rate_factor"):
+        trainer.add_callback(Rates(get("rate_factor")))
     trainer.add_callback(Failures)
     if not get("plain"):
         checkpoint_in_memory(trainer, **attempt.options)
     # After a restart, the script names a checkpoint that could not be read.
-    trainer.train(resume_from_checkpoint="torn" if any(Path().glob("failed-*")) else get("resume"))
+    resume = "torn" if any(Path().glob("failed-*")) else get("resume")
+    if get("changes_folder"):
+        # Hydra does this, with a folder that it names after the time.
+        os.chdir(tempfile.mkdtemp(prefix="run-", dir=folder))
+    trainer.train(resume_from_checkpoint=resume)
+    os.chdir(folder)
     # Under ZeRO-3, the FLOs count the parameters that happen to be gathered.
     varying = (*TIMES, "total_flos") if get("zero") == 3 else TIMES
     log = [
@@ -188,4 +210,10 @@ def train(attempt):
     ]
     scaler = trainer.accelerator.scaler
     best = trainer.state.best_model_checkpoint
-    attempt.finish(trainer.model, log=log, best=best, scaler=scaler and scaler.state_dict())
+    attempt.finish(
+        trainer.model,
+        log=log,
+        best=best and re.sub(r".*/run-\w+/", "", best),
+        scaler=scaler and scaler.state_dict(),
+        state={key: str(it) for key, it in vars(trainer.state).items() if key.endswith("_steps")},
+    )

@@ -88,3 +88,25 @@ def test_an_unsupported_setting_is_refused_before_the_first_step(jobs):
     log = jobs.run(code=1, args={"auto_find_batch_size": True})
     assert "does not work with auto_find_batch_size" in log
     assert not (jobs.folder / "job/starts").exists()
+
+
+def test_a_trainer_without_evaluation_has_the_state_of_an_undisturbed_one(jobs):
+    jobs.assert_kills_change_nothing([7], args={"eval_strategy": "no", "eval_steps": None})
+
+
+def test_the_best_model_is_loaded_from_the_folder_of_an_earlier_start(jobs):
+    args = {"load_best_model_at_end": True, "greater_is_better": True, "save_steps": 2}
+    jobs.assert_kills_change_nothing([7], changes_folder=True, args=args)
+    assert int(jobs.results()[0]["best"].rpartition("-")[2]) < 7
+
+
+def test_the_next_job_keeps_what_a_new_callback_sets_and_undoes_its_repetition(jobs):
+    args = {"lr_scheduler_type": "constant", "logging_steps": 1}
+    plan = {"directory": "resume", "args": args}
+    jobs.run(code=92, stop=3, **plan)
+    assert "unlike in the last job" in jobs.run(code=92, stop=8, rate_factor=0.5, **plan)
+    assert "a start hook" not in jobs.run(rate_factor=0.5, **plan)
+
+    rates = [it["learning_rate"] for it in jobs.results()[0]["log"] if "learning_rate" in it]
+    # The Trainer logs the scheduler's latest result, which lacks the change in the fifth step.
+    assert rates == ["0.003"] * 5 + ["0.0015"] * 10
