@@ -31,6 +31,7 @@ They use these:
     checks/             whether a state is worth saving, and whether a resume was exact
     export.py           finds the stored checkpoint for `read()`
     merge.py            reads the objects of all ranks in one process
+    host_reader.py      reads only those bytes of a rank's files that merge.py needs
 
 The rules that need no I/O are in core/memory/, and the directory is in storage/.
 """

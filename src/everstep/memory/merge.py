@@ -1,7 +1,7 @@
 """Reads the objects of all ranks in one process, with sharded tensors put together.
 
-This serves `es.MemoryCheckpointer.read()`. A `Tagged` value is saved content with a tag that says
-what it was, such as a module, an optimizer or a tensor's shard.
+This serves `es.MemoryCheckpointer.read()` and `everstep export`. A `Tagged` value is saved content
+with a tag that says what it was, such as a module, an optimizer or a tensor's shard.
 
 The ranks are read one after another, so this needs memory for the result and for one rank.
 """
@@ -15,30 +15,37 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.memory.contents import tags
-from everstep.memory.contents.assembly import Assembly, ShardTag, cannot_merge, have_equal_bytes
+from everstep.memory.contents.assembly import Assembly, ShardTag, have_equal_bytes
 from everstep.memory.contents.decoder import Decoder
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
-from everstep.memory.state_files import HostReader
+from everstep.memory.host_reader import HostReader
+from everstep.memory.state_files import File
+from everstep.state import whole_state
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.optimizers import is_standard
+from everstep.state.whole_state import Allocate, Export, cannot_merge
 
 # No earlier rank has had a value at this path.
 _ABSENT: Any = object()
 
 
 def merge_ranks(
-    files_of: Callable[[int], Sequence[memoryview]],
+    files_of: Callable[[int], Sequence[File]],
     world_size: int,
     *,
     names: Collection[str] | None = None,
     rank: int | None = None,
+    plain_names: bool = False,
+    export: Export | None = None,
 ) -> dict[str, Any]:
     """Return the objects' states by name, as their `load_state_dict()` takes them.
 
     `files_of(rank)` returns a rank's own file and then the slices. All tensors of the result are on
     the CPU, and share no memory with the files. `names` selects objects. With `rank`, only that
-    rank is read, and each sharded tensor is its local shard.
+    rank is read, and each sharded tensor is its local shard. `plain_names` removes the prefixes
+    of DDP and torch.compile from the modules' keys. An `export` provides the tensors' memory, and
+    reads only one of the replicas of a DTensor's shard, where otherwise they are compared.
 
     Raise ConfigError for an unknown name or rank, and for a state that cannot be put together.
     """
@@ -46,17 +53,44 @@ def merge_ranks(
         raise ConfigError(f"names must be a list, such as names=[{names!r}]")
     if rank is not None and (type(rank) is not int or not 0 <= rank < world_size):
         raise ConfigError(f"rank={rank!r} must be an integer from 0 to {world_size - 1}")
-    reader = HostReader(names)
+    allocate = whole_state.allocate_in_memory if export is None else export.allocate
+    reader = HostReader(names, allocate, is_merged=rank is None, skips_replicas=export is not None)
     merged: dict[str, Any] = {}
     for each in range(world_size) if rank is None else [rank]:
+        if export is not None:
+            export.on_rank(each, world_size)
         for name, saved in reader.read(files_of(each)).items():
-            earlier = merged.get(name, _ABSENT)
-            merged[name] = _merge(earlier, saved, name, _Rule.UNION) if rank is None else saved
+            if rank is None and isinstance(tags.tag_of(saved), tags.EngineTag):
+                saved = _module_of_engine(saved)
+            if plain_names and isinstance(tags.tag_of(saved), tags.ModuleTag):
+                saved = _with_plain_names(saved)
+            if rank is None:
+                saved = _merge(merged.get(name, _ABSENT), saved, name, _Rule.UNION, allocate)
+            merged[name] = saved
     if unknown := sorted(set(names or ()) - merged.keys()):
         raise ConfigError(
             f"the checkpoint has no state of {unknown}, only of {sorted(reader.seen)}"
         )
     return {name: _Exporter().decode(it, path=name) for name, it in merged.items()}
+
+
+def _module_of_engine(engine: Tagged) -> Tagged:
+    """Return the state of a DeepSpeed engine's module, with the keys of `engine.state_dict()`."""
+    module = engine.content["module"]
+    tag = tags.ModuleTag(
+        parameters=tuple(f"module.{key}" for key in module.tag.parameters),
+        wrapped=("module", *(f"module.{path}" for path in module.tag.wrapped or ())),
+    )
+    return Tagged(tag, {f"module.{key}": it for key, it in module.content.items()})
+
+
+def _with_plain_names(module: Tagged) -> Tagged:
+    wrapped = module.tag.wrapped
+    if wrapped is None:
+        wrapped = whole_state.apparent_wrapped_paths(module.content)
+    parameters = tuple(whole_state.plain_name(key, wrapped) for key in module.tag.parameters)
+    state = whole_state.with_plain_names(module.content, wrapped)
+    return Tagged(tags.ModuleTag(parameters, wrapped=()), state)
 
 
 class _Rule(enum.Enum):
@@ -70,18 +104,19 @@ class _Rule(enum.Enum):
     EQUAL = enum.auto()
 
 
-def _merge(merged: Any, new: Any, path: str, rule: _Rule) -> Any:
+def _merge(merged: Any, new: Any, path: str, rule: _Rule, allocate: Allocate) -> Any:
     """Return what the earlier ranks have had at this path, together with one more rank's value."""
     if type(new) is Tagged:
-        return _merge_tagged(merged, new, path, rule)
+        return _merge_tagged(merged, new, path, rule, allocate)
     is_first = merged is _ABSENT
     if type(new) in DICTS and (is_first or type(merged) in DICTS):
-        return _merge_dict(merged, new, path, lambda _: rule)
+        return _merge_dict(merged, new, path, lambda _: rule, allocate)
     if type(new) in SEQUENCES and not SCALARS.issuperset(map(type, new)):
         earlier = [_ABSENT] * len(new) if is_first else merged
         if type(earlier) in SEQUENCES and len(earlier) == len(new):
             pairs = enumerate(zip(earlier, new, strict=True))
-            return sequence_like(new, [_merge(*it, join(path, n), rule) for n, it in pairs])
+            items = [_merge(*it, join(path, n), rule, allocate) for n, it in pairs]
+            return sequence_like(new, items)
     if is_first:
         return new
     is_compared = rule is _Rule.EQUAL and isinstance(new, torch.Tensor)
@@ -90,28 +125,26 @@ def _merge(merged: Any, new: Any, path: str, rule: _Rule) -> Any:
     return merged
 
 
-def _merge_dict(merged: Any, new: Any, path: str, rule_of: Callable[[Any], _Rule]) -> Any:
+def _merge_dict(
+    merged: Any, new: Any, path: str, rule_of: Callable[[Any], _Rule], allocate: Allocate
+) -> Any:
     is_first = merged is _ABSENT
     result = new if is_first else merged
     for key, item in new.items():
         rule = rule_of(key)
         if key in result or rule is not _Rule.FIRST or isinstance(tags.tag_of(item), ShardTag):
             earlier = _ABSENT if is_first else merged.get(key, _ABSENT)
-            result[key] = _merge(earlier, item, join(path, key), rule)
+            result[key] = _merge(earlier, item, join(path, key), rule, allocate)
     # A module's state dict has the versions of its layers in an attribute.
     for name, versions in getattr(new, "__dict__", {}).items():
         getattr(result, name, {}).update(versions)
     return result
 
 
-def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule) -> Any:
+def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule, allocate: Allocate) -> Any:
+    if isinstance(new.tag, tags.EngineTag):
+        new = _module_of_engine(new)
     tag = new.tag
-    if isinstance(tag, tags.EngineTag):
-        # Of a DeepSpeed engine, only the module's state is exported.
-        module = new.content["module"]
-        weights = {f"module.{key}": it for key, it in module.content.items()}
-        tag = tags.ModuleTag(tuple(f"module.{key}" for key in module.tag.parameters))
-        new = Tagged(tag, weights)
     if merged is _ABSENT:
         merged = Tagged(tag, _ABSENT)
     elif type(tags.tag_of(merged)) is not type(tag):
@@ -122,24 +155,29 @@ def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule) -> Any:
     content = merged.content
     if isinstance(tag, ShardTag):
         shard = _Exporter().decode(new.content, path=path)
-        content = Assembly(tag.shape, shard.dtype, path) if content is _ABSENT else content
+        if content is _ABSENT:
+            content = Assembly(tag.shape, shard.dtype, path, allocate)
         content.add(tag, shard, must_agree=rule is not _Rule.FIRST)
     elif isinstance(tag, tags.OptimizerTag):
-        content = _MergedOptimizer(path) if content is _ABSENT else content
+        content = _MergedOptimizer(path, allocate) if content is _ABSENT else content
         content.add(tag, new.content)
     elif isinstance(tag, tags.ModuleTag) and type(new.content) in DICTS:
         rules = dict.fromkeys(tag.parameters, _Rule.EQUAL)
-        content = _merge_dict(content, new.content, path, lambda it: rules.get(it, _Rule.UNION))
+        content = _merge_dict(
+            content, new.content, path, lambda it: rules.get(it, _Rule.UNION), allocate
+        )
     else:
-        content = _merge(content, new.content, path, _Rule.FIRST if tag == tags.DataTag() else rule)
+        inner_rule = _Rule.FIRST if tag == tags.DataTag() else rule
+        content = _merge(content, new.content, path, inner_rule, allocate)
     return Tagged(merged.tag, content)
 
 
 class _MergedOptimizer:
     """Merges by the names of the parameters, since pipeline stages each number theirs from 0."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, allocate: Allocate) -> None:
         self._path = path
+        self._allocate = allocate
         self._state: Any = _ABSENT
         # Each group has its parameters by key, in the order in which the ranks have listed them.
         self._groups: list[dict[str, tags.Parameter]] = []
@@ -158,7 +196,7 @@ class _MergedOptimizer:
             self._add_groups(groups)
             for table in state.keys() & {"state", "parameters"}:
                 state[table] = {keys.get(index, index): it for index, it in state[table].items()}
-        self._state = _merge(self._state, state, self._path, _Rule.EQUAL)
+        self._state = _merge(self._state, state, self._path, _Rule.EQUAL, self._allocate)
 
     def result(self) -> Any:
         """Return the merged state dict, with indices or names in place of the keys from `add`."""

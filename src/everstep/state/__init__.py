@@ -9,6 +9,7 @@ optimizers.py loads an optimizer exactly, and param_groups.py keeps its paramete
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
 random number generators. inspection/ finds the state that a script has not registered.
+whole_state.py has what both modes need to read the state of all ranks in one process.
 """
 
 import torch

@@ -17,7 +17,7 @@ import importlib
 import itertools
 import math
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -296,6 +296,18 @@ def build(
 
     tree: dict[str, object] = _unpack(manifest.tree, makers)
     return tree
+
+
+def names_in(manifest: Manifest) -> list[str]:
+    """Return the names of the state's entries, without building them."""
+    return list(msgspec.msgpack.decode(manifest.tree, type=dict[str, msgspec.Raw]))
+
+
+def with_only(manifest: Manifest, names: Iterable[str]) -> Manifest:
+    """Return a manifest from which `build` makes only those of these entries that exist."""
+    entries = msgspec.msgpack.decode(manifest.tree, type=dict[str, msgspec.Raw])
+    tree = encode({name: entries[name] for name in names if name in entries})
+    return msgspec.structs.replace(manifest, tree=tree)
 
 
 def _unpack(data: bytes | memoryview, makers: dict[int, Callable[[Any], object]]) -> Any:

@@ -16,6 +16,7 @@ from everstep.memory.contents.in_place import overwrite
 from everstep.state.layout import join
 from everstep.state.manifest import Tagged
 from everstep.state.module_state import ModuleState
+from everstep.state.whole_state import wrapped_paths
 from everstep.torch_private.modules import (
     EXTRA_STATE,
     flat_parameters,
@@ -36,7 +37,7 @@ class ModuleAdapter:
     def state(self) -> Tagged:
         state = self._module.state_dict()
         names = tuple(without_wrappers(name) for name, _ in self._module.named_parameters())
-        return Tagged(tags.ModuleTag(names), state)
+        return Tagged(tags.ModuleTag(names, wrapped_paths(self._module)), state)
 
     def load(self, saved: Tagged, path: str) -> None:
         try:
@@ -62,8 +63,8 @@ class FlatModuleAdapter:
         others: dict[str, object] = {}
         for prefix, layer in self._layers():
             for name, piece in pieces.get(layer, {}).items():
-                tag = tags.FlatShardTag(piece.shape, piece.start)
-                parameters[join(prefix, name)] = Tagged(tag, piece.elements)
+                shard = tags.FlatShardTag(piece.shape, piece.start)
+                parameters[join(prefix, name)] = Tagged(shard, piece.elements)
             for name, parameter in own_parameters(layer).items():
                 if parameter is not None and not is_flattened(parameter):
                     parameters.setdefault(join(prefix, name), _held_of(parameter))
@@ -72,7 +73,8 @@ class FlatModuleAdapter:
                     others[join(prefix, name)] = buffer
             if _has_extra_state(layer):
                 others[join(prefix, EXTRA_STATE)] = layer.get_extra_state()
-        return Tagged(tags.ModuleTag(tuple(parameters)), parameters | others)
+        tag = tags.ModuleTag(tuple(parameters), wrapped_paths(self._module))
+        return Tagged(tag, parameters | others)
 
     def load(self, saved: Tagged, path: str) -> None:
         own = self.state().content

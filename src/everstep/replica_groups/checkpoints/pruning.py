@@ -332,7 +332,7 @@ def _standing_of(checkpoint: Checkpoint) -> Standing | None:
 def _verify(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
     """Read the checkpoint, and return whether it is undamaged. A damaged one is marked so."""
     try:
-        checkpoint.check(on_progress)
+        checkpoint.check(lambda _: on_progress())
     except Damaged as damage:
         log.error("%s is damaged: %s. It is left in place", checkpoint.url, damage)
         checkpoint.note_damage(str(damage))

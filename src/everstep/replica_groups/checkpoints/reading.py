@@ -13,6 +13,7 @@ Three kinds of errors are kept strictly apart:
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
@@ -177,7 +178,7 @@ class Checkpoint:
 
     def load(self, rank: int, script_state: Mapping[str, object]) -> dict[str, object]:
         """Read this rank's state. Raises ConfigError unless it fits `script_state`."""
-        manifest = _retrying(lambda: self._manifest(rank))
+        manifest = self.manifest(rank)
         tree.check_same_script(manifest, script_state, self.url)
         state, tensors = tree.empty_state(manifest, script_state)
         metadata = self._index.metadata
@@ -209,10 +210,41 @@ class Checkpoint:
             if self.size_by_file.get(place.relative_path, 0) < place.offset + place.length:
                 raise Damaged(f"{place.relative_path} is missing or truncated")
 
-    def check(self, on_progress: Callable[[], None]) -> None:
-        """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt."""
-        for _ in self._parts(self._index.metadata.storage_data):
-            on_progress()
+    def check(self, on_read: Callable[[int], None]) -> None:
+        """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt.
+
+        `on_read` gets the size of each part.
+        """
+        for _, data in self._parts(self._index.metadata.storage_data):
+            on_read(len(data))
+
+    # ---- for a reader in a single process (export.py)
+
+    def listed_again(self) -> "Checkpoint":
+        return Checkpoint(self._storage, self.folder, self._storage.list(self.folder))
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks in the group that has saved it."""
+        return next(it for it in itertools.count(1) if tree.tree_name(it) not in self.value_names)
+
+    def manifest(self, rank: int) -> Manifest:
+        return _retrying(lambda: self._manifest(rank))
+
+    def shape_of(self, name: str) -> tuple[int, ...]:
+        """Return the shape of a whole tensor, even if it is sharded."""
+        with self._parsing(METADATA):
+            tensor: Any = self._index.metadata.state_dict_metadata[name]
+            return tuple(tensor.size)
+
+    def fill(self, tensors: dict[str, Any], on_read: Callable[[int], None]) -> None:
+        """Read the tensors of these names into the given ones, and nothing else."""
+        with self._parsing(METADATA):
+            loader = dcp_format.TensorLoader(tensors, self._index.metadata)
+        for index, data in self._parts(loader.needed_parts):
+            with self._parsing(index.fqn):
+                loader.fill(index, data)
+            on_read(len(data))
 
     # ---- the index
 

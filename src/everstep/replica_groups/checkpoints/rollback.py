@@ -124,7 +124,7 @@ class CheckpointFolder:
             checkpoint.check_sizes()
             # Reading terabytes is slow, so verify the data only if a job has found it damaged.
             if checkpoint.is_noted_as_damaged:
-                checkpoint.check(on_progress=lambda: None)
+                checkpoint.check(on_read=lambda _: None)
         except Damaged as damage:
             raise ConfigError(
                 f"{checkpoint.url} is damaged: {damage}. {self._others(step)}"
