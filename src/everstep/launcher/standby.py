@@ -19,9 +19,15 @@ from typing import NoReturn
 from everstep.core.import_plan import WORKER_PREFIXES, ImportPlan
 from everstep.import_hooks import after_import, before_import
 from everstep.launcher import loaded_modules
+from everstep.launcher.generator_watch import GeneratorWatch
 
 # This function of torch.cuda queues a call until CUDA starts, before there is a context on a GPU.
 _LAZY_CALL = "_lazy_call"
+_CHANGES_GENERATOR = "it seeds or draws from the global generator of {}"
+
+
+class PreloadRefused(Exception):
+    """A module that is not of the plan must be left to the worker. The arguments say which, and why."""
 
 
 class Standby:
@@ -40,6 +46,7 @@ class Standby:
         self._plan = plan
         self._environ = environ
         self._refuse = refuse
+        self._generators = GeneratorWatch()
         # The plan's module that is being imported, or "".
         self._importing = ""
         # The modification times of the imported files, and of the folders that pip installs into.
@@ -49,12 +56,18 @@ class Standby:
         self.patches = loaded_modules.PatchDetector()
 
     def load(self, preload: Sequence[str]) -> None:
-        """Import `preload`, and then the plan's modules. Raises ImportError for the former."""
+        """Import `preload`, and then the plan's modules.
+
+        Raises ImportError or PreloadRefused for the former.
+        """
         self._modified_at = loaded_modules.installed_at()
         self._environ.update(self._plan.allocator)
         before = dict(self._environ)
+        self._generators.start()
         for module in preload:
             _import(module)
+            if generator := self._generators.changed():
+                raise PreloadRefused(module, _CHANGES_GENERATOR.format(generator))
         if self._plan.modules:
             self._import_plan()
         self.variables = dict(self._environ.items() - before.items())
@@ -95,6 +108,8 @@ class Standby:
                     self._refuse_current_import(str(error))
                 if _has_children() and not had_children:
                     self._refuse_current_import("it starts a process")
+                if generator := self._generators.changed():
+                    self._refuse_current_import(_CHANGES_GENERATOR.format(generator))
                 if logging.root.handlers != handlers:
                     # The script's own `logging.basicConfig` would then do nothing.
                     self._refuse_current_import("it configures logging")

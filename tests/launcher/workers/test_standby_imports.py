@@ -122,6 +122,8 @@ def variant(*values):
         variant("", "import subprocess; child = subprocess.Popen('true')", "None"),
         variant("", "import logging; logging.basicConfig()", "None"),
         variant("", "from __main__ import torch", "None"),
+        ("import random; random.seed(1)", "import random; seen = random.getrandbits(16)", "8805"),
+        variant("", "import numpy; numpy.random.seed(0)", "None"),
     ],
 )
 def test_a_library_whose_import_depends_on_the_worker_is_left_to_it(node, script, library, seen):
@@ -130,6 +132,19 @@ def test_a_library_whose_import_depends_on_the_worker_is_left_to_it(node, script
     node.run()
     for _ in range(2):
         assert node.run(rank="1") == ("torch", f"{seen} None None")
+
+
+def test_a_module_to_preload_is_left_to_the_worker_if_it_draws_from_torchs_generator(scripts):
+    (scripts.folder / "draws.py").write_text("import torch; torch.rand(1)")
+    launch = scripts.script("import sys; print('torch' in sys.modules, 'draws' in sys.modules)")
+    folder = str(scripts.folder)
+    settings = Standbys(count=1, users_modules=("draws",), search_path=folder, after_s=0.0)
+    launch = dataclasses.replace(launch, environment={**launch.environment, "RANK": "0"})
+    with contextlib.closing(Starter(standbys=settings)) as starter:
+        starter.standbys.note_plan(launch.environment, ImportPlan())
+        wait_until(lambda: starter.standbys.pids, 4 * DEADLINE_S)
+        with Worker(starter, launch) as worker:
+            assert worker.read_line() == "True False"
 
 
 @pytest.mark.parametrize("library", ["numpy", "torch"])

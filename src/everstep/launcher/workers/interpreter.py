@@ -33,11 +33,17 @@ END_OF_FILE = b""
 TITLE_PADDING = "." * 4096
 # Each interpreter is started with `python -c`, which puts the current folder into `sys.path`. This
 # code removes that folder first, since a file in it could shadow a standard module.
-BOOTSTRAP_CODE = """\
+# The installed package may have been replaced since the agent began. Before release 0.8, its `main`
+# took no plan.
+BOOTSTRAP_CODE = f"""\
 import sys
 if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
-from everstep.launcher.script import main
-main()"""
+from everstep.launcher import script
+if not hasattr(script, 'PLAN'):
+    import os
+    os.write(int(sys.argv[1]), {script.OLD_RELEASE!r})
+    del sys.argv[6:]
+script.main()"""
 
 
 class WorkerNotStarted(EverstepError):
@@ -47,8 +53,10 @@ class WorkerNotStarted(EverstepError):
 class ImportRefused(WorkerNotStarted):
     """A standby has found that only a worker may import `module`."""
 
-    def __init__(self, module: str, why: str) -> None:
+    def __init__(self, module: str, why: str, *, is_preload: bool = False) -> None:
         super().__init__(f"{module}: {why}")
+        # The module is torch, its compiler or one of `--preload`, and not one of the plan.
+        self.is_preload = is_preload
         self.module = module
         self.why = why
 
@@ -120,6 +128,8 @@ class Interpreter:
     channel: socket.socket
     environment: Mapping[str, str]
     plan: ImportPlan
+    # It runs a release before 0.8, which would misread the agent's in-memory checkpoints.
+    is_of_old_release: bool = False
 
     def become_worker(self, launch: Launch, fds: Descriptors) -> None:
         """Send GO, and return once the script or program begins.
@@ -192,7 +202,11 @@ class Spawner:
         interpreter = Interpreter(pid, agent_end, environment, plan)
         try:
             with low_priority(pid) if preload else contextlib.nullcontext():
-                _expect(interpreter, script.READY, timeout_s)
+                message = _receive(interpreter, timeout_s)
+                if message == script.OLD_RELEASE:
+                    interpreter = dataclasses.replace(interpreter, is_of_old_release=True)
+                    message = _receive(interpreter, timeout_s)
+                _check(message, script.READY)
         except WorkerNotStarted:
             interpreter.discard()
             raise
@@ -217,19 +231,29 @@ def _send_go(interpreter: Interpreter, cpus: frozenset[int], fds: Descriptors) -
 
 def _expect(interpreter: Interpreter, expected: bytes, timeout_s: float) -> None:
     """Wait for the interpreter's next message. Any but `expected` raises WorkerNotStarted."""
+    _check(_receive(interpreter, timeout_s), expected)
+
+
+def _receive(interpreter: Interpreter, timeout_s: float) -> bytes:
     # Unlike select(2), poll(2) takes descriptors above 1023. A lighthouse in the agent opens many.
     poller = select.poll()
     poller.register(interpreter.channel, select.POLLIN)
     if not poller.poll(timeout_s * 1000):
         raise WorkerNotStarted(f"a starting worker has not responded for {timeout_s:g} s")
     try:
-        message = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
+        return interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
     except OSError as error:
         raise WorkerNotStarted(f"a worker exited during startup: {error}") from error
+
+
+def _check(message: bytes, expected: bytes) -> None:
     if message.startswith(script.PROBLEM):
         raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
     if message.startswith(script.REFUSED):
         raise ImportRefused(*json.loads(message.removeprefix(script.REFUSED)))
+    if message.startswith(script.PRELOAD_REFUSED):
+        module, why = json.loads(message.removeprefix(script.PRELOAD_REFUSED))
+        raise ImportRefused(module, why, is_preload=True)
     if message != expected:
         raise WorkerNotStarted(
             "the process exited before it reached the script; its stderr may say why"

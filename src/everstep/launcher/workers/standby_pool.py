@@ -11,6 +11,7 @@ differs in them is unusable, and is discarded at once.
 """
 
 import dataclasses
+import itertools
 import logging
 import mmap
 import os
@@ -91,6 +92,8 @@ class StandbyPool:
         # A standby has found these modules unsafe to import early. A plan is cut off at the first
         # of them, since its later modules may depend on that one.
         self._refused: set[str] = set()
+        # The same holds for these, and the modules to preload.
+        self._refused_preloads: set[str] = set()
         # When to load the missing standbys. This is None unless the loading thread runs.
         self._load_at: float | None = None
         self._is_closed = False
@@ -152,13 +155,15 @@ class StandbyPool:
         preload = [it for it in settings.preload if plan.allows_compiler or it != COMPILER]
         if "RANK" in environment:
             preload += settings.users_modules
+        with self._changed:
+            refused = frozenset(self._refused_preloads)
         with open(os.devnull, "r+b") as devnull:
             stdin = stdout = stderr = devnull.fileno()
             new = self._spawner.start(
                 environment,
                 (stdin, stdout, stderr),
                 IMPORT_TIMEOUT_S,
-                preload=tuple(preload),
+                preload=tuple(itertools.takewhile(lambda it: it not in refused, preload)),
                 search_path=settings.search_path,
                 plan=plan,
             )
@@ -215,7 +220,8 @@ class StandbyPool:
             except ImportRefused as refusal:  # noqa: PERF203 - each pass starts a process
                 log.info("standbys do not import %s in advance: %s", refusal.module, refusal.why)
                 with self._changed:
-                    self._refused.add(refusal.module)
+                    refused = self._refused_preloads if refusal.is_preload else self._refused
+                    refused.add(refusal.module)
             except (WorkerNotStarted, OSError) as error:
                 with self._changed:
                     self._load_at = None
