@@ -31,8 +31,11 @@ class ExitCode(enum.IntEnum):
     EVICTED = 94
     # The training thread hung. The stacks of all threads are on stderr.
     STUCK = 95
+    # The storage of `es.MemoryCheckpointer(directory=...)` has kept failing. Try again later.
+    STORAGE_UNAVAILABLE = 96
 
     @property
     def should_restart(self) -> bool:
         """Whether restarting may help after a process has exited with this code."""
-        return self.name in ("USER_CODE", "LIGHTHOUSE_UNREACHABLE", "EVICTED", "STUCK")
+        transient = ("LIGHTHOUSE_UNREACHABLE", "EVICTED", "STUCK", "STORAGE_UNAVAILABLE")
+        return self.name in ("USER_CODE", *transient)

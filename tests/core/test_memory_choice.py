@@ -237,7 +237,7 @@ EMPTY = {"bounds": Bounds(100, 100)}
 
 
 def stored(*checkpoints, **fields):
-    found = Stored(checkpoints=checkpoints or (OLD, NEW), generation=1, **fields)
+    found = Stored(checkpoints=(checkpoints or (OLD, NEW))[::-1], generation=1, **fields)
     return {"directory": "/shared", "stored": found}
 
 

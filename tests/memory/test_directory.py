@@ -85,7 +85,7 @@ def test_the_newest_two_are_kept_and_memory_comes_before_them(job, tmp_path):
     failed_at(job, 2)
     (next((tmp_path / "kept").glob("step-2-*")) / "notes.txt").touch()
     failed_at(job, 4, 6)
-    assert [it.name for it in tmp_path.glob("kept/deleted-step-2*/*")] == ["notes.txt"]
+    assert [it.name for it in tmp_path.glob("kept/step-2*/*")] == ["notes.txt"]
     assert folders(tmp_path / "kept")[1:] == ["step-4", "step-6"]
 
     source = script('if step == 10 and once("kill"): die()', setup="say('got', t.memory.restore())")
@@ -127,7 +127,7 @@ def test_a_damaged_checkpoint_is_named_and_the_previous_one_is_used(job, tmp_pat
     run = job(script()).wait()
     assert f"{newer} has a wrong checksum" in run.log
     assert run.steps == spans((3, 12))
-    assert folders(tmp_path / "kept") == ["damaged-step-4", "step-12-final", "step-2"]
+    assert folders(tmp_path / "kept") == ["step-12-final", "step-2", "step-4 set aside"]
 
 
 def test_another_world_size_model_or_loop_is_refused_and_nothing_is_overwritten(job, tmp_path):
@@ -166,7 +166,7 @@ def test_a_running_job_keeps_others_out_and_a_dead_one_leaves_its_previous_check
     first = job(script(HALT, write_every_s=0.001)).until_halted()
     assert "another running job uses it" in job(script()).wait(90).log
 
-    first.until(lambda: list(tmp_path.glob("kept/incomplete-*/*.tmp")))
+    first.until(lambda: list(tmp_path.glob("kept/incomplete.*")))
     first.agent.kill()
     first.agent.wait()
     (tmp_path / "slow").unlink()
@@ -212,15 +212,15 @@ def test_the_last_write_outlasts_an_outage_or_else_the_job_has_not_finished(
         (tmp_path / "full").unlink()
 
     assert ("is NOT complete in" in run.wait(0 if recovers else 1).log) != recovers
-    assert (tmp_path / "kept/completion.jsonl").exists() == recovers
+    assert any(tmp_path.glob("kept/progress-*")) == recovers
 
 
 def test_discarded_checkpoints_are_set_aside_and_the_next_job_names_them(job, tmp_path):
     failed_at(job, 4)
     job(script("if step == 6: t.memory.discard(); die()")).wait(1)
 
-    assert folders(tmp_path / "kept") == ["rejected-step-4"]
-    assert "It does not use rejected-step-4" in job(script()).wait().log
+    assert folders(tmp_path / "kept") == ["step-4 set aside"]
+    assert "It does not use step-4" in job(script()).wait().log
 
 
 @pytest.mark.parametrize("has_own_resume", [pytest.param(True, marks=SOAK), False])
@@ -233,7 +233,7 @@ def test_a_repeated_crash_sets_checkpoints_aside_only_if_the_script_resumes_by_i
     run = job(script(body, setup=setup, stop='t.progress["step"], 12'), options="--max-restarts 2")
 
     assert run.wait().steps == [5, 6, 7, 7, 7, *range(8 if has_own_resume else 7, 13)]
-    assert ("rejected-step-4" in folders(tmp_path / "kept")) == has_own_resume
+    assert ("step-4 set aside" in folders(tmp_path / "kept")) == has_own_resume
 
 
 def test_a_loop_that_ends_with_break_says_that_its_final_weights_are_not_stored(job):
@@ -375,8 +375,8 @@ def test_a_job_that_waits_for_a_lost_node_writes_its_parts_from_the_replica(
     runs.pop(lost).until_halted().agent.kill()
     runs[0].until_logged("wrote").agent.kill(signal.SIGTERM)
     runs[0].wait(92)
-    files = {it.name for it in tmp_path.glob("kept/step-4-*/*")}
-    assert files == {"checkpoint.jsonl", "rank-0.bin", "rank-1.bin", "shared-0-of-1.bin"}
+    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("kept/step-4-*/[!.]*"))
+    assert files == ["checkpoint", "rank-0", "rank-1", "shared-0-of-1"]
 
     # The same ranks now share one node.
     assert job(script(), options="--nproc-per-node 2").wait().steps == spans((5, 12))

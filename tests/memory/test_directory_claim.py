@@ -2,30 +2,130 @@
 
 import json
 import os
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from everstep.storage.directory_claim import EXPIRES_S, RENEW_S, wait_until_free
+import everstep as es
+from everstep.storage.directory import Directory
+from everstep.storage.directory_claim import (
+    CLAIMS,
+    ClaimLost,
+    DirectoryClaim,
+    Phase,
+    check_unclaimed,
+    read_claims,
+    wait_until_free,
+)
+from everstep.storage.heartbeat import SILENT_S
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 60.0
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return Directory(str(tmp_path)).storage
+
+
+@pytest.fixture
+def claim(storage):
+    """Return a function that starts the claim of a job's agent."""
+    claims = []
+
+    def start(job, phase=Phase.STARTING, warn=print):
+        claims.append(DirectoryClaim(storage, job, agent=job, warn=warn))
+        claims[-1].announce(phase)
+        claims[-1].start()
+        wait_until(lambda: claims[-1].was_made, DEADLINE_S)
+        return claims[-1]
+
+    yield start
+    for each in claims:
+        each.release()
 
 
 def renewal(count):
     return json.dumps({"count": count, "holder": "the first job", "is_leaving": False})
 
 
+def test_of_two_jobs_that_start_together_exactly_one_gets_the_directory(storage, claim):
+    claim("a")
+    second = claim("b")
+    with ThreadPoolExecutor(1) as pool:
+        first_job = pool.submit(wait_until_free, storage, "a", set(), print)
+        with pytest.raises(
+            es.ConfigError, match=f"another running job uses it .process {os.getpid()}"
+        ):
+            wait_until_free(storage, "b", set(), print)
+        second.release()
+        first_job.result(DEADLINE_S)
+
+
+def test_an_agent_that_was_found_dead_in_one_stage_is_not_awaited_in_the_next(storage, tmp_path):
+    (tmp_path / CLAIMS).mkdir()
+    (tmp_path / CLAIMS / "a-1f-7@host.running.5").touch()
+    (tmp_path / ".claim-a-2f").write_text(renewal(1))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(wait_until_free, storage, "b", {"1f", "2f"}, print).result(SILENT_S)
+
+    assert not read_claims(storage)
+
+
+def test_a_job_that_was_taken_for_dead_warns_and_writes_again_once_the_other_is_gone(
+    storage, claim, tmp_path
+):
+    warnings = []
+    first = claim("a", Phase.RUNNING, warnings.append)
+    second = claim("b", Phase.RUNNING)
+    for file in tmp_path.glob(f"{CLAIMS}/a-*"):
+        file.unlink()
+    with pytest.raises(ClaimLost):
+        first.check()
+    assert "another job has taken" in warnings[0]
+    with pytest.raises(ClaimLost):
+        check_unclaimed(storage, "a")
+    second.check()
+
+    second.release()
+    wait_until(lambda: "a" in read_claims(storage), DEADLINE_S)
+    first.check()
+
+
+def test_a_running_job_notices_one_of_release_0_8(claim, tmp_path):
+    running = claim("b", Phase.RUNNING)
+    (tmp_path / ".claim-a-0").write_text(renewal(1))
+
+    with pytest.raises(ClaimLost):
+        running.check()
+
+
 @pytest.mark.soak
-def test_a_stall_of_the_storage_does_not_expire_a_claim(tmp_path):
+def test_a_copy_of_a_running_jobs_directory_is_free(claim, tmp_path, tmp_path_factory):
+    claim("a", Phase.RUNNING)
+    copy = tmp_path_factory.mktemp("copy") / "run"
+    shutil.copytree(tmp_path, copy, copy_function=os.link)
+    dead = set()
+
+    wait_until_free(Directory(str(copy)).storage, "b", dead, print)
+    assert dead == {"a"}
+
+
+@pytest.mark.soak
+def test_a_stall_of_the_storage_does_not_expire_a_claim_of_release_0_8(storage, tmp_path):
     claim = tmp_path / ".claim-a-0"
     # Reading a named pipe blocks, as reading from stalled storage does.
     os.mkfifo(claim)
     with ThreadPoolExecutor(1) as pool:
-        second_job = pool.submit(wait_until_free, tmp_path, "b", print)
+        second_job = pool.submit(wait_until_free, storage, "b", set(), print)
         with claim.open("w") as stalled:
-            time.sleep(EXPIRES_S + 1)
+            time.sleep(SILENT_S + 1)
             claim.unlink()
             claim.write_text(renewal(1))
             stalled.write(renewal(1))
-        time.sleep(RENEW_S)
+        time.sleep(1)
         claim.write_text(renewal(2))
-        assert second_job.result() == "the first job"
+        with pytest.raises(es.ConfigError, match="the first job"):
+            second_job.result()

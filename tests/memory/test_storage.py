@@ -1,56 +1,117 @@
 """The files in a checkpoint directory, without a training script."""
 
-import contextlib
+import os
+import random
+import shutil
+from pathlib import Path
 
 import pytest
 
 import everstep as es
-from everstep.core.memory.parts import CheckpointId, PartId
-from everstep.memory.nodes.buffers import Buffer
-from everstep.storage.directory import CheckpointRecord, Directory, full_name
-from everstep.storage.files import DamagedFile, map_part
-from everstep.storage.node_write import NodeWrite, WriteCanceled
+from everstep.core.memory.choice import StageCompletion
+from everstep.core.memory.parts import CheckpointId
+from everstep.storage import rollback
+from everstep.storage.directory import Directory, find_checkpoint
+from everstep.storage.file_system import StorageFailed, WriteCanceled
+from everstep.storage.files import BLOCK_BYTES, HEADER_BYTES, PIECE_BYTES, DamagedFile
+from everstep.storage.locations import checked_location
+from everstep.storage.names import folder_name
+from everstep.storage.pruning import Pruner
+from tests.memory.stored_states import (
+    at,
+    node_write,
+    resumable,
+    run,
+    steps,
+    store,
+    store_as_0_8,
+    write_as_0_8,
+)
 
-CHECKPOINT = CheckpointId(2, 5, "0" * 8, 2)
+TWO_RANKS = at(5, ranks=2)
 
 
-def write(folder, rank, **fields):
-    """Write the share of a node that has one rank, and return whether the checkpoint is published."""
-    with contextlib.closing(Buffer()) as buffer:
-        buffer.resize(5)
-        buffer.data[:] = b"state"
-        parts = (PartId(CHECKPOINT, rank), PartId(CHECKPOINT, 0, 1))
-        return NodeWrite(
-            directory=Directory(folder),
-            checkpoint=CHECKPOINT,
-            record=CheckpointRecord(saved_at=0),
-            files=dict.fromkeys(parts, (buffer.descriptor, buffer.contents())),
-            ranks=[rank],
-            **fields,
-        ).run(may_wait=bool)
+def prune(path, written, keep=2, first_generation=2):
+    directory = Directory(str(path))
+    pruner = Pruner(directory=directory, keep=keep, job="a", first_generation=first_generation)
+    pruner.delete_old(written)
+
+
+def store_and_prune(path, *checkpoints, **arguments):
+    for checkpoint in checkpoints:
+        store(path, checkpoint)
+        prune(path, checkpoint, **arguments)
+
+
+def roll_back(path, step):
+    directory = Directory(str(path))
+    listing = directory.listing()
+    chosen = rollback.choose_step(directory, listing, step)
+    rollback.request(directory, listing, chosen)
+    assert resumable(path)[0] == step
+    rollback.carry_out(directory, directory.listing())
+    rollback.finish(directory, chosen)
+
+
+def first_part(path):
+    directory, checkpoint = find_checkpoint(str(path))
+    return directory.open_part(checkpoint, checkpoint.rank_part(0))
+
+
+# ---- writing
 
 
 def test_a_checkpoint_appears_only_with_its_last_file_and_has_the_shared_state_once(tmp_path):
-    assert not write(tmp_path, 1)
+    assert run(node_write(tmp_path, TWO_RANKS, [1]), queued=lambda: [at(6)]) == [False]
+    canceled = node_write(tmp_path, TWO_RANKS, [0])
+    canceled.is_canceled = True
     with pytest.raises(WriteCanceled):
-        write(tmp_path, 0, is_canceled=True)
-    assert [it.name for it in tmp_path.glob("*/*")] == ["rank-1.bin"]
+        run(canceled)
     with pytest.raises(es.ConfigError, match="has no complete checkpoint"):
         es.MemoryCheckpointer.read(tmp_path)
 
-    assert write(tmp_path, 0)
-    assert Directory(tmp_path).checkpoints() == [CHECKPOINT]
+    assert run(node_write(tmp_path, TWO_RANKS, [0])) == [True]
+    assert os.listdir(tmp_path) == [folder_name(TWO_RANKS)]
+    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("*/*.bin"))
+    assert files == ["rank-0", "rank-1", "shared-0-of-1"]
 
 
-def test_a_checkpoint_that_is_published_after_its_rejection_is_set_aside_too(tmp_path):
-    directory = Directory(tmp_path)
-    assert not directory.reject(CheckpointId(2, 6), "a")
-    write(tmp_path, 0)
-    write(tmp_path, 1)
+def test_the_parts_of_two_lost_nodes_are_written_from_their_replicas(tmp_path):
+    checkpoint = at(5, ranks=8)
+    survivors = [([4, 5], [0, 1]), ([6, 7], [2, 3])]
+    assert run(*(node_write(tmp_path, checkpoint, *it) for it in survivors)) == [True, True]
 
-    assert not directory.apply_rejections("b")
-    assert directory.apply_rejections("a")
-    assert not directory.checkpoints()
+    directory, stored = find_checkpoint(str(tmp_path))
+    assert [bytes(directory.open_part(stored, it).map()) for it in stored.parts()] == [b"state"] * 9
+
+
+def test_a_checkpoint_that_is_completed_after_its_rejection_is_set_aside_too(tmp_path):
+    assert not Directory(str(tmp_path)).reject(CheckpointId(2, 6), "a")
+    store(tmp_path, at(4), job="b")
+    store(tmp_path, at(5))
+    store(tmp_path, at(6))
+
+    assert resumable(tmp_path) == [6, 4]
+
+
+def test_a_write_does_not_make_a_directory_that_is_unmounted(tmp_path):
+    with pytest.raises(StorageFailed):
+        store(tmp_path / "mount", at(5))
+    assert not os.listdir(tmp_path)
+
+
+def test_a_file_system_that_fsspec_only_streams_to_works_too(tmp_path):
+    url = f"memory://{tmp_path.name}"
+    data = random.randbytes(2 * PIECE_BYTES + 5)
+    Directory(url).storage.make_root()
+    store(url, at(1), data=data)
+    assert first_part(url).map() == data
+
+    store_and_prune(url, at(2), keep=1)
+    assert steps(url) == [2]
+
+
+# ---- reading
 
 
 @pytest.mark.parametrize(
@@ -60,21 +121,167 @@ def test_a_checkpoint_that_is_published_after_its_rejection_is_set_aside_too(tmp
         (lambda data: b"\xff" + data[1:], DamagedFile, "has no valid header"),
         (lambda data: data[:-1], DamagedFile, "has 4 bytes of data instead of 5"),
         (lambda data: data.replace(b"state", b"stale"), DamagedFile, "has a wrong checksum"),
+        (lambda data: data[:-9] + b"?" + data[-8:], DamagedFile, "has a wrong checksum"),
         (lambda data: data.replace(b"rank-0", b"rank-1"), DamagedFile, "is a copy of"),
-        (lambda data: data.replace(b'format":1', b'format":2'), es.ConfigError, "has format 2"),
+        (lambda data: data.replace(b'format":2', b'format":3'), es.ConfigError, "has format 3"),
     ],
 )
 def test_a_changed_file_is_named(tmp_path, change, error, message):
-    write(tmp_path, 0)
-    write(tmp_path, 1)
-    name = full_name(PartId(CHECKPOINT, 0))
-    (tmp_path / name).write_bytes(change((tmp_path / name).read_bytes()))
+    store(tmp_path, at(5))
+    (file,) = tmp_path.glob("*/rank-0*")
+    file.write_bytes(change(file.read_bytes()))
 
-    with pytest.raises(error, match=f"{name} {message}"):
-        map_part(tmp_path / name, name)
+    for read in ("map", "verify"):
+        with pytest.raises(error, match=f"{file} {message}"):
+            getattr(first_part(tmp_path), read)()
 
 
-@pytest.mark.parametrize("directory", ["", 3, "s3://bucket/run", "a\n", "step-5-g2-w2-00000000"])
+def test_a_range_is_verified_without_reading_the_rest(tmp_path):
+    data = random.randbytes(PIECE_BYTES + 5 * BLOCK_BYTES + 7)
+    store(tmp_path, at(5), data=data)
+    (file,) = tmp_path.glob("*/rank-0*")
+    with file.open("r+b") as opened:
+        opened.seek(HEADER_BYTES)
+        opened.write(bytes([data[0] ^ 1]))
+    part = first_part(tmp_path)
+
+    starts = (BLOCK_BYTES, BLOCK_BYTES + 1, len(data) - 9)
+    for start in starts:
+        for end in (start, start + 1, max(start, len(data) - 8), len(data) - 7, len(data)):
+            part.read_range(start, memoryview(target := bytearray(end - start)))
+            assert target == data[start:end]
+    with pytest.raises(DamagedFile, match="wrong checksum"):
+        part.read_range(BLOCK_BYTES - 1, memoryview(bytearray(1)))
+
+
+@pytest.mark.parametrize("write", [store, store_as_0_8])
+def test_a_renamed_checkpoint_can_be_read_but_is_resumed_only_if_chosen_or_alone(tmp_path, write):
+    (tmp_path / write(tmp_path, at(9))).rename(tmp_path / "bad")
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes/checkpoint.jsonl").write_text("the user's own")
+    assert bytes(first_part(tmp_path / "bad").map()) == b"state"
+    assert resumable(tmp_path) == [9]
+
+    write(tmp_path, at(5))
+    assert resumable(tmp_path) == [5]
+    roll_back(tmp_path, 9)
+    assert resumable(tmp_path) == [9, 5]
+
+
+def test_the_highest_step_wins_whatever_its_generation(tmp_path):
+    store(tmp_path, at(9, generation=2))
+    store(tmp_path, at(5, generation=8))
+
+    assert resumable(tmp_path) == [9, 5]
+
+
+def test_where_0_8_would_resume_a_lower_step_so_does_a_job_and_it_deletes_neither(tmp_path):
+    store_as_0_8(tmp_path, at(150, generation=2))
+    store_as_0_8(tmp_path, at(10, generation=4))
+    assert resumable(tmp_path) == [10, 150]
+
+    store_and_prune(tmp_path, at(20, 6), first_generation=6)
+    assert resumable(tmp_path)[0] == 20
+    store_and_prune(tmp_path, at(200, 6), at(210, 6), first_generation=6)
+    assert steps(tmp_path) == [10, 150, 200, 210]
+
+    roll_back(tmp_path, 150)
+    assert resumable(tmp_path) == [150]
+
+
+# ---- deleting
+
+
+def test_only_the_jobs_own_lower_steps_and_those_of_its_predecessors_are_deleted(tmp_path):
+    store(tmp_path, at(1, generation=2), job="earlier")
+    store_as_0_8(tmp_path, at(2, generation=2))
+    store_as_0_8(tmp_path, at(3, generation=2), prefix="rejected-")
+    store(tmp_path, at(4, generation=2), job="earlier", is_kept=True)
+    store(tmp_path, at(5, generation=4), job="meanwhile")
+    shutil.copytree(tmp_path / store(tmp_path, at(6, generation=4)), tmp_path / "best")
+    store(tmp_path, at(99, generation=2), job="earlier")
+
+    store_and_prune(tmp_path, at(7, 4), at(8, 4), keep=1, first_generation=4)
+    assert steps(tmp_path) == [3, 4, 5, 6, 8, 99]
+    assert not list(tmp_path.glob("step-6-*"))
+
+
+def test_a_final_checkpoint_does_not_replace_the_last_one_within_the_loop(tmp_path):
+    store_and_prune(tmp_path, at(1), at(2), at(3, is_final=True), keep=1)
+
+    assert steps(tmp_path) == [2, 3]
+
+
+def test_a_folder_without_a_record_is_deleted_only_if_it_was_never_complete(tmp_path):
+    (tmp_path / store(tmp_path, at(1)) / "checkpoint.jsonl").unlink()
+    (tmp_path / store_as_0_8(tmp_path, at(2), "incomplete-") / "checkpoint.jsonl").unlink()
+    store_as_0_8(tmp_path, at(3), "deleted-")
+    for step in (4, 9):
+        interrupted = node_write(tmp_path, at(step, ranks=2))
+
+        def cancel(write=interrupted):
+            write.is_canceled = True
+            return []
+
+        with pytest.raises(WriteCanceled):
+            run(interrupted, queued=cancel)
+    assert steps(tmp_path) == [1, 2, 3, 4, 9]
+
+    store_and_prune(tmp_path, at(5))
+    assert steps(tmp_path) == [1, 5, 9]
+    assert [it.name[:17] for it in tmp_path.glob("incomplete*")] == ["incomplete.step-9"]
+
+
+# ---- rolling back, and progress records
+
+
+def test_a_rollback_deletes_nothing_and_another_one_undoes_it(tmp_path):
+    directory = Directory(str(tmp_path))
+    for checkpoint in (at(10), at(20), at(25, is_final=True)):
+        store(tmp_path, checkpoint)
+    finished = StageCompletion(generation=2, stop=25, has_job_finished=True)
+    directory.write_progress(finished)
+
+    roll_back(tmp_path, 10)
+    store_and_prune(tmp_path, at(30, 4), at(40, 4), keep=1, first_generation=4)
+    assert (resumable(tmp_path), steps(tmp_path)) == ([40, 10], [10, 20, 25, 40])
+    assert directory.read_progress(directory.listing()) == StageCompletion()
+
+    roll_back(tmp_path, 25)
+    assert resumable(tmp_path) == [25, 10]
+    assert directory.read_progress(directory.listing()) == finished
+
+
+def test_0_8_finds_a_later_format_in_its_completion_file_whose_record_is_kept(tmp_path):
+    record = b'{"generation":2,"stop":5,"has_job_finished":true}\n'
+    write_as_0_8(tmp_path / "completion.jsonl", "completion.jsonl", record)
+    directory = Directory(str(tmp_path))
+    finished = StageCompletion(generation=2, stop=5, has_job_finished=True)
+    assert directory.read_progress(directory.listing()) == finished
+
+    directory.exclude_former_release()
+    assert (tmp_path / "completion.jsonl").read_text().startswith('{"everstep_memory_format":2')
+    assert directory.read_progress(directory.listing()) == finished
+    for stop in (8, 9):
+        directory.write_progress(StageCompletion(generation=4, stop=stop))
+    assert directory.read_progress(directory.listing()).stop == 9
+    assert len(list(tmp_path.glob("progress-*"))) == 1
+
+
+# ---- the argument
+
+
+@pytest.mark.parametrize("directory", ["", 3, "s3://", "a\n", "step-5-g2-w2-00000000"])
 def test_a_directory_that_cannot_work_is_refused_at_once(directory):
     with pytest.raises(es.ConfigError, match="directory="):
         es.MemoryCheckpointer({"progress": {}}, directory=directory)
+
+
+def test_a_url_that_has_become_a_path_is_a_url_unless_0_8_has_stored_there(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    path = Path("s3://bucket/run")
+    (path / "stage-main").mkdir(parents=True)
+    assert checked_location(path) == "s3://bucket/run"
+
+    store_as_0_8(path / "stage-main", at(5))
+    assert checked_location(path) == str(tmp_path / "s3:/bucket/run")

@@ -15,6 +15,8 @@ from pathlib import Path
 from everstep.link.operate import ask
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
+from everstep.storage.directory import Directory
+from everstep.storage.stored_checkpoint import State
 from tests.support.kit import agents
 from tests.support.waiting import wait_until
 
@@ -69,12 +71,16 @@ def order(lighthouse, request):
 
 
 def folders(directory):
-    """Return the names of the checkpoints, up to their steps."""
-    return sorted(it.name.partition("-g")[0] for it in directory.glob("*step-*"))
+    """Return the names of the checkpoints up to their steps, each with its state unless complete."""
+    return sorted(
+        it.folder.partition("-g")[0] + ("" if it.state is State.COMPLETE else f" {it.state.value}")
+        for it in Directory(str(directory)).listing().checkpoints
+    )
 
 
 def _fail_like_storage(event, arguments):
-    if event == "open" and re.search(r"\.bin\..*tmp$", str(arguments[0])) and arguments[1] == "w":
+    is_part = event == "open" and re.search(r"step-.*\.bin$", str(arguments[0]))
+    if is_part and arguments[2] & os.O_CREAT:
         folder = Path(os.environ["TMPDIR"])
         while (folder / "slow").exists():
             time.sleep(0.005)

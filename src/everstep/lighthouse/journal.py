@@ -38,6 +38,7 @@ from everstep.lighthouse.journal_formats import (
     read_file,
 )
 from everstep.net import fork_guard
+from everstep.storage.local_files import sync_folder
 
 _FILE_NAME_BYTES_MAX = 200
 # A long job id gives the name "job-ID+DIGEST.journal". The id is cut, so that this many characters
@@ -198,11 +199,7 @@ class Journal:
             os.fsync(file.fileno())
         self._copy_if_damaged()
         new.replace(self.path)
-        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_folder(self.path.parent)
 
     def _copy_if_damaged(self) -> None:
         """Copy an unreadable file aside. The original stays until the new file takes its place.

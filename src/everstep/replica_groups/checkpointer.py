@@ -12,7 +12,6 @@ import dataclasses
 import functools
 import logging
 import numbers
-import re
 import secrets
 import time
 import warnings
@@ -30,7 +29,6 @@ from everstep.replica_groups.checkpoints.agent_reports import report_last_save
 from everstep.replica_groups.checkpoints.background import BackgroundSave
 from everstep.replica_groups.checkpoints.election import Elections
 from everstep.replica_groups.checkpoints.ownership import Ownership, format_time
-from everstep.replica_groups.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.replica_groups.checkpoints.pruning import Pruner
 from everstep.replica_groups.checkpoints.reading import Checkpoint
 from everstep.replica_groups.checkpoints.rollback import skip_data
@@ -46,6 +44,8 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.settings.checks import check_count
 from everstep.settings.spelling import warning_about_path
 from everstep.storage.file_system import RETRY_S, Storage, StorageFailed
+from everstep.storage.locations import without_login
+from everstep.storage.probe import delete_probe, find_probe, write_probe
 
 MINUTES_MAX = 1e6
 TIMEOUT_MAX_S = 1e6
@@ -62,8 +62,7 @@ FAILURE_CHARS_MAX = 400
 _ALONE = "alone"
 # What `_all_gather` waits for the other ranks to do, as text for messages.
 _TO_READ = "to create their Checkpointer, or to read their part of a checkpoint"
-# The user and password in a URL. They must not reach the status, or a notification.
-_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
+
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
 warnings.filterwarnings(
@@ -189,7 +188,7 @@ class Checkpointer(Checkpoints):
         if has_probe and rank == 0:
             delete_probe(self._storage, start_id)
         self.saves_to = self._storage.url
-        self._engine.status.note_folder(_LOGIN.sub("", self.saves_to))
+        self._engine.status.note_folder(without_login(self.saves_to))
 
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
@@ -561,7 +560,7 @@ class Checkpointer(Checkpoints):
 
 def shown_failure(why: str) -> str:
     """Return the reason for a failed save as the status and a notification may show it."""
-    return _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
+    return without_login(why)[:FAILURE_CHARS_MAX]
 
 
 def _check_duration(name: str, value: object, maximum: float) -> None:

@@ -4,27 +4,38 @@ A call that fails is retried, and raises StorageFailed after the last try. A fil
 only if a listing of its folder lacks it. fsspec's `exists` and `isdir` are never used, since they
 return False on any error.
 
+es.MemoryCheckpointer writes only with the `create` methods, which neither rename nor overwrite, and
+so work on a mounted bucket too.
+
 Names are relative to the folder, with `/` between their parts.
 """
 
 import contextlib
+import copy
 import errno
+import itertools
+import math
+import mmap
 import os
 import posixpath
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-import fsspec  # type: ignore[import-untyped]
-from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
-
 from everstep.errors import ConfigError
+from everstep.storage import local_files, s3
+from everstep.storage.locations import is_url
+from everstep.storage.parallel import in_parallel
 
 # The maximum number of tries of one call.
 TRIES_MAX = 8
 # The default for the sum of the pauses between those tries. The pause doubles after each try.
 RETRY_S = 4.0
+# With `fails_fast`, a permanent error is retried only for this long.
+PERMANENT_RETRY_S = 1.0
+# Storages other than disks and S3 are written and read in pieces of this size.
+PIECE_BYTES = 16 << 20
 # The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
 # the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
@@ -36,12 +47,36 @@ _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
 # This file keeps the folder from being empty, on a storage that reports an empty folder as missing.
 _PLACEHOLDER = ".everstep"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+_WRONG_FOLDER_ERRORS = (
+    PermissionError,
+    NotADirectoryError,
+    FileExistsError,
+    FileNotFoundError,
+    NotImplementedError,
+)
+# A file system answers with one of these if it has no such operation, or allows no such path.
+_UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EXDEV, errno.EROFS, errno.ENAMETOOLONG)
+# botocore raises these for missing credentials, and for a name that no bucket can have.
+_WRONG_SETUP_ERRORS = ("NoCredentialsError", "PartialCredentialsError", "ParamValidationError")
 
 _Result = TypeVar("_Result")
 
 
 class StorageFailed(ConfigError):
     """A call to the storage has failed on every try. A restart of the group may still succeed."""
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether a folder, bucket, permission or operation is missing, so that waiting is futile."""
+        return _is_permanent(self.__cause__)
+
+
+class WriteCanceled(Exception):
+    """The data is no longer wanted, or may have changed. The call that raises this is not retried."""
+
+
+class _NoClient(Exception):
+    """fsspec does not know the URL's protocol, or lacks the library for it."""
 
 
 class SaveAbandoned(Exception):
@@ -63,33 +98,74 @@ def is_full(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in _NO_SPACE
 
 
+def _is_permanent(error: BaseException | None) -> bool:
+    is_unsupported = isinstance(error, OSError) and error.errno in _UNSUPPORTED
+    is_wrong_setup = type(error).__name__ in _WRONG_SETUP_ERRORS
+    return is_unsupported or is_wrong_setup or isinstance(error, (*_WRONG_FOLDER_ERRORS, _NoClient))
+
+
 def _free_nothing() -> bool:
     return False
 
 
 class Storage:
-    """One folder of checkpoints. Call `open` first. After that any thread may use it."""
+    """One folder of checkpoints. Any thread may use it."""
 
-    def __init__(self, url: str | Path, retry_s: float) -> None:
-        """`retry_s` is the sum of the pauses between the tries of one call."""
+    def __init__(
+        self, url: str | Path, retry_s: float, *, makes_root: bool = True, fails_fast: bool = False
+    ) -> None:
+        """`retry_s` is the sum of the pauses between the tries of one call.
+
+        Without `makes_root` a missing folder is an error, since it may only be unmounted. With
+        `fails_fast`, the time of the tries counts toward `retry_s`, and a permanent error is raised
+        almost at once.
+        """
         self.retry_s = retry_s
         self.url = str(url).rstrip("/") or str(url)
-        self._fs: Any = None
-        self._root = ""
-        self._protocols: frozenset[str] = frozenset()
+        self._makes_root = makes_root
+        self._fails_fast = fails_fast
+        # An absolute path needs no fsspec for most calls, which keeps that out of the agent.
+        self.is_local = os.path.isabs(self.url) and not is_url(self.url)
+        self._file_system: Any = None
+        self._root = self.url.rstrip("/")
 
     def open(self) -> None:
-        """Find the file system that the URL names. Raises ConfigError if fsspec cannot."""
+        """Find the file system that the URL names. Raises ConfigError if fsspec cannot.
+
+        Otherwise the first call does that, on the thread that makes it.
+        """
         try:
-            self._fs, root = fsspec.core.url_to_fs(self.url)
-        except (OSError, ValueError, ImportError) as error:
+            self._open()
+        except _NoClient as error:
             raise ConfigError(f"checkpoints cannot be written to {self.url}: {error}") from error
+
+    def _open(self) -> None:
+        import fsspec  # type: ignore[import-untyped]
+
+        try:
+            if self.is_local:
+                file_system, root = fsspec.filesystem("file"), self.url
+            else:
+                file_system, root = fsspec.core.url_to_fs(self.url)
+        except (OSError, ValueError, ImportError) as error:
+            raise _NoClient(error) from error
         self._root = root.rstrip("/")
-        protocol = self._fs.protocol
-        self._protocols = frozenset([protocol] if isinstance(protocol, str) else protocol)
-        if "://" not in self.url:
+        if not is_url(self.url):
             # Keep the absolute path, since the script may change its working directory later.
             self.url = root
+        self.is_local = type(file_system) is fsspec.get_filesystem_class("file")
+        self._file_system = file_system
+
+    @property
+    def _fs(self) -> Any:
+        if self._file_system is None:
+            self._open()
+        return self._file_system
+
+    def with_retries(self, retry_s: float) -> "Storage":
+        other = copy.copy(self)
+        other.retry_s = retry_s
+        return other
 
     def url_of(self, name: str) -> str:
         return posixpath.join(self.url, name) if name else self.url
@@ -100,16 +176,24 @@ class Storage:
         """Return the names in a folder with their sizes, or {} if the folder does not exist."""
         return self._retry("listed", folder, lambda: self._list(folder))
 
+    def names(self, folder: str = "") -> set[str]:
+        """Return the names in a folder. This is cheaper than `list`, and has no limit."""
+        return self._retry("listed", folder, lambda: self._names(folder))
+
     def list_without_making(self) -> dict[str, int]:
         """Return `list()`, but raise StorageFailed in place of making a folder that is missing."""
-        listing = self._list_on_s3 if "s3" in self._protocols else self._ls
-        return self._retry("listed", "", lambda: listing(""))
+        return self._retry(
+            "listed", "", lambda: (self._list_on_s3 if self._is_s3 else self._ls)("")
+        )
 
     def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
         """Return a file's bytes, or a range of them. None means that the file is not there."""
 
         def read() -> bytes | None:
             try:
+                if self.is_local and start is None and end is None:
+                    with local_files.open_for_reading(self._path(name)) as file:
+                        return file.read()
                 return bytes(self._fs.cat_file(self._path(name), start=start, end=end))
             except FileNotFoundError:
                 # If the folder's listing has the file, the error is wrong, and the read is retried.
@@ -119,8 +203,71 @@ class Storage:
 
         return self._retry("read", name, read)
 
+    def size(self, name: str, *, is_expected: bool = True) -> int | None:
+        """Return a file's size, or None. Only if it `is_expected` does a listing confirm None."""
+
+        def size() -> int | None:
+            try:
+                if self.is_local:
+                    # NFS refreshes a file's size when it is opened.
+                    with local_files.open_for_reading(self._path(name)) as file:
+                        return os.fstat(file.fileno()).st_size
+                if self._is_s3:
+                    return s3.size(self._fs, self._path(name))
+                self._fs.invalidate_cache()
+                return int(self._fs.info(self._path(name))["size"])
+            except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+                if is_expected and self._is_listed(name):
+                    raise
+                return None
+
+        return self._retry("read", name, size)
+
+    def read_into(self, name: str, start: int, target: memoryview) -> None:
+        """Fill `target` with a file's bytes from `start` on. The file must have that many."""
+
+        def read_piece(offset: int) -> None:
+            piece = target[offset : offset + PIECE_BYTES]
+            first = start + offset
+            piece[:] = self._fs.cat_file(self._path(name), start=first, end=first + len(piece))
+
+        def read() -> None:
+            if self.is_local:
+                local_files.read_into(self._path(name), start, target)
+            elif self._is_s3:
+                s3.download(self._fs, self._path(name), start, target)
+            else:
+                in_parallel(read_piece, range(0, len(target), PIECE_BYTES))
+
+        if target:
+            self._retry("read", name, read)
+
+    def map(self, name: str) -> memoryview:
+        """Map a file of a storage that `is_local`. Changes to the memory do not reach the file."""
+
+        def map_file() -> memoryview:
+            with local_files.open_for_reading(self._path(name)) as file:
+                return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+
+        return self._retry("read", name, map_file)
+
+    def _names(self, folder: str) -> set[str]:
+        if self._is_s3:
+            return set().union(*s3.listing_pages(self._fs, self._path(folder)))
+        if not self.is_local:
+            return set(self._list(folder))
+        try:
+            return local_files.names(self._path(folder) or "/")
+        except FileNotFoundError:
+            if not folder or self._is_listed(folder):
+                raise
+        except NotADirectoryError:
+            if not folder or not os.path.isdir(self._root):
+                raise
+        return set()
+
     def _list(self, folder: str) -> dict[str, int]:
-        if "s3" in self._protocols:
+        if self._is_s3:
             return self._list_on_s3(folder)
         is_root = not folder
         try:
@@ -133,8 +280,12 @@ class Storage:
             # A plain file has the subfolder's name, so the subfolder counts as missing.
             return {}
         except FileNotFoundError:
-            if is_root:
+            if is_root and self._makes_root:
                 return self._list_missing_root()
+            if is_root and self._is_object_store:
+                return {}
+            if is_root:
+                raise
             # The error may be wrong. If the parent's listing has the subfolder, try once more.
             # Listing the parent also refreshes NFS's cache.
             return self._ls(folder) if self._is_listed(folder) else {}
@@ -159,33 +310,106 @@ class Storage:
 
     def _list_on_s3(self, folder: str) -> dict[str, int]:
         """List page by page, up to S3_ENTRIES_MAX. s3fs's own listing cannot be cut short."""
-        bucket, _, key = self._path(folder).partition("/")
-        prefix = f"{key}/" if key else ""
-        request = {"Bucket": bucket, "Prefix": prefix, "Delimiter": "/"}
         sizes: dict[str, int] = {}
-        while True:
-            page = self._fs.call_s3("list_objects_v2", **request, **self._fs.req_kw)
-            sizes |= {item["Prefix"]: 0 for item in page.get("CommonPrefixes", ())}
-            sizes |= {item["Key"]: item["Size"] for item in page.get("Contents", ())}
-            if len(sizes) > S3_ENTRIES_MAX:
+        for page in s3.listing_pages(self._fs, self._path(folder)):
+            sizes |= page
+            if len(sizes) > S3_ENTRIES_MAX and self._makes_root:
                 raise ConfigError(
                     f"{self.url_of(folder)} has more than {S3_ENTRIES_MAX:,} entries, which is the "
                     "limit for a directory of checkpoints on S3. Give the Checkpointer a "
                     f"directory of its own, such as {self.url_of('checkpoints')}, and a smaller "
                     "`keep`"
                 )
-            if not page.get("IsTruncated"):
-                break
-            request["ContinuationToken"] = page["NextContinuationToken"]
-        # S3 may list an object that stands for the folder itself. Ignore it.
-        sizes.pop(prefix, None)
-        return {name.removeprefix(prefix).rstrip("/"): size for name, size in sizes.items()}
+        return sizes
 
     def _is_listed(self, name: str) -> bool:
         folder, basename = posixpath.split(name)
-        return basename in self._list(folder)
+        return basename in (self._list(folder) if self._makes_root else self._names(folder))
 
-    # ---- writing
+    # ---- writing each name only once
+
+    def make_root(self) -> None:
+        """Make the storage's own folder, with its parents. A bucket is never made."""
+
+        def make() -> None:
+            if self.is_local:
+                os.makedirs(self._root, exist_ok=True)
+            elif not self._is_object_store:
+                self._fs.makedirs(self._root, exist_ok=True)
+
+        self._retry("made", "", make)
+
+    def make_folder(self, folder: str) -> None:
+        """Make a subfolder on a mounted file system. Elsewhere, creating a file does that."""
+        if self.is_local:
+            self._retry("made", folder, lambda: local_files.make_folders(self._root, folder))
+
+    def create(self, name: str, blocks: Callable[[], Iterable[bytes]], size: int) -> None:
+        """Write a new file durably. Each try calls `blocks`, which yields about `size` bytes.
+
+        No other writer may use this name. On a disk, the file is visible before it is complete.
+        """
+        self._retry("written", name, lambda: self._create(name, blocks(), size))
+
+    def create_empty(self, name: str) -> None:
+        """Create an empty file that need not survive a loss of power."""
+
+        def create() -> None:
+            # An earlier try may have created it, although it reported an error.
+            with contextlib.suppress(FileExistsError):
+                self._create(name, (), 0, is_durable=False)
+
+        self._retry("written", name, create)
+
+    def create_if_missing(self, name: str, data: bytes = b"") -> None:
+        """Write a small file durably, unless another writer has. Its data must mean the same."""
+
+        def create() -> None:
+            size = self.size(name, is_expected=False)
+            if size == 0 and data:
+                # Its writer has died before it could write the data.
+                self.delete(name)
+            elif size is not None:
+                return
+            try:
+                self._create(name, [data], len(data))
+            except (FileExistsError, PermissionError):
+                # A bucket that forbids overwriting reports the other writer's file as the latter.
+                if not self._is_listed(name) or (data and not self.size(name)):
+                    raise
+
+        self._retry("written", name, create)
+
+    def _create(
+        self, name: str, blocks: Iterable[bytes], size: int, *, is_durable: bool = True
+    ) -> None:
+        if self.is_local:
+            local_files.create(self._root, name, blocks, is_durable=is_durable)
+        elif self._is_s3:
+            s3.upload(self._fs, self._path(name), blocks, size)
+        elif size <= s3.PIECE_BYTES:
+            self._make_folder_of(name)
+            self._fs.pipe_file(self._path(name), b"".join(blocks))
+        else:
+            self._stream(name, blocks)
+
+    def _stream(self, name: str, blocks: Iterable[bytes]) -> None:
+        self._make_folder_of(name)
+        file = self._fs.open(self._path(name), "wb", block_size=PIECE_BYTES)
+        try:
+            for block in blocks:
+                file.write(block)
+            file.close()
+        except BaseException:
+            # Closing the file, as its finalizer would too, uploads the truncated data.
+            with contextlib.suppress(Exception):
+                file.discard()
+                file.closed = True
+            with contextlib.suppress(Exception):
+                self._fs.rm_file(self._path(name))
+            raise
+
+    # ---- writing with renames
 
     def write(
         self,
@@ -225,7 +449,7 @@ class Storage:
 
     def rename_folder(self, folder: str, new_folder: str) -> bool:
         """Rename a folder atomically. Return False if this storage cannot do that."""
-        if type(self._fs) is not LocalFileSystem:
+        if not self.is_local:
             return False
         self.move(folder, new_folder)
         return True
@@ -241,9 +465,9 @@ class Storage:
 
     def sync(self, file: BinaryIO) -> None:
         """Make what was written to this file so far survive a loss of power."""
-        if isinstance(self._fs, LocalFileSystem):
+        if getattr(self._fs, "local_file", False):
             file.flush()
-            _fsync(file.fileno())
+            local_files.sync_file(file.fileno())
 
     def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
         self._make_folder_of(name)
@@ -257,7 +481,7 @@ class Storage:
             with contextlib.suppress(Exception):
                 self._fs.rm_file(self._path(name))
             # s3fs leaves its Upload open if a part has failed.
-            if file is not None and "s3" in self._protocols:
+            if file is not None and self._is_s3:
                 with contextlib.suppress(Exception):
                     file.discard()
             raise
@@ -271,17 +495,12 @@ class Storage:
     def _rename(self, name: str, new_name: str) -> None:
         old = self._path(name)
         new = self._path(new_name)
-        if type(self._fs) is not LocalFileSystem:
+        if not self.is_local:
             self._fs.mv(old, new)
             return
         # fsspec's `mv` is not used: if the rename fails it copies the file, which is not atomic.
         os.replace(old, new)
-        # The new name survives a loss of power only after an fsync of its folder.
-        folder = os.open(posixpath.dirname(new), os.O_RDONLY)
-        try:
-            _fsync(folder)
-        finally:
-            os.close(folder)
+        local_files.sync_folder(posixpath.dirname(new))
 
     # ---- deleting
 
@@ -290,7 +509,7 @@ class Storage:
 
         def delete() -> None:
             try:
-                self._fs.rm_file(self._path(name))
+                (os.unlink if self.is_local else self._fs.rm_file)(self._path(name))
             except FileNotFoundError:
                 if self._is_listed(name):
                     raise
@@ -301,7 +520,11 @@ class Storage:
         """Delete the folder if it exists and is empty. An object store has no folders to delete."""
 
         def delete() -> None:
-            if not self._list(folder) and self._is_listed(folder):
+            if not self._makes_root and self.is_local:
+                # Another node may add to the folder, or delete it, at the same time.
+                with contextlib.suppress(OSError):
+                    os.rmdir(self._path(folder))
+            elif not self._list(folder) and self._is_listed(folder):
                 self._fs.rmdir(self._path(folder))
 
         if not self._is_object_store:
@@ -309,36 +532,18 @@ class Storage:
 
     def uploads(self, prefix: str) -> Sequence[Upload]:
         """Return the open uploads whose names begin with `prefix`. Only S3 has any."""
-        if "s3" not in self._protocols:
-            return []
-        return self._retry("searched for uploads", "", lambda: self._uploads_on_s3(prefix))
 
-    def _uploads_on_s3(self, prefix: str) -> Sequence[Upload]:
-        """List page by page. Beyond S3_ENTRIES_MAX, the rest is left for a later call."""
-        bucket, _, key = self._path(prefix).partition("/")
-        request = {"Bucket": bucket, "Prefix": key}
-        uploads = []
-        while True:
-            page = self._fs.call_s3("list_multipart_uploads", **request, **self._fs.req_kw)
-            uploads += [
-                Upload(prefix + item["Key"].removeprefix(key), item["UploadId"])
-                for item in page.get("Uploads", ())
-            ]
-            if not page.get("IsTruncated") or len(uploads) >= S3_ENTRIES_MAX:
-                return uploads
-            request["KeyMarker"] = page["NextKeyMarker"]
-            request["UploadIdMarker"] = page["NextUploadIdMarker"]
+        def uploads() -> Sequence[Upload]:
+            # Beyond the limit, the rest is left for a later call.
+            found = itertools.islice(s3.open_uploads(self._fs, self._path(prefix)), S3_ENTRIES_MAX)
+            return [Upload(prefix + rest, upload_id) for rest, upload_id in found]
+
+        return self._retry("searched for uploads", "", uploads) if self._is_s3 else []
 
     def abort(self, upload: Upload) -> None:
         """Delete the upload's parts. It is not an error if the upload has ended meanwhile."""
-        bucket, _, key = self._path(upload.name).partition("/")
-        request = {"Bucket": bucket, "Key": key, "UploadId": upload.id}
-
-        def abort() -> None:
-            with contextlib.suppress(FileNotFoundError):
-                self._fs.call_s3("abort_multipart_upload", **request, **self._fs.req_kw)
-
-        self._retry("aborted", upload.name, abort)
+        path = self._path(upload.name)
+        self._retry("aborted", upload.name, lambda: s3.abort_upload(self._fs, path, upload.id))
 
     # ---- every call
 
@@ -352,10 +557,11 @@ class Storage:
         # With `retry_s` = 4 the pauses are 1/32, 1/16, ..., 1 and 2 seconds, almost 4 in all.
         pauses_s = [self.retry_s / 2**number for number in range(TRIES_MAX - 1, 0, -1)]
         was_full = False
+        failed_at = math.inf
         while True:
             try:
                 return call()
-            except (SaveAbandoned, ConfigError):
+            except (SaveAbandoned, WriteCanceled, ConfigError):
                 raise
             except Exception as error:
                 # Catch everything, since each fsspec backend has its own exception classes.
@@ -365,24 +571,36 @@ class Storage:
             if was_full and is_full(failure) and make_room():
                 continue
             was_full = is_full(failure)
-            if not pauses_s:
+            failed_at = min(failed_at, time.monotonic())
+            if not pauses_s or time.monotonic() > failed_at + self._limit_s(failure):
                 raise StorageFailed(
                     f"{self.url_of(name)} cannot be {verb}: {type(failure).__name__}: {failure}"
                 ) from failure
             time.sleep(pauses_s.pop(0))
 
+    def _limit_s(self, error: Exception) -> float:
+        """Return for how long a call is retried after its first error, if it has tries left."""
+        if not self._fails_fast:
+            return math.inf
+        # A mounted file system may be about to come back, or may remember a name as missing.
+        may_appear = self.is_local and isinstance(error, FileNotFoundError)
+        return PERMANENT_RETRY_S if _is_permanent(error) and not may_appear else self.retry_s
+
+    @property
+    def _is_s3(self) -> bool:
+        return self._has_protocol({"s3"})
+
     @property
     def _is_object_store(self) -> bool:
-        return not self._protocols.isdisjoint(_OBJECT_STORES)
+        return self._has_protocol(_OBJECT_STORES)
+
+    def _has_protocol(self, protocols: Iterable[str]) -> bool:
+        if self.is_local:
+            return False
+        own = self._fs.protocol
+        return not set(protocols).isdisjoint([own] if isinstance(own, str) else own)
 
     def _path(self, name: str) -> str:
+        if not self.is_local and self._file_system is None:
+            self._open()
         return f"{self._root}/{name}" if name else self._root
-
-
-def _fsync(descriptor: int) -> None:
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        # Some mounted file systems do not support fsync, especially on folders.
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
-            raise

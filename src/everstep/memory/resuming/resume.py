@@ -46,8 +46,15 @@ def begin(
     holdings = [by_node[node] for node in range(len(by_node))]
     situation = with_first_directory(peers.all_reduce(situation, _merge), holdings)
     choice = choose(holdings, situation, Stored())
+    if situation.directory and any(node.may_roll_back for node in holdings):
+        is_rolled_back = stored.DirectoryStart(
+            agent, peers, options, situation, choice
+        ).has_rollback()
+        situation = replace(situation, is_rolled_back=is_rolled_back)
+        choice = choose(holdings, situation, Stored())
 
     parts = []
+    start = None
     if choice.action is ResumeAction.RESUME:
         assert choice.checkpoint is not None
         parts = _parts_of_node(choice.checkpoint, peers, holdings)
@@ -67,6 +74,8 @@ def begin(
     if is_first and choice.action is not ResumeAction.REFUSE:
         agent.tell(BeginGeneration(choice, tuple(peers.local_ranks)))
     peers.barrier()
+    if start is not None and choice.action is not ResumeAction.REFUSE:
+        start.finish()
     return choice, [part for part in parts if part.slices or part.index == peers.rank]
 
 

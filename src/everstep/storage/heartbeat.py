@@ -1,0 +1,99 @@
+"""Shows through a storage that an agent is alive, without clocks, locks or overwriting.
+
+A *heartbeat* is an empty file named LABEL.COUNT. Its owner regularly creates one with a higher
+count, and deletes the previous one. Others list the folder, and see it change.
+"""
+
+import contextlib
+import threading
+from collections.abc import Callable, Collection
+
+from everstep.storage.file_system import Storage, StorageFailed
+
+BEAT_S = 2.0
+# An agent whose heartbeat has not changed for this long counts as dead.
+SILENT_S = 10.0
+# An agent waits this long for the storage to delete its last heartbeat.
+STOP_TIMEOUT_S = 5.0
+
+
+class HeartbeatFiles:
+    """The files of one agent's heartbeat in one folder. The methods raise StorageFailed."""
+
+    def __init__(self, storage: Storage, folder: str) -> None:
+        self._storage = storage
+        self._folder = folder
+        self._count = 0
+        # A call that has failed may still have created its file.
+        self._names: list[str] = []
+
+    def create(self, label: str) -> str:
+        """Create the next file, and return its name."""
+        self._count += 1
+        name = f"{label}.{self._count}"
+        self._names.append(name)
+        self._storage.create_empty(f"{self._folder}/{name}")
+        return name
+
+    def delete(self, *, but: str = "") -> None:
+        for name in [it for it in self._names if it != but]:
+            self._storage.delete(f"{self._folder}/{name}")
+            self._names.remove(name)
+
+
+class Heartbeat:
+    """Calls `beat` every BEAT_S on a thread, and `end` when it is stopped."""
+
+    def __init__(self, beat: Callable[[], None], end: Callable[[], None]) -> None:
+        self._beat = beat
+        self._end = end
+        self._is_stopped = False
+        self._is_due = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self, delay_s: float = 0.0) -> None:
+        self._thread = threading.Thread(
+            target=self._run, args=(delay_s,), name="everstep-heartbeat", daemon=True
+        )
+        self._thread.start()
+
+    def hurry(self) -> None:
+        """Have the next beat come at once."""
+        self._is_due.set()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._is_due.set()
+        if self._thread is not None:
+            self._thread.join(STOP_TIMEOUT_S)
+
+    def _run(self, pause_s: float) -> None:
+        # The write that needs this heartbeat reports a storage that fails.
+        while True:
+            self._is_due.wait(pause_s)
+            self._is_due.clear()
+            if self._is_stopped:
+                break
+            with contextlib.suppress(StorageFailed):
+                self._beat()
+            pause_s = BEAT_S
+        with contextlib.suppress(StorageFailed):
+            self._end()
+
+
+class Silence:
+    """Measures for how long a listing has shown no new name.
+
+    It adds up the pauses between the listings, so a storage that stalls does not count as silence.
+    """
+
+    def __init__(self, seconds: float = 0.0) -> None:
+        self.seconds = seconds
+        self._seen: frozenset[str] = frozenset()
+
+    def note(self, names: Collection[str], paused_s: float) -> bool:
+        """Take in the listing that followed a pause. Return whether it has a new name."""
+        has_changed = not self._seen.issuperset(names)
+        self.seconds = 0.0 if has_changed else self.seconds + paused_s
+        self._seen = frozenset(names)
+        return has_changed

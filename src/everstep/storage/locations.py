@@ -1,0 +1,62 @@
+"""Checks the `directory` of an es.MemoryCheckpointer, and gives it one spelling."""
+
+import os
+import re
+import urllib.parse
+
+from everstep.errors import ConfigError
+
+STAGE_PREFIX = "stage-"
+
+# `pathlib.Path("s3://bucket")` has only one slash left.
+_URL_AS_PATH = re.compile(r"(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
+_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
+
+
+def checked_location(directory: object) -> str:
+    """Return a URL or an absolute path. Raise ConfigError if `directory` is neither."""
+    path = os.fspath(directory) if isinstance(directory, os.PathLike) else directory
+    if not isinstance(path, str) or not path.strip() or not path.isprintable():
+        raise ConfigError(
+            f"directory={directory!r} must be a URL such as s3://bucket/run, or a path on a file "
+            "system that all nodes have mounted"
+        )
+    path = path.removeprefix("file://")
+    if found := _URL_AS_PATH.fullmatch(path):
+        # Release 0.8 took this for a relative path, and may have stored the training there.
+        if found["protocol"] == "file" and not _has_checkpoints(path):
+            path = f"/{found['rest']}"
+        elif not _has_checkpoints(path):
+            path = f"{found['protocol']}://{found['rest']}"
+    if not is_url(path):
+        return os.path.abspath(os.path.expanduser(path))
+    if path.rstrip("/").endswith(":"):
+        raise ConfigError(f"directory={directory!r} names no bucket")
+    return path.rstrip("/")
+
+
+def is_url(location: str) -> bool:
+    return "://" in location
+
+
+def stage_path(location: str, name: str) -> str:
+    """Return where the checkpointer of this name stores its checkpoints."""
+    if not name:
+        return location
+    return os.path.join(location, STAGE_PREFIX + urllib.parse.quote(name, safe=""))
+
+
+def without_login(text: str) -> str:
+    """Remove the user and password from each URL. They must not reach a log or the status."""
+    return _LOGIN.sub("", text)
+
+
+def _has_checkpoints(path: str) -> bool:
+    """Return whether a local folder, or that of one of its stages, has any checkpoint."""
+    try:
+        names = os.listdir(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    stages = (os.path.join(path, it) for it in names if it.startswith(STAGE_PREFIX))
+    is_checkpoint = "checkpoint.jsonl" in names
+    return is_checkpoint or any("step-" in it for it in names) or any(map(_has_checkpoints, stages))

@@ -1,0 +1,49 @@
+"""Makes several calls to a storage at once, since each spends most of its time waiting."""
+
+import threading
+from collections.abc import Callable, Iterable, Sized
+from typing import TypeVar
+
+# S3's client has ten connections, and an agent's heartbeats need the other two.
+THREADS = 8
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+def in_parallel(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+    """Return the results in order. Raise the first error, once all running calls have ended.
+
+    An item is taken from `items` only when a thread is free for it. A ThreadPoolExecutor would take
+    all at once, and a call that hangs in it would keep the process from exiting.
+    """
+    numbered = enumerate(items)
+    lock = threading.Lock()
+    results: dict[int, Result] = {}
+    errors: list[BaseException] = []
+
+    def work() -> None:
+        try:
+            while not errors:
+                with lock:
+                    taken = next(numbered, None)
+                if taken is None:
+                    return
+                results[taken[0]] = function(taken[1])
+        except BaseException as error:
+            # The calling thread raises it.
+            errors.append(error)
+
+    count = min(THREADS, len(items)) if isinstance(items, Sized) else THREADS
+    helpers = [
+        threading.Thread(target=work, name="everstep-storage-call", daemon=True)
+        for _ in range(count - 1)
+    ]
+    for thread in helpers:
+        thread.start()
+    work()
+    for thread in helpers:
+        thread.join()
+    if errors:
+        raise errors[0]
+    return [results[number] for number in range(len(results))]
