@@ -17,9 +17,9 @@ from pathlib import Path
 from everstep.core.memory.messages import UseDirectory
 from everstep.core.memory.parts import CheckpointId, PartId
 from everstep.memory.nodes.buffers import Buffer
-from everstep.storage.directory import CheckpointRecord
 from everstep.storage.directory_writer import DirectoryWriter
 from everstep.storage.node_write import NodeWrite
+from everstep.storage.stored_checkpoint import CheckpointRecord
 
 CHECKPOINT = CheckpointId(1, 1, "0" * 8, 1)
 

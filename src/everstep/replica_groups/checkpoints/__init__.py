@@ -19,7 +19,6 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | rollback.py | what `everstep rollback` does in the folder |
 | election.py | which of several groups saves a step in an emergency |
 | pruning.py | what is deleted |
-| probe.py | the check at a group's start that its ranks see one folder, and can save in it |
 | schedule.py | when a checkpoint is due |
 | final.py | `everstep-final-*`, which an agent writes if the script has not saved its result |
 | plain_dcp.py | refuses a directory with trained weights that no job can resume from |
