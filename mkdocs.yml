@@ -32,8 +32,8 @@ nav:
       - examples/README.md
   - Guides:
       - Protect a script:
-          - docs/guides/restart-on-spares.md
           - docs/guides/memory-checkpoints.md
+          - docs/guides/restart-on-spares.md
           - docs/guides/convert.md
           - docs/guides/training-loop.md
           - docs/guides/restart-in-process.md
@@ -70,21 +70,22 @@ nav:
       - docs/concepts/failover.md
       - docs/concepts/security.md
   - Reference:
-      - Scripts:
-          - docs/reference/api.md
-          - docs/reference/converted-scripts.md
-          - docs/reference/loops.md
-          - docs/reference/samplers.md
+      - In-memory checkpoints:
           - docs/reference/memory-resume.md
           - docs/reference/memory-objects.md
           - docs/reference/memory-loaders.md
+      - Replica groups:
+          - docs/reference/converted-scripts.md
+          - docs/reference/loops.md
+          - docs/reference/samplers.md
           - docs/reference/checkpointer.md
           - docs/reference/process-groups.md
-          - docs/reference/trainers.md
           - docs/reference/memory-and-traffic.md
           - docs/reference/torchft-names.md
-      - Jobs:
+      - Every mode:
+          - docs/reference/api.md
           - docs/reference/command-line.md
+          - docs/reference/trainers.md
           - docs/reference/launcher.md
           - docs/reference/failures.md
           - docs/reference/timeouts.md
