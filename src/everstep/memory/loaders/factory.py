@@ -35,6 +35,10 @@ class Readers:
     def reader_of(self, loader: Any, seek: Seek | str = Seek.AUTO) -> LoaderReader:
         """Return a reader for one pass. Raises ConfigError for an unknown `seek`."""
         mode = Seek.parse(seek)
+        if mode is Seek.REWIND:
+            reader = self.reader_of(loader)
+            reader.may_rewind = True
+            return reader
         context = self.context
         if is_prepared(loader):
             # This is the wrapper that accelerate's `prepare()` returns.

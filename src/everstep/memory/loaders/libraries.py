@@ -6,6 +6,8 @@ They need special handling to continue in mid-epoch after a resume from an in-me
 import sys
 from typing import Any
 
+_TORCHDATA_SAMPLERS = "torchdata.stateful_dataloader.sampler"
+
 
 def is_prepared(loader: object) -> bool:
     """Return whether this loader is from accelerate's `prepare()` or `skip_first_batches()`."""
@@ -16,6 +18,27 @@ def is_prepared(loader: object) -> bool:
 def is_dispatcher(loader: object) -> bool:
     """Return whether this is accelerate's loader in which rank 0 reads for all ranks."""
     return _is_a(loader, "accelerate.data_loader", "DataLoaderDispatcher")
+
+
+def is_sampler_shard(sampler: object) -> bool:
+    """Return whether this is accelerate's batch sampler that gives each rank its batches."""
+    return _is_exactly(sampler, "accelerate.data_loader", "BatchSamplerShard")
+
+
+def is_skipping_sampler(sampler: object) -> bool:
+    return _is_exactly(sampler, "accelerate.data_loader", "SkipBatchSampler")
+
+
+def is_seedable_sampler(sampler: object) -> bool:
+    return _is_exactly(sampler, "accelerate.data_loader", "SeedableRandomSampler")
+
+
+def is_torchdata_batch_sampler(sampler: object) -> bool:
+    return _is_exactly(sampler, _TORCHDATA_SAMPLERS, "BatchSampler")
+
+
+def is_torchdata_distributed_sampler(sampler: object) -> bool:
+    return _is_exactly(sampler, _TORCHDATA_SAMPLERS, "StatefulDistributedSampler")
 
 
 def is_mosaic_dataset(dataset: object) -> bool:
@@ -44,6 +67,10 @@ def has_shuffle_buffer(stream: object) -> bool:
         if stage is not None:
             stages += [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
     return False
+
+
+def _is_exactly(value: object, module: str, name: str) -> bool:
+    return type(value) is getattr(sys.modules.get(module), name, None)
 
 
 def _is_a(value: object, module: str, name: str) -> bool:

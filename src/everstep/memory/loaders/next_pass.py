@@ -25,7 +25,7 @@ class NextPass(msgspec.Struct, frozen=True, kw_only=True):
     # The loader's own generators had these states when the script first passed it.
     initial_generators: States
 
-    def apply(self, reader: LoaderReader) -> None:
+    def apply(self, reader: LoaderReader, *, is_resized: bool = False) -> None:
         """Give the leftovers to the reader's loader. Call this before the reader is opened."""
         # A generator with another state was seeded by the script for this epoch.
         generators = {
@@ -33,7 +33,8 @@ class NextPass(msgspec.Struct, frozen=True, kw_only=True):
             for name, state in self.leftovers.generators.items()
             if reader.parts.initial_generators.get(name) == self.initial_generators.get(name)
         }
-        reader.continue_after(msgspec.structs.replace(self.leftovers, generators=generators))
+        leftovers = msgspec.structs.replace(self.leftovers, generators=generators)
+        reader.continue_after(reader.resized_leftovers(leftovers) if is_resized else leftovers)
 
 
 class TrainingLoader:

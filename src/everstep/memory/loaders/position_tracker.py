@@ -39,6 +39,14 @@ class ReaderPosition(msgspec.Struct, frozen=True, kw_only=True):
     # A seek returns the batches from this index on.
     index: int
 
+    def without_reads(self) -> ReaderBookmark:
+        """Return a bookmark at `index`. It serves only to be converted to other batches."""
+        bookmark = self.bookmark
+        first = bookmark.first or bookmark.current
+        return msgspec.structs.replace(
+            bookmark, index=self.index, first=first, current=self.current
+        )
+
 
 class PositionTracker:
     """Reads from a reader, and can name its position up to `look_back` reads ago."""
@@ -93,6 +101,13 @@ class PositionTracker:
     def seek(self, position: ReaderPosition) -> list[Any]:
         """Restore the reader's position, and return the batches read from `position.index` on."""
         reader = self.reader
+        if reader.must_convert(position.bookmark):
+            # The reads after the bookmark cannot be repeated with other batches.
+            reader.seek(position.without_reads())
+            self._bookmarks.clear()
+            self._reads = []
+            self._due = 0
+            return []
         reader.seek(position.bookmark)
         batches = []
         for inputs in position.reads:

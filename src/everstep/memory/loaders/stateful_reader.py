@@ -139,6 +139,10 @@ class StatefulReader(LoaderReader):
             return _LACKS_BUFFER
         return _CANNOT_HASH if self.index and self._pass.first_checksum == UNKNOWN else None
 
+    def _has_position_in_state(self, bookmark: ReaderBookmark) -> bool:
+        states = bookmark.details_as(_States)
+        return states is not None and bool(states.current and states.at_start)
+
     def _state(self) -> bytes:
         return self._loaded or _packed_state(self._owner)
 

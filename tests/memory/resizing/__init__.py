@@ -1,0 +1,1 @@
+"""Tests of another batch size, and of another number of ranks."""
