@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.node_reports import NodeReport, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
@@ -181,6 +183,8 @@ class NodeClient:
 
     def _explain_wait(self, waited_s: float) -> None:
         spec = self._machine.spec
+        if size := self._machine.kept_size:
+            spec = msgspec.structs.replace(spec, min_nodes=size, max_nodes=size)
         has_had_rank = self._machine.last is not None
         if has_had_rank and spec.min_nodes > 1 and not spec.is_of_replica_group:
             say_deadline(spec, waited_s)
@@ -414,6 +418,11 @@ class NodeClient:
         with self._changed:
             if self._machine.is_registered:
                 self._client.send(NodeHeartbeat(ranks=ranks))
+
+    def keep_size(self) -> None:
+        """Have all later rounds take as many nodes as the latest. Further nodes wait as spares."""
+        with self._changed:
+            self._send(self._machine.keep_size())
 
     def exonerate(self, machine: str) -> None:
         """Have an excluded machine admitted again, since its failure has occurred here too."""

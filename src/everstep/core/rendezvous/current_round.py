@@ -19,6 +19,8 @@ import enum
 import itertools
 from collections.abc import Sequence
 
+import msgspec
+
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.messages import Effect
 from everstep.core.node_reports import StepTimes
@@ -188,8 +190,13 @@ class CurrentRound:
 
     @property
     def shared_spec(self) -> NodeSpec:
-        """The first node's settings. All nodes agree on some of them, such as `min_nodes`."""
-        return next(iter(self._roster.nodes.values())).spec
+        """The first node's settings. All nodes agree on some of them, such as `min_nodes`.
+
+        A job that must keep its size has that in place of its range.
+        """
+        spec = next(iter(self._roster.nodes.values())).spec
+        size = self._roster.kept_size
+        return msgspec.structs.replace(spec, min_nodes=size, max_nodes=size) if size else spec
 
     # ---- what nodes and people are told
 

@@ -7,18 +7,21 @@ from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy, WorkerR
 from everstep.core.types import natural_key
 
 
-def assign(nodes: Sequence[NodeSpec], previous: Mapping[str, int]) -> tuple[str, ...]:
+def assign(
+    nodes: Sequence[NodeSpec], previous: Mapping[str, int], max_nodes: int | None = None
+) -> tuple[str, ...]:
     """Choose at most `max_nodes` nodes for a round, and return their ids in rank order.
 
     `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
     has the ranks of the round before. The nodes that are not chosen wait as spares.
     """
     settings = nodes[0]
+    max_nodes = max_nodes or settings.max_nodes
     if settings.ranks is RankPolicy.INFRASTRUCTURE:
-        return tuple(_by_infrastructure(nodes)[: settings.max_nodes])
+        return tuple(_by_infrastructure(nodes)[:max_nodes])
     if settings.ranks is RankPolicy.TOPOLOGY:
-        return tuple(_by_domain(nodes, settings.domain_size)[: settings.max_nodes])
-    return _keeping_ranks([node.node_id for node in nodes], previous, settings.max_nodes)
+        return tuple(_by_domain(nodes, settings.domain_size)[:max_nodes])
+    return _keeping_ranks([node.node_id for node in nodes], previous, max_nodes)
 
 
 def _in_natural_order(names: Iterable[str]) -> list[str]:

@@ -322,6 +322,8 @@ class RendezvousMachine:
                 return self._on_close(node, message)
             case NodeHeartbeat(NodeReport(step_times=StepTimes() as times)):
                 self._round.note_step_times(times)
+            case NodeHeartbeat(kept_size=size):
+                self._roster.note_kept_size(node.spec, size)
             case RankReport():
                 return [event_of(message, node_id, self._config.group)]
         return []
@@ -427,6 +429,7 @@ class RendezvousMachine:
             self._wait_for_the_others(node, hello, now)
         node.restarts = max(node.restarts, hello.restarts)
         self._round.note_step_times(hello.step_times)
+        self._roster.note_kept_size(spec, hello.kept_size)
         welcome = NodeWelcome(
             self._config.life,
             self._config.heartbeat_interval_s,
@@ -642,6 +645,7 @@ class RendezvousMachine:
     def _reopen(self) -> None:
         self._closure.reopen()
         self._rounds.is_closed = False
+        self._roster.kept_size = 0
         self._assignments = None
         self._has_had_spares = False
 

@@ -78,6 +78,8 @@ class NodeRoster:
         self.detector: FailureDetector[str] = FailureDetector(
             heartbeat_timeout_s=config.heartbeat_timeout_s, link_grace_s=config.link_grace_s
         )
+        # The number of nodes that each round must have, or 0 for the range that the nodes give.
+        self.kept_size = 0
         self._by_link: dict[int, str] = {}
         self._by_infrastructure_rank: dict[int, str] = {}
         self._timeout_s = config.heartbeat_timeout_s
@@ -108,6 +110,11 @@ class NodeRoster:
         if self._are_all_silent(now):
             self._silence_ended_at = now
         self._last_seen_at = now
+
+    def note_kept_size(self, spec: NodeSpec, size: int) -> None:
+        """Take in a node's report that the job must keep its size. 0 says nothing."""
+        if spec.min_nodes <= size <= spec.max_nodes:
+            self.kept_size = size
 
     def were_all_silent(self, now: float) -> bool:
         """Return whether all nodes were silent together, at some time within the last timeout.
@@ -140,6 +147,9 @@ class NodeRoster:
         number = node.spec.infrastructure_rank
         if number is not None and self._by_infrastructure_rank.get(number) == node_id:
             del self._by_infrastructure_rank[number]
+        if not self.nodes:
+            # The next node may belong to a new job.
+            self.kept_size = 0
         return node
 
     def links(self, node_ids: Iterable[str]) -> tuple[int, ...]:

@@ -141,7 +141,7 @@ class Rounds:
 
     def _choose(self, now: float) -> list[Effect]:
         specs = [self._roster.nodes[node_id].spec for node_id in self.barrier.arrived]
-        chosen = assign(specs, self.barrier.previous_ranks)
+        chosen = assign(specs, self.barrier.previous_ranks, self._round.shared_spec.max_nodes)
         self._highest_number += 1
         self.deserted = None
         self._round.begin_hosting(self._highest_number, chosen, now)

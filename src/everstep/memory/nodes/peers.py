@@ -13,7 +13,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,7 +23,7 @@ from everstep.core.memory.messages import NodeInfo
 from everstep.core.memory.parts import PartId, replicated_node
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
-from everstep.memory.nodes.transfer import receive_part, send_part
+from everstep.memory.nodes.transfer import RemotePart, receive_part, send_part, send_ranges
 from everstep.net.call import Call, complete, wait_for
 from everstep.net.fork_guard import guard
 from everstep.net.frames import frame, read_exactly, read_message
@@ -40,6 +40,7 @@ MESSAGE_BYTES_MAX = 256 << 20
 POLL_S = 1.0
 _CHILD = b"child"
 _FETCH = b"fetch"
+_READ = b"read"
 
 T = TypeVar("T")
 
@@ -89,6 +90,10 @@ class Peers:
     @property
     def local_size(self) -> int:
         return len(self.local_ranks)
+
+    @property
+    def node_ids(self) -> frozenset[str]:
+        return frozenset(peer.node_id for peer in self._peers)
 
     @property
     def partner_ranks(self) -> list[int]:
@@ -171,6 +176,17 @@ class Peers:
         with self._call(self._peers[rank].address, _FETCH) as sock:
             receive_part(sock, self._agent, part, buffer, similar, self.local_size)
 
+    @contextlib.contextmanager
+    def open(self, part: PartId, rank: int) -> Iterator[memoryview | RemotePart]:
+        """Yield a part that the node of `rank` holds, without copying it."""
+        if rank in self.local_ranks:
+            with self._agent.open(part) as file:
+                data = file.map()
+            yield data
+        else:
+            with self._call(self._peers[rank].address, _READ) as sock:
+                yield RemotePart(sock, part)
+
     def close(self) -> None:
         """Disconnect. The next reduction then raises on the neighboring ranks."""
         self._is_closed = True
@@ -217,7 +233,8 @@ class Peers:
                 if about == _CHILD:
                     self._arrivals.put(sock)
                 else:
-                    _start_thread(functools.partial(send_part, agent=self._agent), sock)
+                    send = send_ranges if about == _READ else send_part
+                    _start_thread(functools.partial(send, agent=self._agent), sock)
         unguard()
         gate.close()
 

@@ -1,7 +1,7 @@
 """Copies a part from one node to another, without sending what the receiver holds already.
 
 A part is one file of an in-memory checkpoint. Workers copy parts to replicate each save, and to
-supply a node that lacks them at a resume.
+supply a node that lacks them at a resume. After a resize, they read ranges of each other's parts.
 
 A file is compared in *chunks*. Frozen weights equal those in the previous replica, and under HSDP a
 partner's shards may equal the receiver's own.
@@ -52,6 +52,46 @@ def send_part(sock: socket.socket, agent: AgentClient) -> None:
                 offset = start
                 while sent := os.sendfile(sock.fileno(), file.descriptor, offset, end - offset):
                     offset += sent
+
+
+def send_ranges(sock: socket.socket, agent: AgentClient) -> None:
+    """Serve a RemotePart. Each range comes with its checksum."""
+    # The receiver closes the connection when it needs no more, and reports any failure.
+    with sock, contextlib.suppress(OSError):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with agent.open(_read(sock, PartId)) as file:
+            data = file.map()
+        sock.sendall(frame(len(data)))
+        while True:
+            start, stop = _read(sock, tuple[int, int])
+            sock.sendall(data[start:stop])
+            sock.sendall(frame(checksum(data[start:stop])))
+
+
+class RemotePart:
+    """A part on another node, which has verified it. It can be sliced like a memoryview."""
+
+    def __init__(self, sock: socket.socket, part: PartId) -> None:
+        self._sock = sock
+        _limit_waits(sock)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.sendall(frame(part))
+        self._size = _read(sock, int)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, span: slice) -> memoryview:
+        start, stop, _ = span.indices(self._size)
+        data = memoryview(bytearray(max(stop - start, 0)))
+        self.read_into(start, data)
+        return data
+
+    def read_into(self, start: int, target: memoryview) -> None:
+        self._sock.sendall(frame((start, start + len(target))))
+        _receive_into(self._sock, target)
+        if checksum(target) != _read(self._sock, int):
+            raise UnusablePart("the checksum of a range is wrong")
 
 
 def receive_part(
