@@ -25,6 +25,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.overrides import override_methods
+from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     FiniteWeights,
@@ -384,6 +385,10 @@ class _TrainingLoader(ReplicaGroupLoader):
         self._group = group
         self._accelerator = accelerator
         self._is_in_epoch = False
+        self._epoch_count = 0
+        self._schedule = ScheduleWatch(
+            group.manager, "leave the loop once manager.current_step() is {planned}"
+        )
         # accelerate reads this to learn that a batch is the last of its epoch.
         self.end_of_dataloader = False
 
@@ -391,6 +396,7 @@ class _TrainingLoader(ReplicaGroupLoader):
         """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
         if not engine_of(self._group.manager).is_running:
             self._group.start()
+        self._epoch_count = count
         for epoch in self._sampler.epochs(count):
             self._group.update_main()
             self._is_in_epoch = True
@@ -416,6 +422,8 @@ class _TrainingLoader(ReplicaGroupLoader):
         try:
             for batch in self._sampler.batches(self._dataloader):
                 self.end_of_dataloader = self.is_at_end
+                accumulation = accelerator.gradient_accumulation_steps
+                self._schedule.check(self, accelerator._schedulers, self._epoch_count, accumulation)
                 yield batch if to_device is None else to_device(batch, accelerator.device)
         finally:
             self.end_of_dataloader = False

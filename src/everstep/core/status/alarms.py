@@ -69,6 +69,7 @@ class AlarmCause(str, enum.Enum):
     CHECKPOINTS_FAIL = "checkpoints-fail"
     MEMORY_CHECKPOINTS = "memory-checkpoints"
     DIVERGED = "diverged"
+    SCHEDULE_OVERRUN = "schedule-overrun"
     TWO_JOBS = "two-jobs"
     RESUMED = "resumed"
     ENDED = "ended"
@@ -103,11 +104,17 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     knows_failing_groups: bool = False
     # An agent before release 0.7.0 cannot read the cause MEMORY_CHECKPOINTS.
     knows_memory_checkpoints: bool = False
+    # An agent before release 0.9.0 cannot read the cause SCHEDULE_OVERRUN.
+    knows_schedules: bool = False
 
 
 # Every sender of this release asks with this, so that none misses a new cause.
 ask_for_all_causes = functools.partial(
-    Ask, knows_checkpoints=True, knows_failing_groups=True, knows_memory_checkpoints=True
+    Ask,
+    knows_checkpoints=True,
+    knows_failing_groups=True,
+    knows_memory_checkpoints=True,
+    knows_schedules=True,
 )
 
 
@@ -282,6 +289,10 @@ class Alarms:
         if (diverged := summary.get("diverged")) and ask.knows_checkpoints:
             title = f"the job has diverged at step {diverged['step']:,}"
             raised.append((Alarm(AlarmCause.DIVERGED, title), []))
+        if summary.get("schedule_overrun") and ask.knows_schedules:
+            cause = AlarmCause.SCHEDULE_OVERRUN
+            alarm = Alarm(cause, "the training will outlast its learning rate schedule")
+            raised.append((alarm, [_Occurrence(cause, summary["started_at"] or 0.0)]))
         if summary.get("has_twin") and ask.knows_checkpoints:
             title = "two jobs have the same name and are waiting for `everstep keep`"
             raised.append((Alarm(AlarmCause.TWO_JOBS, title), []))

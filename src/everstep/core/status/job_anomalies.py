@@ -21,6 +21,8 @@ class JobAnomalies:
     def __init__(self) -> None:
         self._last_abort: tuple[int, str] | None = None
         self._latest = Anomalies()
+        # This is the first such warning, since the members' numbers may differ.
+        self._schedule_overrun = ""
         self._diverged_at = 0
         # The groups that have reported that divergence, and whether it has begun with each.
         self._witnesses: dict[MemberId, bool] = {}
@@ -31,6 +33,7 @@ class JobAnomalies:
             self._last_abort = abort
         if anomalies.skips >= self._latest.skips:
             self._latest = anomalies
+        self._schedule_overrun = self._schedule_overrun or anomalies.schedule_overrun
         step = anomalies.diverged_at
         # A group that joins a diverged job reports its own first step, so the earliest step wins.
         if step and (not self._witnesses or step < self._diverged_at):
@@ -52,6 +55,7 @@ class JobAnomalies:
             "skips": self._latest.skips,
             "skipped": [text[:TEXT_CHARS_MAX] for text in self._latest.skipped[-SKIPPED_MAX:]],
             "set_aside": self._latest.set_aside[:TEXT_CHARS_MAX],
+            "schedule_overrun": self._schedule_overrun[:TEXT_CHARS_MAX],
             "diverged": diverged if self._witnesses else None,
         }
 
@@ -68,6 +72,8 @@ def about_steps(summary: Mapping[str, Any]) -> list[str]:
             f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not "
             "finite. Roll back to an earlier checkpoint (`everstep help diverged`)"
         )
+    if overrun := summary.get("schedule_overrun"):
+        lines.append(overrun)
     if abort := summary.get("last_abort"):
         lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
     lines += summary.get("skipped", ())

@@ -59,6 +59,7 @@ from everstep.integrations.huggingface.resume import (
 )
 from everstep.integrations.huggingface.stream import StreamLoader
 from everstep.integrations.overrides import override_methods
+from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
@@ -167,6 +168,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._do_all_save = False
         # Whether a callback has asked for the coming evaluation, perhaps in this group alone.
         self._may_evaluate_alone = False
+        self._schedule = ScheduleWatch(
+            manager,
+            "pass max_steps={planned} to end with the schedule, or exact=True to prepare() to keep "
+            "the size of a step",
+        )
         self._has_opened_loggers = False
         # The step of the latest checkpoint that this group has written, or has waited for.
         self._saved_step = 0
@@ -509,6 +515,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).status.note_final_step(state.max_steps)
+        if (
+            args.max_steps <= 0
+            and self._exact is None
+            and isinstance(self._loader, ReplicaGroupLoader)
+        ):
+            schedulers = [self._trainer.lr_scheduler]
+            accumulation = args.gradient_accumulation_steps
+            self._schedule.check(self._loader, schedulers, args.num_train_epochs, accumulation)
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)

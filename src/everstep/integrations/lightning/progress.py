@@ -8,6 +8,7 @@ import math
 from typing import Any
 
 from everstep.integrations.lightning.package import import_lightning
+from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
 from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
 
 # ---- in each step
@@ -54,6 +55,14 @@ def update_epoch_length(trainer: Any, loader: ReplicaGroupLoader) -> None:
     # The fetcher must not stop at `len(loader)`, which is right only if all groups are present.
     loop._data_fetcher.length = None
     loop._data_fetcher.done = False
+
+
+def check_schedules(trainer: Any, loader: ReplicaGroupLoader, watch: ScheduleWatch) -> None:
+    """Warn if the steps will outlast a schedule. That needs whole epochs, and no limit of steps."""
+    epochs = trainer.max_epochs or 0
+    if trainer.max_steps <= 0 < epochs and _is_whole_epoch(trainer.limit_train_batches):
+        schedulers = (it.scheduler for it in trainer.lr_scheduler_configs if it.interval == "step")
+        watch.check(loader, schedulers, epochs, trainer.accumulate_grad_batches)
 
 
 def _is_whole_epoch(setting: Any) -> bool:

@@ -38,6 +38,7 @@ from everstep.integrations.lightning.loggers import continue_logs, guard_logger
 from everstep.integrations.lightning.metrics import share_metrics
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.progress import (
+    check_schedules,
     correct_step_count,
     end_restart,
     is_between_batches,
@@ -53,6 +54,7 @@ from everstep.integrations.lightning.saves import (
 )
 from everstep.integrations.lightning.state import TrainerState
 from everstep.integrations.overrides import wrap_methods
+from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
 from everstep.integrations.replica_groups.trainer import (
     ReplicaGroupLoader,
     announced_workers,
@@ -67,6 +69,7 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.optimizer import Optimizer
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 
+_ENDS_WITH_SCHEDULE = "pass max_steps={planned} to the Trainer to end with the schedule"
 _SYNC_BATCHNORM = (
     "sync_batchnorm=True computes its statistics within each replica group, and only on GPUs. So "
     "here each process normalizes by its own batch"
@@ -107,6 +110,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # These take back our changes to the Trainer and its callbacks, which may be used again.
         self._undos: list[Callable[[], None]] = []
         self._loader: ReplicaGroupLoader | None = None
+        self._schedule: ScheduleWatch | None = None
         # How many parameter groups each optimizer had when it was made.
         self._first_groups: list[int] = []
         # The checkpoint that the job resumes from, until the loader's position is restored from it.
@@ -476,6 +480,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self.lightning_module.zero_grad()
         assert self._loader is not None
         update_epoch_length(self._trainer, self._loader)
+        if self._schedule is None:
+            self._schedule = ScheduleWatch(self._manager, _ENDS_WITH_SCHEDULE)
+        check_schedules(self._trainer, self._loader, self._schedule)
         return result
 
     # ---- what all groups must do alike
@@ -606,7 +613,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             if manager is not None:
                 manager.__exit__(None, self._error, None)
         finally:
-            self._saves = self._state = None
+            self._saves = self._state = self._schedule = None
             while self._undos:
                 self._undos.pop()()
         super().teardown()

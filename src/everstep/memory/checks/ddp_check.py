@@ -1,11 +1,12 @@
 """Warns during in-memory checkpoints if DDP's ranks train different models.
 
 Each save compares checksums of the parameters. The ranks differ if, for example, the script calls
-the inner module instead of the DDP wrapper. A checkpoint would silently preserve that.
+the inner module instead of the DDP wrapper, or if a bit has flipped. A checkpoint would silently preserve that.
 """
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -14,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from everstep.memory.objects import Objects
 from everstep.state.checksums import tensor_checksums
-from everstep.state.inspection.parameter_bytes import samples_of
+from everstep.state.inspection.parameter_bytes import local_values, values_in_memory
 from everstep.state.inspection.script_variables import find_objects
 
 # This is an object's name, and a hash of the ranks among which DDP replicates its parameters.
@@ -25,8 +26,19 @@ DdpChecksums = dict[_Key, int | None]
 _DIFFER = (
     "the parameters of {!r} differ between DDP's ranks, and a resume restores them as they are. "
     "Unless that is intended, check that every rank calls the DDP wrapper and not its module, "
-    "loads the same weights, and makes the same optimizer steps"
+    "loads the same weights, and makes the same optimizer steps. If so, test the nodes' memory"
 )
+
+
+class DdpParameters(NamedTuple):
+    """What one rank has of the parameters of one _Key."""
+
+    # The save has checksums of these regions anyway, which hold the large parameters.
+    regions: list[int]
+    digest_of_others: bytes
+
+
+DdpMeasures = dict[_Key, DdpParameters]
 
 
 class DdpCheck:
@@ -35,14 +47,22 @@ class DdpCheck:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
 
-    def checksums(self) -> DdpChecksums:
-        """Return checksums of a sample of each trained parameter. This waits for the GPUs."""
-        checksums: DdpChecksums = {}
+    def measure(self, region_of: Callable[[torch.Tensor], int | None]) -> DdpMeasures:
+        """Hash the parameters for which the save has no region's checksum. This waits for the GPUs."""
+        measures = {}
         for key, parameters in self._replicated.items():
-            samples = samples_of([it for it in parameters if it.requires_grad]).values()
-            digests = tensor_checksums({str(index): it for index, it in enumerate(samples)})
-            checksums[key] = xxhash.xxh3_64_intdigest(b"".join(digests.values()))
-        return checksums
+            values = [it for it in map(local_values, parameters) if it is not None]
+            regions = [region_of(it) for it in values]
+            others = {
+                str(index): values_in_memory(it.detach())
+                for index, it in enumerate(values)
+                if regions[index] is None
+            }
+            measures[key] = DdpParameters(
+                regions=[it for it in regions if it is not None],
+                digest_of_others=b"".join(tensor_checksums(others).values()),
+            )
+        return measures
 
     @functools.cached_property
     def _replicated(self) -> dict[_Key, list[torch.Tensor]]:
@@ -60,6 +80,16 @@ class DdpCheck:
                 if id(parameter) in ranks_of:
                     replicated.setdefault((name, ranks_of[id(parameter)]), []).append(parameter)
         return replicated
+
+
+def ddp_checksums(measures: DdpMeasures, by_region: Mapping[int, int]) -> DdpChecksums:
+    """Return one rank's checksums of all parameters, given those of the save's regions."""
+    return {
+        key: xxhash.xxh3_64_intdigest(
+            repr(([by_region[region] for region in it.regions], it.digest_of_others)).encode()
+        )
+        for key, it in measures.items()
+    }
 
 
 def merge_checksums(first: DdpChecksums, second: DdpChecksums) -> DdpChecksums:
