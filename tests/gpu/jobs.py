@@ -4,7 +4,6 @@ import dataclasses
 import itertools
 import json
 import os
-import re
 import signal
 import statistics
 import subprocess
@@ -121,8 +120,7 @@ class Job:
 
     def why(self) -> str:
         """Return what `everstep why` says."""
-        address = re.search(r"--lighthouse (\S+:\d+)", self.agent.stderr_path.read_text())[1]
-        command = [sys.executable, "-m", "everstep.cli", "why", "--lighthouse", address]
+        command = [sys.executable, "-m", "everstep.cli", "why"]
         environment = {**os.environ, "TMPDIR": str(self._folder)}
         answer = subprocess.run(command, env=environment, capture_output=True, text=True)
         return answer.stdout + answer.stderr

@@ -31,7 +31,7 @@ from typing import NamedTuple
 import msgspec
 
 from everstep.core.hangs.learning import INTERVALS_MIN, SAFETY_FACTOR, WARM_UP, Peak, limit_for
-from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
+from everstep.core.hangs.stacks import OURS, exit_blockers, main_thread, own_line, waits_for_others
 from everstep.core.node_reports import Stall, StepTimes
 
 # Until the limit is learned, it is at least this factor times `floor_s`.
@@ -147,6 +147,8 @@ class StallDetector:
         self._activity: Activity | None = None
         # The rank of this node that most likely caused the latest stall.
         self.suspect = ""
+        # That rank's script has ended, and a thread keeps its process alive.
+        self.is_suspect_exiting = False
 
     @property
     def steps(self) -> int:
@@ -274,6 +276,7 @@ class StallDetector:
         places = _places(stalled, steps, is_busy=is_busy)
         likeliest = places[0]
         self.suspect = likeliest.ranks[0]
+        self.is_suspect_exiting = bool(likeliest.exit_blockers)
         return Stall(
             for_s=for_s,
             where=_described(places, is_busy=is_busy, has_limit=self.has_limit),
@@ -350,6 +353,8 @@ class _Place(NamedTuple):
     within: str
     # The ranks are in a collective, or in a backward pass.
     waits: bool
+    # The script has ended, and these threads keep the ranks alive.
+    exit_blockers: tuple[str, ...]
     ranks: list[str]
 
     @property
@@ -368,7 +373,8 @@ def _places(
     the seven probably wait for the one. Under a trainer all ranks are at one line of the script, so
     the innermost line counts too, unless the ranks move. Among equals, the fewest steps come first.
     """
-    ranks_at: dict[tuple[str, str, bool], list[str]] = collections.defaultdict(list)
+    ranks_at: dict[tuple[str, str, bool, tuple[str, ...]], list[str]]
+    ranks_at = collections.defaultdict(list)
     for name, sample in samples.items():
         frames = [(frame.file, frame.line) for frame in main_thread(sample.stacks)]
         innermost_line = ":".join(frames[0]) if frames else ""
@@ -377,7 +383,7 @@ def _places(
         waits = sample.is_waiting or bool(waits_for_others(sample.stacks))
         stands_in_library = not (waits or is_busy or line == innermost_line or own_line(frames[:1]))
         within = innermost_line.rpartition("/")[2] if stands_in_library else ""
-        ranks_at[line, within, waits].append(name)
+        ranks_at[line, within, waits, exit_blockers(sample.stacks)].append(name)
     places = [_Place(*place, ranks) for place, ranks in ranks_at.items()]
     return sorted(places, key=lambda it: (it.waits, len(it.ranks), steps[it.ranks[0]]))
 
@@ -391,6 +397,11 @@ def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> s
     """Say what the ranks do at each place. Only those at the first place are said to "hang"."""
     clauses = []
     for place in places[:LISTED_MAX]:
+        if place.exit_blockers:
+            threads = "thread" if len(place.exit_blockers) == 1 else "threads"
+            blockers = f"the non-daemon {threads} {_listed(place.exit_blockers)}"
+            clauses.append(f"{_listed(place.ranks)} cannot exit because of {blockers}")
+            continue
         if not place.line:
             verb = _Verb("shows no stacks", "show no stacks")
         elif place.waits:

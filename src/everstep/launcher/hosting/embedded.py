@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from urllib.parse import quote, urlsplit
 
+from everstep.core.commands import everstep_command
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS
@@ -172,6 +173,11 @@ def registered(settings: JobSettings, url: str, *, is_hosted_here: bool) -> Iter
 
 
 def _log_how_to_watch(settings: JobSettings, url: str) -> None:
+    if settings.endpoints.is_alone:
+        # Commands find a job on their own machine without an address.
+        job = None if settings.job_id == "default" else settings.job_id
+        log.info("to see this job's status, run: %s", everstep_command("status", job=job))
+        return
     # Printed commands use the addresses that also work from other machines.
     public = ",".join(f"http://{endpoint}" for endpoint in settings.endpoints.given)
     shown = target_of(settings, public or settings.endpoints.lighthouse or url)

@@ -37,8 +37,7 @@ class AttemptTimer:
         self._report = AttemptReport(round=round_)
         # One rank's progress in each training stage, by the time at which the stage began.
         self._stages: dict[float, RankProgress] = {}
-        # The hook's count at the checkpointer's last step, and the steps that it has seen since.
-        self._counted_in_loop = 0
+        # The steps that the hook has seen after each stage's loop.
         self._steps_after_loops: dict[float, int] = {}
 
     @property
@@ -52,8 +51,8 @@ class AttemptTimer:
             # After the workers' exit, the MemoryServer may describe those of the next attempt.
             if self._report.exited_s is not None:
                 return
-            for progress in self._memory.progress()[:1]:
-                self._stages[progress.began_at] = progress
+            if in_stage := self._memory.progress():
+                self._note_progress(in_stage, counted)
             if self._stages:
                 self._note_stages(counted)
             elif counted.steps > self._report.steps:
@@ -68,17 +67,21 @@ class AttemptTimer:
             if self._report.exited_s is None and have_workers_exited:
                 self._change(exited_s=now_s)
 
+    def _note_progress(self, ranks: Sequence[RankProgress], counted: CountedSteps) -> None:
+        """Take the ranks' progress in the latest stage. The script may train on after its loop."""
+        stage = ranks[0].began_at
+        self._stages[stage] = ranks[0]
+        if all(rank.has_left_loop for rank in ranks):
+            in_loops = max(rank.counted_until_left for rank in ranks)
+            self._steps_after_loops[stage] = max(0, counted.steps - in_loops)
+
     def _note_stages(self, counted: CountedSteps) -> None:
         stages = list(self._stages.values())
         latest = stages[-1]
         stepped = [stage for stage in stages if stage.steps] or [latest]
         last_at = stepped[-1].last_step_at
-        if latest.has_left_loop and counted.last_at > last_at:
-            # The script proceeds to train without its checkpointer.
-            self._steps_after_loops[latest.began_at] = counted.steps - self._counted_in_loop
+        if self._steps_after_loops.get(latest.began_at):
             last_at = counted.last_at
-        else:
-            self._counted_in_loop = counted.steps
         steps = sum(stage.steps for stage in stages) + sum(self._steps_after_loops.values())
         step = latest.step + self._steps_after_loops.get(latest.began_at, 0)
         self._note_count(CountedSteps(steps, stepped[0].first_step_at or last_at, last_at), step)

@@ -1,0 +1,80 @@
+"""The log of a job with in-memory checkpoints says what has happened, and nothing else."""
+
+import re
+import shutil
+import signal
+
+from tests.memory.jobs import DEADLINE_S
+
+STOPPED_AFTER_5 = """
+    t = Tiny(directory="kept", every_steps=1000)
+    for step, _ in t.memory.enumerate(torch.utils.data.DataLoader(range(int(sys.argv[1]), 99))):
+        t.train()
+        if step == 4: t.halt()
+        if step == 8: break
+"""
+
+
+def test_after_a_stop_no_step_is_called_repeated_unless_something_differs(job, tmp_path):
+    first = job(STOPPED_AFTER_5, "0").until_halted()
+    first.agent.kill(signal.SIGTERM)
+    first.wait(92)
+    (tmp_path / "kept").rename(tmp_path / "stopped")
+
+    logs = []
+    for first_sample in ("0", "1"):
+        shutil.copytree(tmp_path / "stopped", tmp_path / "kept")
+        logs.append(job(STOPPED_AFTER_5, first_sample).wait().log)
+        shutil.rmtree(tmp_path / "kept")
+    same, other = logs
+    assert "resuming from the stored checkpoint of step 5" in same
+    assert not re.search("repeated|compare|differs", same)
+    assert "step 6 differs from what the checkpoint expects: rank 0 has a different batch" in other
+
+
+def test_the_summary_counts_the_steps_in_the_loop_and_after_it_once(job):
+    source = """
+        t = Tiny()
+        second = torch.optim.SGD([torch.zeros(1)])
+        def train():
+            t.train()
+            second.step()
+            time.sleep(0.02)
+        for _ in t.memory.steps(61):
+            train()
+        for _ in range(int(sys.argv[1])):
+            train()
+    """
+    for after_loop in (0, 3):
+        assert f"summary: step {61 + after_loop}," in job(source, str(after_loop)).wait().log
+
+
+def test_a_job_on_one_machine_says_in_one_line_how_to_see_its_status(job, spawn, tmp_path):
+    run = job("say('begun', 1); until(bool)", options="--standalone")
+    run.until(lambda: run.said("begun"))
+
+    (command,) = re.findall(r"run: everstep (.*)", run.log)
+    assert re.fullmatch(r"status --job \w+", command)
+    status = spawn(["-m", "everstep.cli", *command.split()], env={"TMPDIR": str(tmp_path)})
+    assert status.wait(DEADLINE_S) == 0, status.output()
+    run.agent.kill(signal.SIGTERM)
+    run.wait(92)
+
+
+def test_a_script_that_cannot_exit_is_not_said_to_hang_and_its_thread_is_named(job):
+    source = """
+        import threading
+        t = Tiny()
+        for _ in t.memory.steps(30):
+            t.train()
+        def upload():
+            threading.Event().wait()
+        threading.Thread(target=upload, name="uploader").start()
+        threading.Thread(target=upload, name="harmless", daemon=True).start()
+    """
+    run = job(source, options="--ft-learned-timeout-floor 0.2").until_logged("cannot exit")
+    run.agent.kill(signal.SIGTERM)
+    run.wait(92)
+
+    said = "after the script's end: rank 0 cannot exit because of the non-daemon thread 'uploader' "
+    assert f"{said}at script0.py:10." in run.log
