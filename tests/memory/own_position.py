@@ -33,14 +33,15 @@ def stream(start):
 class Skipping:
     """As with many such samplers, its length includes what it skips."""
 
-    def __init__(self, start):
+    def __init__(self, start, stop=BATCHES):
         self.start = start
+        self.stop = stop
 
     def __iter__(self):
-        return iter(range(self.start, BATCHES))
+        return iter(range(self.start, self.stop))
 
     def __len__(self):
-        return BATCHES
+        return self.stop
 
 
 def sampled(start, **options):
@@ -93,6 +94,25 @@ def script(run, loader_at, *, restores=False, calls_next=False, **options):
             DISK.write_text(json.dumps(run.seen))
 
 
+def skips_in_its_first_epoch(run):
+    """The first kill comes just after the checkpoint at the start of the second epoch."""
+    progress = {"position": 0}
+    memory = run.loops(progress=progress)
+    progress["position"] = skipped = SAVED_AT if DISK.exists() else 0
+    for _ in memory.epochs(2):
+        sampler = Skipping(skipped, KILLS[0])
+        skipped = 0
+        for _, batch in memory.enumerate(DataLoader(Numbers(BATCHES), sampler=sampler)):
+            DISK.touch()
+            run.train(batch, round(float(batch[0][0]) * 10))
+
+
+class Repeating(DataLoader):
+    def __iter__(self):
+        while True:
+            yield from super().__iter__()
+
+
 def enumerate_within_steps(run):
     memory = run.loops()
     batches = memory.enumerate(itertools.repeat(torch.ones(4)))
@@ -122,6 +142,8 @@ SCRIPTS = {
     "sampler": of(sampled),
     "sampler_restored": of(functools.partial(sampled, num_workers=3), restores=True),
     "sampler_ahead": of(lambda start: sampled(2 * start)),
+    "sampler_at_start": skips_in_its_first_epoch,
+    "subclass": of(lambda _: Repeating(Numbers(BATCHES)), calls_next=True),
     "subset": of(subset),
     "subset_restored": of(subset, restores=True),
     "unseeded": of(lambda _: DataLoader(Unseeded(), None, num_workers=1)),

@@ -5,11 +5,14 @@ import operator
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import torch.distributed as dist
 
 from everstep.core.memory.interval import SaveCost
 from everstep.core.memory.messages import NodeInfo
+from everstep.core.memory.parts import CheckpointId, PartId
 from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.nodes.peers import Peers, Unreachable
 from everstep.memory.saving.memory_schedule import MemorySchedule
 from tests.support.waiting import wait_until
@@ -56,3 +59,22 @@ def test_ranks_at_different_steps_agree_on_one_and_a_stop_replaces_a_distant_sav
         return next(step for step in range(1011, 3000) if schedule.is_due(step))
 
     assert on_ranks([b""] * 3, next_saves) == [1013] * 3
+
+
+def test_a_rank_that_cannot_start_a_thread_refuses_one_fetch_and_accepts_the_next():
+    def fetch_twice(peers):
+        peers.barrier()
+        # No thread can have a stack of this size.
+        for stack_bytes in (1 << 60, 0) if peers.rank else ():
+            threading.stack_size(stack_bytes)
+            try:
+                with pytest.raises(OSError) as caught, contextlib.closing(Buffer()) as buffer:
+                    peers.fetch(PartId(CheckpointId(), 0), 0, buffer)
+            finally:
+                threading.stack_size(0)
+            # The ranks have no agents, so an accepted fetch fails too, but at once.
+            assert not isinstance(caught.value, TimeoutError)
+        peers.barrier()
+        return sum(it.name == "everstep-memory-peers" for it in threading.enumerate()) >= 2
+
+    assert any(on_ranks([b"token"] * 2, fetch_twice))

@@ -168,6 +168,24 @@ def test_each_sample_counts_once_however_many_backward_passes_a_step_has(parts: 
     assert sorted(one + other) == list(range(4 * SAMPLES))
 
 
+def test_a_batch_that_is_drawn_after_a_skipped_step_and_a_load_does_not_count_as_reduced() -> None:
+    """A change of the members would otherwise drop it while the script trains on it."""
+    with es.Manager() as manager:
+        loop = Loop(manager)
+        scaler = torch.amp.GradScaler("cpu")
+        for _ in loop.sampler.epochs(1):
+            batches = iter(loop.sampler.batches(loop.loader))
+            (samples,) = next(batches)
+            loop.optimizer.zero_grad()
+            scaler.scale(loop.model(samples.float().unsqueeze(1)).sum() * float("inf")).backward()
+            scaler.step(loop.optimizer)
+            scaler.update()
+            loop.sampler.load_state_dict(loop.sampler.state_dict() | {"cursor": 8})
+            next(batches)
+            assert (len(loop.sampler._blocks.used), loop.sampler._blocks.reduced) == (1, [])
+            break
+
+
 def test_the_batch_of_a_step_that_a_grad_scaler_skips_counts_once() -> None:
     """As under torch's DDP."""
     with es.Manager() as manager:

@@ -6,19 +6,37 @@ The private names are `_get_iterator`, which a subclass may override, and `_iter
 the persistent workers once they run. `_BaseDataLoaderIter` is the class of a loader's iterators.
 """
 
+from typing import Any
+
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 LoaderIterator = _BaseDataLoaderIter
+
+_USE_PLAIN_CLASS = (
+    "Use torch's own DataLoader. If the subclass only repeats the data, write "
+    "memory.iter(loader, repeat=True) instead"
+)
+_DO_NOT_ITERATE = "Do not iterate over it before the training loop"
 
 
 def is_plain_map_loader(loader: object) -> bool:
     """Return whether this is torch's own way of loading a map-style dataset, in order."""
     return (
         isinstance(loader, DataLoader)
-        and type(loader).__iter__ is DataLoader.__iter__
-        and type(loader)._get_iterator is DataLoader._get_iterator
         and not isinstance(loader.dataset, IterableDataset)
-        and loader.in_order
-        and loader._iterator is None
+        and why_not_plain(loader) is None
     )
+
+
+def why_not_plain(loader: DataLoader[Any]) -> tuple[str, str] | None:
+    """Return why a copy of this loader might yield other batches, and the remedy, or None."""
+    kind = type(loader)
+    for name in ("__iter__", "_get_iterator"):
+        if getattr(kind, name) is not getattr(DataLoader, name):
+            return f"{kind.__name__} overrides DataLoader's {name}()", _USE_PLAIN_CLASS
+    if not loader.in_order:
+        return "the DataLoader has in_order=False", "Remove that argument"
+    if loader._iterator is not None:
+        return "the DataLoader's persistent workers had already started", _DO_NOT_ITERATE
+    return None

@@ -234,7 +234,11 @@ class Peers:
                     self._arrivals.put(sock)
                 else:
                     send = send_ranges if about == _READ else send_part
-                    _start_thread(functools.partial(send, agent=self._agent), sock)
+                    try:
+                        _start_thread(functools.partial(send, agent=self._agent), sock)
+                    except RuntimeError:
+                        # The process has too many threads. Only this one fetch fails.
+                        sock.close()
         unguard()
         gate.close()
 

@@ -113,8 +113,7 @@ class RankBlocks:
         # trained. To prevent that, drop the blocks. They will be drawn again.
         has_reduced_blocks = self._reduced_blocks > 0
         if has_reduced_blocks and have_slots_changed:
-            self.used.clear()
-            self._reduced_blocks = 0
+            self._drop_used()
         self._slot = slot
         self._slots = slots
         self._groups = groups
@@ -199,7 +198,7 @@ class RankBlocks:
         # The script may have left its previous loop by `break`, and still hold a batch. If training
         # on that batch has not begun, forget the batch, so that it is drawn again.
         if not self._engine.iteration.has_begun_batch:
-            self.used.clear()
+            self._drop_used()
         self._drop_reassigned()
 
     def prefetch(self, epoch: int) -> list[int] | None:
@@ -329,8 +328,7 @@ class RankBlocks:
     def deal_again(self) -> None:
         """Drop all uncommitted blocks, because the assignment of samples to ranks has changed."""
         self._drop_prefetched()
-        self.used.clear()
-        self._reduced_blocks = 0
+        self._drop_used()
 
     def _drop_reassigned(self) -> None:
         """Empty `used` if its blocks are no longer the ones that this rank has to train on.
@@ -341,7 +339,11 @@ class RankBlocks:
         if self.used:
             self.update_slot()
             if self.used and self.used[0] != self._draw(0):
-                self.used.clear()
+                self._drop_used()
+
+    def _drop_used(self) -> None:
+        self.used.clear()
+        self._reduced_blocks = 0
 
     def _drop_prefetched(self) -> None:
         self._stale_batches += len(self._prefetched)

@@ -6,9 +6,19 @@ that creates them may set other attributes too. So the received values are kept 
 into the entries once the script has created those.
 """
 
+import logging
 from collections.abc import Mapping
 
 import torch
+
+# torch stores the result of a module's `get_extra_state()` under this key.
+_EXTRA_STATE = "_extra_state"
+_HAS_OTHER_SHAPE = (
+    "%s has the shape %s in the job, but this group has created it with %s, and keeps its own "
+    "values. Unless it is only a cache, create it with its full shape before the first step"
+)
+
+log = logging.getLogger("everstep")
 
 
 class LateEntries:
@@ -37,12 +47,17 @@ class LateEntries:
     def fill_in(self) -> None:
         """Copy the waiting values into those entries that the module has by now.
 
-        A value that is not a tensor of the entry's shape is dropped, and the entry keeps its own.
+        An entry of another shape keeps its own values, since it may be a cache, such as a mask.
         """
         own = self._module.state_dict()
         for name in self._values.keys() & own.keys():
             value = self._values.pop(name)
-            if isinstance(value, torch.Tensor) and value.shape == own[name].shape:
+            owner, _, key = name.rpartition(".")
+            if key == _EXTRA_STATE:
+                self._module.get_submodule(owner).set_extra_state(value)
+            elif isinstance(value, torch.Tensor) and value.shape != own[name].shape:
+                log.warning(_HAS_OTHER_SHAPE, name, list(value.shape), list(own[name].shape))
+            elif isinstance(value, torch.Tensor):
                 # Autograd ignores a write to `.data`, so a graph that saved the tensor stays valid.
                 own[name].data.copy_(value)
         self.lacking = [name for name in self.lacking if not self._has_submodule(name)]
