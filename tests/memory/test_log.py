@@ -4,7 +4,14 @@ import re
 import shutil
 import signal
 
+import pytest
+
+from everstep.core.status.explanation import headline
+from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.memory.jobs import DEADLINE_S
+from tests.memory.tiny_jobs import joining, order
 
 STOPPED_AFTER_5 = """
     t = Tiny(directory="kept", every_steps=1000)
@@ -30,6 +37,48 @@ def test_after_a_stop_no_step_is_called_repeated_unless_something_differs(job, t
     assert "resuming from the stored checkpoint of step 5" in same
     assert not re.search("repeated|compare|differs", same)
     assert "step 6 differs from what the checkpoint expects: rank 0 has a different batch" in other
+
+
+def summary_with_checkpoint(run, lighthouse):
+    target = LinkTarget(url=lighthouse.url, credentials=Credentials(job_id="default"))
+    run.until_halted().until(lambda: (job_status(target)["summary"]["memory"] or {}).get("step"))
+    return job_status(target)["summary"]
+
+
+@pytest.mark.parametrize(
+    ("directory", "answer"), [("kept", "saves a checkpoint to"), (None, "checkpoint is discarded")]
+)
+def test_a_stop_says_what_this_job_does(job, lighthouse, directory, answer):
+    source = f"""
+        t = Tiny(directory={directory!r})
+        for step in t.memory.steps(9):
+            t.train()
+            if step == 4: t.halt()
+    """
+    run = job(source, options=joining(lighthouse))
+    summary_with_checkpoint(run, lighthouse)
+    said = order(lighthouse, "stop")
+    run.wait()
+
+    assert answer in said
+    assert ("saves" in said, "discarded" in said) == (bool(directory), not directory)
+
+
+def test_the_status_counts_no_failure_for_the_start_of_the_next_job(job, lighthouse, tmp_path):
+    source = """
+        t = Tiny(directory="kept")
+        for step in t.memory.steps(int(sys.argv[1])):
+            t.train()
+            if step == 6: t.halt()
+    """
+    job(source, "4").wait()
+    run = job(source, "9", options=joining(lighthouse))
+    summary = summary_with_checkpoint(run, lighthouse)
+    (tmp_path / "halt").unlink()
+    run.wait()
+
+    assert summary["memory"]["resumes"] == [{"step": 4, "repeated": 0, "follows_failure": False}]
+    assert "repeated" not in headline(summary)
 
 
 def test_the_summary_counts_the_steps_in_the_loop_and_after_it_once(job):

@@ -30,6 +30,7 @@ from everstep.core.lighthouse.lighthouse import (
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
 from everstep.core.node_reports import Order
 from everstep.core.status.alarms import Alarms, Answer, Ask
+from everstep.core.status.memory_status import about_stop
 from everstep.core.status.summary import history
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
@@ -282,11 +283,8 @@ class Jobs:
                 groups_with_agents = orders.registry.groups()
                 if not members_and_absent and groups_with_agents:
                     answer = "the workers are asked to exit, and the job ends"
-                    if status["agents"]["memory"] is not None:
-                        answer = (
-                            "the job ends. With `directory=` it saves after its current step, and "
-                            "otherwise its in-memory checkpoint is discarded"
-                        )
+                    if (memory := status["agents"]["memory"]) is not None:
+                        answer = about_stop(memory)
                 elif not members_and_absent and was_assigning:
                     answer = "no group is running, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:

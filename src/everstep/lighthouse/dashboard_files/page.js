@@ -326,6 +326,8 @@ function showJob(summary) {
   patch(document.getElementById("job"), h("span", { id: "job" }, name && h("b", {}, name), ` job ${summary.job}`));
   const unhealthy = summary.groups.filter((group) => !group.is_well);
   const question = hasGroups(summary) ? "Stop the job after the current step?"
+    : summary.memory?.has_directory ? "Save a checkpoint after the current step, and stop the job?"
+    : summary.memory?.has_directory === false ? "Stop the job? Its in-memory checkpoint is discarded."
     : "Stop the job? It saves first only if it has a checkpointer with a directory, or its own signal handler.";
   const stop = () => confirmThen(question, "stop", { job });
   show(
