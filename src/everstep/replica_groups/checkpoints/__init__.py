@@ -16,6 +16,7 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | background.py, time_limit.py | the threads that run a save, and its timeout |
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
 | finite.py, bad_marks.py | why a resume skips a checkpoint: NaN, or weights that have differed |
+| export.py | reads all ranks' state in one process, for `everstep export` |
 | rollback.py | what `everstep rollback` does in the folder |
 | election.py | which of several groups saves a step in an emergency |
 | pruning.py | what is deleted |

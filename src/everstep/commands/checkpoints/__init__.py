@@ -1,0 +1,11 @@
+"""`everstep checkpoints` and `everstep export`, for the directories of both checkpointers.
+
+Neither changes anything in the directory, so both may run beside the training.
+
+    commands.py   their options; the other files import torch
+    listing.py    finds the checkpoints, verifies them, and prints the table
+    export.py     chooses a checkpoint and its objects, and reads them
+    formats.py    writes them as safetensors, a torch file or a DCP checkpoint
+    scratch.py    keeps large tensors in temporary files, so that the model need not fit in memory
+    progress.py   shows how far a long read or write has come
+"""

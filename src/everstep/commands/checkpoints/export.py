@@ -1,0 +1,166 @@
+"""Implements `everstep export`: choose a checkpoint and its objects, read them, and write them."""
+
+import functools
+import importlib
+import os
+import re
+import tempfile
+import time
+from argparse import Namespace
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol
+
+from everstep.commands.checkpoints import formats
+from everstep.commands.checkpoints.listing import existing_location
+from everstep.commands.checkpoints.progress import Progress, size_text
+from everstep.commands.checkpoints.scratch import allocate_in
+from everstep.commands.declaration import print_line
+from everstep.errors import ConfigError, StateMismatch
+from everstep.logs import configure_logging
+from everstep.memory.export import choose_checkpoint
+from everstep.replica_groups.checkpoints import export as of_replica_groups
+from everstep.state.whole_state import CannotMerge, Export
+from everstep.storage.directory import Directory
+from everstep.storage.file_system import RETRY_S, Storage
+from everstep.storage.locations import checked_location, is_url, without_login
+
+_WRITERS: dict[str, Callable[[Storage, str, Mapping[str, object], Progress], None]] = {
+    "safetensors": formats.write_safetensors,
+    "torch": formats.write_torch,
+    "dcp": formats.write_dcp,
+}
+_FORMAT_BY_ENDING = {
+    ".safetensors": "safetensors",
+    ".pt": "torch",
+    ".pth": "torch",
+    ".bin": "torch",
+}
+# The model has one of these names in most scripts, and under the trainers' adapters.
+_MODEL_NAMES = ("model", "trainer.model")
+# torchtitan has a module for each of a rank's pipeline stages. Together they are the model.
+_MODEL_PART = re.compile(r"trainer\.model\.\d+")
+
+
+class Source(Protocol):
+    """A complete checkpoint of either checkpointer."""
+
+    @property
+    def url(self) -> str: ...
+
+    @property
+    def step(self) -> int | None: ...
+
+    # Return the names of rank 0's objects, and for each whether it is known to be a module.
+    def objects(self) -> dict[str, bool]: ...
+
+    def export(self, names: Collection[str], export: Export) -> dict[str, Any]: ...
+
+
+def export_objects(args: Namespace) -> None:
+    configure_logging("text")
+    began_at = time.monotonic()
+    output = checked_location(args.output)
+    write = _WRITERS[args.format or _format_of(output)]
+    if args.scratch is not None and not args.scratch.is_dir():
+        raise ConfigError(f"--scratch {args.scratch} is not a directory")
+    for module in args.modules:
+        _import(module)
+    source = _choose_source(existing_location(args.directory), args.stage, args.step)
+    names = list(dict.fromkeys(args.objects or _model_among(source.objects())))
+    storage, name = _open_output(output)
+    scratch = args.scratch or (tempfile.gettempdir() if is_url(output) else storage.url)
+
+    of_step = "" if source.step is None else f" of step {source.step:,}"
+    print_line(f"reading {', '.join(names)}{of_step} from {without_login(source.url)}")
+    with Progress("reading") as reading:
+        states = _read(source, names, str(scratch), reading)
+    state = _arranged(states, are_model_parts=not args.objects)
+    print_line(f"read {size_text(reading.done_bytes)}; writing {without_login(output)}")
+    with Progress("writing", formats.tensor_bytes(state)) as writing:
+        write(storage, name, state, writing)
+    print_line(f"wrote {size_text(writing.done_bytes)} in {time.monotonic() - began_at:.1f} s")
+
+
+def _format_of(output: str) -> str:
+    if (found := _FORMAT_BY_ENDING.get(os.path.splitext(output)[1])) is None:
+        raise ConfigError(
+            f"the name {without_login(output)} does not show a format. Name a file such as "
+            "model.safetensors or model.pt, or pass --format"
+        )
+    return found
+
+
+def _import(module: str) -> None:
+    try:
+        importlib.import_module(module)
+    except ImportError as error:
+        raise ConfigError(f"--import {module} has failed: {error}") from error
+
+
+def _open_output(output: str) -> tuple[Storage, str]:
+    """Return the output's parent directory, which is made if necessary, and its name there."""
+    parent, _, name = output.rpartition("/")
+    if parent.endswith("/"):
+        raise ConfigError(f"{without_login(output)} is a bucket. Name a file or directory in it")
+    storage = Storage(parent or "/", RETRY_S)
+    storage.open()
+    storage.make_root()
+    if name in storage.names():
+        raise ConfigError(
+            f"{without_login(output)} exists already. Delete it, or choose a new name such as "
+            f"{without_login(output)}/model.safetensors within a directory"
+        )
+    return storage, name
+
+
+def _choose_source(location: str, stage: str, step: int | None) -> Source:
+    if not stage and (found := of_replica_groups.choose_checkpoint(location, step)) is not None:
+        return found
+    listing = Directory(location).listing()
+    if listing.stages and stage not in listing.stages and (stage or not listing.checkpoints):
+        raise ConfigError(
+            f"choose a stage of the training. --stage takes: {', '.join(listing.stages)}"
+        )
+    return choose_checkpoint(location, stage, step)
+
+
+def _model_among(objects: Mapping[str, bool]) -> list[str]:
+    """Return the name of the model, or those of its parts."""
+    modules = [name for name, is_module in objects.items() if is_module]
+    if named := [name for name in _MODEL_NAMES if name in objects]:
+        return named[-1:]
+    if parts := list(filter(_MODEL_PART.fullmatch, modules)):
+        return parts
+    if len(modules) != 1:
+        raise ConfigError(
+            f"which object is the model? Choose with --objects among: {', '.join(objects)}"
+        )
+    return modules
+
+
+def _read(source: Source, names: list[str], scratch: str, progress: Progress) -> dict[str, Any]:
+    def on_rank(rank: int, ranks: int) -> None:
+        progress.activity = f"reading rank {rank + 1:,} of {ranks:,}"
+
+    export = Export(functools.partial(allocate_in, scratch), on_rank, progress.add)
+    try:
+        return source.export(names, export)
+    except CannotMerge as error:
+        raise ConfigError(f"{error.problem}. Export other objects with --objects") from None
+    except StateMismatch as error:
+        raise ConfigError(f"{error}. To import a library, pass --import") from None
+
+
+def _arranged(states: dict[str, Any], *, are_model_parts: bool) -> Mapping[str, object]:
+    """Return one object's state as it is, and several under their names."""
+    first, *others = states.values()
+    if not isinstance(first, dict) or (others and not are_model_parts):
+        return states
+    for part in others:
+        if repeated := first.keys() & part.keys():
+            raise ConfigError(
+                f"several parts of the model have the key {min(repeated)}. Keep them apart with "
+                f"--objects {','.join(states)}"
+            )
+        first.update(part)
+    return first
