@@ -98,12 +98,11 @@ def test_only_one_replica_of_the_model_is_read_and_what_is_read_is_verified(
 
     said = everstep("export", tmp_path / "resume", tmp_path / "model.pt")
     assert_equal(torch.load(tmp_path / "model.pt"), torch.load(tmp_path / "expected0.pt"))
-    # The checkpoint has 48 MB: two replicas of the weight and of Adam's two moments.
+    # The checkpoint has two replicas of the weight's 8 MB, and Adam's moments.
     assert 8 <= megabytes_read(said) < 8.5
 
     (file,) = tmp_path.glob("resume/step-3-*/rank-1*.bin")
-    for third in range(3):
-        flip_byte(file, at=2_000_000 + 4_000_000 * third)
+    flip_byte(file, at=2_000_000)
     said = everstep("export", tmp_path / "resume", tmp_path / "other.pt", code=90)
     assert f"{file} has a wrong checksum" in said
     assert not (tmp_path / "other.pt").exists()
