@@ -1,7 +1,7 @@
 """One model that is sharded over all nodes with FSDP2. The script has no line of Everstep.
 
 It saves with torch.distributed.checkpoint, and resumes from its newest complete checkpoint. That is
-all that `everstep run` needs to restart it (`everstep help restart-on-spares`):
+all that `everstep run` needs to restart it (`everstep help run`):
 
     everstep run --nproc-per-node 2 --max-restarts 10 examples/restart/fsdp.py
 """

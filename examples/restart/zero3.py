@@ -1,7 +1,7 @@
 """One model that is sharded over all nodes with DeepSpeed ZeRO-3. The script has no line of Everstep.
 
 It resumes from its newest complete checkpoint. That is all that `everstep run` needs to restart it
-(`everstep help restart-on-spares`). Without GPUs, set DS_ACCELERATOR=cpu. DeepSpeed then compiles
+(`everstep help run`). Without GPUs, set DS_ACCELERATOR=cpu. DeepSpeed then compiles
 for some minutes at its first start.
 
     everstep run --nproc-per-node 2 --max-restarts 10 examples/restart/zero3.py

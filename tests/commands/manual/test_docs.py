@@ -119,17 +119,13 @@ def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
     assert set(re.findall(call, shown.text)) - optional == set(re.findall(call, example)) - optional
 
 
-def test_the_tutorial_and_the_first_example_show_the_readmes_way() -> None:
-    tutorials = ("tutorial", "first-replica-groups")
-    for shown, name in zip(fences(ROOT / "README.md", "python"), tutorials, strict=True):
-        (script,) = fences(ROOT / f"docs/getting-started/{name}.md", "python")
+def test_the_tutorial_and_the_first_examples_show_the_readmes_way() -> None:
+    (tutorial,) = fences(ROOT / "docs/getting-started/tutorial.md", "python")
+    scripts = (tutorial.text, (ROOT / "examples/ddp/ported.py").read_text())
+    for shown, script in zip(fences(ROOT / "README.md", "python"), scripts, strict=True):
         calls = set(re.findall(r"\b(?:es|manager|memory)\.\w+\(", shown.text))
-        assert all(call in script.text for call in calls - {"manager.register("})
-    for name in (
-        "docs/getting-started/first-replica-groups.md",
-        "docs/guides/run.md",
-        "examples/README.md",
-    ):
+        assert all(call in script for call in calls)
+    for name in ("docs/guides/convert.md", "examples/README.md"):
         assert set(re.findall(r"everstep run (--[\w-]+)", (ROOT / name).read_text())) == {
             "--job-ranks"
         }

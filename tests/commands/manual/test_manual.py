@@ -107,7 +107,7 @@ def test_a_topic_that_a_message_names_or_a_newcomer_tries_has_the_answer(topic, 
         ("ft_launcher", "from-ft-launcher"),
         ("reference/gpu", "nccl"),
         ("oom", "memory-and-traffic"),
-        ("DeepSpeed", "restart-on-spares"),
+        ("DeepSpeed", "run"),
     ],
 )
 def test_a_word_of_the_field_prints_its_page(word, page):

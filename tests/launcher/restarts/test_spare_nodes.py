@@ -1,4 +1,4 @@
-"""A model that is sharded over all nodes restarts on a spare, as docs/guides/restart-on-spares.md says."""
+"""A model that is sharded over all nodes restarts on a spare, as docs/guides/run.md says."""
 
 import os
 import shlex

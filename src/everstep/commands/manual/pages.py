@@ -50,7 +50,7 @@ PAGE_BY_WORD = {
     "cuda": "gpu",
     "oom": "memory-and-traffic",
     "out-of-memory": "memory-and-traffic",
-    "deepspeed": "restart-on-spares",
+    "deepspeed": "run",
 }
 MENTIONS_SHOWN_MAX = 3
 
