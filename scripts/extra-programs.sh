@@ -3,7 +3,7 @@
 set -euo pipefail
 
 for pair in chromium:chromium slurmctld:slurm-wlm munged:munge etcd:etcd-server tmux:tmux \
-  bwrap:bubblewrap prometheus:prometheus ip:iproute2 openssl:openssl; do
+  bwrap:bubblewrap prometheus:prometheus ip:iproute2 openssl:openssl s3fs:s3fs; do
   program=${pair%:*}
   package=${pair#*:}
   if ! command -v "$program" >/dev/null && ! apt-get install -y --no-install-recommends "$package"; then

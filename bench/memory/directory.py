@@ -28,6 +28,14 @@ def private_mib():
     return int(re.search(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())[1]) / 1024
 
 
+def filled_buffers(mib):
+    buffers = {PartId(CHECKPOINT, 0, slices): Buffer() for slices in (0, 1)}
+    for buffer in buffers.values():
+        buffer.resize(mib << 19)
+        buffer.data[:] = os.urandom(1 << 19) * mib
+    return buffers
+
+
 def plain(folder, buffers):
     began_at = time.monotonic()
     with open(Path(folder, "plain"), "wb") as file:
@@ -67,10 +75,7 @@ def main():
     parser.add_argument("--folder", help="a folder on the storage to measure")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    buffers = {PartId(CHECKPOINT, 0, slices): Buffer() for slices in (0, 1)}
-    for buffer in buffers.values():
-        buffer.resize(args.mib << 19)
-        buffer.data[:] = os.urandom(1 << 19) * args.mib
+    buffers = filled_buffers(args.mib)
 
     runs = {plain: [], everstep: []}
     for number in range(args.rounds):

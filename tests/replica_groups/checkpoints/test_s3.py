@@ -1,13 +1,10 @@
 """Checkpoints on S3: s3fs against moto, on this machine."""
 
-import asyncio
-import gc
 import json
 import logging
 import signal
 
 import fsspec
-import fsspec.asyn
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -25,6 +22,7 @@ from tests.replica_groups.checkpoints.training import (
     wait_for_saves,
 )
 from tests.support.kit.agents import ROOT
+from tests.support.s3_server import end_clients
 
 pytestmark = pytest.mark.extra
 
@@ -32,13 +30,7 @@ pytestmark = pytest.mark.extra
 @pytest.fixture(scope="module", autouse=True)
 def _end_threads_of_fsspec():
     yield
-    gc.collect()
-    loop, thread = fsspec.asyn.get_loop(), fsspec.asyn.iothread[0]
-    asyncio.run_coroutine_threadsafe(loop.shutdown_default_executor(), loop).result()
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
-    fsspec.asyn.reset_lock()
+    end_clients()
 
 
 @pytest.fixture

@@ -1,0 +1,123 @@
+"""An S3 server on loopback, with the bucket `bucket`. It is moto, in a process of its own.
+
+For clients with the key `job`, the bucket allows only four calls: create once, list, read and
+delete. Uploads of a checkpoint's files wait while the file `hold` exists in the server's folder, and
+are then lost.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import fsspec
+import fsspec.asyn
+
+from tests.support.fork_server import ROOT
+
+BUCKET = "bucket"
+
+
+class S3Server:
+    def __init__(self, folder: Path, port: int) -> None:
+        self.endpoint = f"http://127.0.0.1:{port}"
+        self.hold = folder / "hold"
+        # The server creates this file when it holds an upload.
+        self.held = folder / "held"
+        self._refused = folder / "refused"
+
+    @property
+    def refused(self) -> list[str]:
+        """The requests that have tried to copy an object, or to overwrite one that has data."""
+        return self._refused.read_text().splitlines() if self._refused.exists() else []
+
+    def environment(self, key: str = "job") -> dict[str, str]:
+        """Return the variables with which a client uses this server, and no other address."""
+        return {
+            **dict.fromkeys(("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"), self.endpoint),
+            **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull),
+            **dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1"),
+            "AWS_ACCESS_KEY_ID": key,
+            "AWS_SECRET_ACCESS_KEY": "dummy",
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+
+@contextlib.contextmanager
+def running(folder: Path) -> Iterator[S3Server]:
+    command = [sys.executable, "-m", __name__, str(folder)]
+    environment = os.environ | {"AWS_EC2_METADATA_DISABLED": "true"}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT, env=environment, **pipes) as process:
+        try:
+            yield S3Server(folder, int(process.stdout.readline()))
+        finally:
+            process.kill()
+
+
+def end_clients() -> None:
+    """Forget this process's S3 clients, and end the thread on which fsspec runs them."""
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
+    gc.collect()
+    loop, thread = fsspec.asyn.get_loop(), fsspec.asyn.iothread[0]
+    asyncio.run_coroutine_threadsafe(loop.shutdown_default_executor(), loop).result()
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+    fsspec.asyn.reset_lock()
+
+
+def _serve(folder: Path) -> None:
+    import threading
+
+    from moto.server import DomainDispatcherApplication, create_backend_app
+    from werkzeug.serving import make_server
+    from werkzeug.test import Client
+
+    moto = DomainDispatcherApplication(lambda _: create_backend_app("s3"))
+    moto.get_backend_for_host = lambda _: "s3"
+    with_data = set()
+
+    def application(request, respond):
+        method, path, query = (
+            request[it] for it in ("REQUEST_METHOD", "PATH_INFO", "QUERY_STRING")
+        )
+        is_job = "Credential=job/" in request.get("HTTP_AUTHORIZATION", "")
+        is_upload = is_job and method == "PUT" and re.search(r"step-.*\.(bin|jsonl)$", path)
+        if is_upload and (folder / "hold").exists():
+            (folder / "held").touch()
+            while (folder / "hold").exists():
+                time.sleep(0.01)
+            respond("503 Service Unavailable", [])
+            return []
+        creates = (method == "PUT" and not query) or (method == "POST" and "uploadId" in query)
+        if is_job and ("HTTP_X_AMZ_COPY_SOURCE" in request or (creates and path in with_data)):
+            with (folder / "refused").open("a") as file:
+                print(method, path, file=file)
+            respond("403 Forbidden", [])
+            return []
+        if creates and int(request.get("CONTENT_LENGTH") or 0):
+            with_data.add(path)
+        elif method == "DELETE" and not query:
+            with_data.discard(path)
+        return moto(request, respond)
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    server = make_server("127.0.0.1", 0, application, threaded=True)
+    assert Client(application).put(f"/{BUCKET}").status_code == 200
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    print(server.server_port, flush=True)
+    # This returns when the caller is gone, however it has ended.
+    sys.stdin.read()
+
+
+if __name__ == "__main__":
+    _serve(Path(sys.argv[1]))
