@@ -26,6 +26,7 @@ from everstep.state.batch_checksum import UNKNOWN, checksum_of
 from everstep.state.loader_batches import loader_like
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
+from everstep.state.stateful import has_state_dict
 
 _READS_AGAIN = (
     "a loader did not continue at the saved position after load_state_dict(), so it is read again "
@@ -86,7 +87,7 @@ class Seeker:
             self._batches = iter(self.loader)
         state = pack(self.loader.state_dict()) if takes_bookmark else None
         batches = list(itertools.islice(self._batches, self._batches_per_read))
-        if self.position == 0 and self._reopen is None and is_stateful(self.loader):
+        if self.position == 0 and self._reopen is None and has_state_dict(self.loader):
             self._first_checksum = checksum_of(batches)
         if state is not None:
             next_checksum = checksum_of(batches)
@@ -100,7 +101,7 @@ class Seeker:
 
     def begin(self) -> list[Any]:
         """Make the first read in such a way that the loader can be rewound, if it has a state."""
-        if not is_stateful(self.loader):
+        if not has_state_dict(self.loader):
             return self.read()
         self._first_state = pack(self.loader.state_dict())
         batches = self.read()
@@ -260,7 +261,3 @@ class Seeker:
         if is_right and bookmark.position:
             self.bookmark = bookmark
         return is_right
-
-
-def is_stateful(loader: object) -> bool:
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")

@@ -42,7 +42,9 @@ VARIANTS = {
 
 
 def test_kills_at_the_end_the_middle_and_the_start_of_an_epoch_change_nothing(jobs):
-    jobs.assert_kills_change_nothing([4, 7, 10])
+    log = jobs.assert_kills_change_nothing([4, 7, 10])
+    # None are collected from a trainer, so they neither match nor fail to be compared.
+    assert "integer variables" not in log
 
 
 @pytest.mark.extra

@@ -21,7 +21,7 @@ from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
-from everstep.state.seeker import is_stateful
+from everstep.state.stateful import has_state_dict
 from everstep.torch_private.loaders import is_plain_map_loader
 
 
@@ -43,7 +43,7 @@ class Readers:
         if is_prepared(loader):
             # This is the wrapper that accelerate's `prepare()` returns.
             return PreparedReader(loader, context, self.reader_of(loader.base_dataloader, mode))
-        if is_plain_map_loader(loader) and not is_stateful(loader):
+        if is_plain_map_loader(loader) and not has_state_dict(loader):
             return MapReader(loader, context, mode, self._persistent)
         # With `seek="none"` the script positions the loader itself, so no state is loaded.
         if mode is Seek.NONE:
@@ -75,7 +75,7 @@ def _streams_without_workers(loader: Any) -> bool:
 
 def _has_state(it: Any) -> bool:
     """Return whether it has a `state_dict()` without arguments, unlike Mosaic's dataset."""
-    if not is_stateful(it):
+    if not has_state_dict(it):
         return False
     try:
         inspect.signature(it.state_dict).bind()

@@ -16,7 +16,7 @@ from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import generators_in, get_states, set_states
 from everstep.state.packing import pack, unpack
-from everstep.state.seeker import is_stateful
+from everstep.state.stateful import has_state_dict
 
 NESTED_SAMPLERS_MAX = 8
 
@@ -35,7 +35,7 @@ class Parts:
         self.given = [
             it
             for it in objects.by_name.values()
-            if is_stateful(it) and any(it is part for part in parts)
+            if has_state_dict(it) and any(it is part for part in parts)
         ]
         # `get` and `set` handle the `state_dict()` of these parts. A Hugging Face stream is not
         # among them, since it would apply a loaded state to all later epochs.

@@ -23,8 +23,8 @@ from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.state.batch_checksum import UNKNOWN
 from everstep.state.packing import pack, unpack
-from everstep.state.seeker import is_stateful
 from everstep.state.state_rule import Outcome, try_state, workers_of
+from everstep.state.stateful import has_state_dict
 from everstep.torch_private.stateful_loader import (
     has_stateless_iterator,
     is_torchdata_loader,
@@ -105,7 +105,7 @@ class StatefulReader(LoaderReader):
         if not is_torchdata_loader(self._owner):
             return self._owner
         dataset = self.loader.dataset
-        return dataset if is_stateful(dataset) and not self.loader.num_workers else None
+        return dataset if has_state_dict(dataset) and not self.loader.num_workers else None
 
     def _next(self) -> Any:
         batch = super()._next()
@@ -219,7 +219,7 @@ class MosaicReader(StatefulReader):
 def _packed_state(owner: Any) -> bytes:
     try:
         state = owner.state_dict()
-        is_torchdatas_alone = is_torchdata_loader(owner) and not is_stateful(owner.dataset)
+        is_torchdatas_alone = is_torchdata_loader(owner) and not has_state_dict(owner.dataset)
         # torchdata would read such a stream forward in silence, and fail near its end.
         return b"" if is_torchdatas_alone and has_stateless_iterator(state) else pack(state)
     except ConfigError:

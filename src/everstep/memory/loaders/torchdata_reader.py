@@ -24,7 +24,7 @@ from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.state.batch_checksum import UNKNOWN, checksum_of
 from everstep.state.loader_batches import loader_like
 from everstep.state.packing import pack, unpack
-from everstep.state.seeker import is_stateful
+from everstep.state.stateful import has_state_dict
 from everstep.torch_private import stateful_loader
 
 _NO_STATE = (
@@ -49,14 +49,14 @@ class _Opening(msgspec.Struct, frozen=True, kw_only=True):
 
 def only_counts(loader: Any) -> bool:
     """Return whether this is a StatefulDataLoader whose state is only a count of batches."""
-    if not stateful_loader.is_torchdata_loader(loader) or is_stateful(loader.dataset):
+    if not stateful_loader.is_torchdata_loader(loader) or has_state_dict(loader.dataset):
         return False
     is_stream = isinstance(loader.dataset, IterableDataset)
     source = loader.dataset if is_stream else samplers_of(loader)[0]
     # Any iterator but a generator may have a state. accelerate's samplers return generators.
     is_accelerates = type(source).__module__.startswith("accelerate.")
     is_generator = inspect.isgeneratorfunction(getattr(source, "__iter__", None))
-    return (is_generator or is_accelerates) and not is_stateful(source)
+    return (is_generator or is_accelerates) and not has_state_dict(source)
 
 
 class TorchdataReader(LoaderReader):

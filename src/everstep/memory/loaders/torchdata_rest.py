@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from everstep.memory.loaders.batching import batches_after
-from everstep.state.seeker import is_stateful
+from everstep.state.stateful import has_state_dict
 
 
 @contextlib.contextmanager
@@ -51,7 +51,7 @@ class _BatchSampler:
         own: Iterator[list[int]] = iter(self._own)
         if self.has_begun:
             return own
-        return (_StatefulBatches if is_stateful(own) else _Batches)(self, own)
+        return (_StatefulBatches if has_state_dict(own) else _Batches)(self, own)
 
 
 class _Batches:

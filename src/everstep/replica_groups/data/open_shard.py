@@ -14,7 +14,8 @@ from everstep.replica_groups.data.read_errors import UnreadablePiece
 from everstep.replica_groups.data.shard_queue import batch_after
 from everstep.state.loader_batches import indices_of
 from everstep.state.packing import pack, unpack
-from everstep.state.seeker import Bookmark, Seeker, is_stateful
+from everstep.state.seeker import Bookmark, Seeker
+from everstep.state.stateful import has_state_dict
 
 
 class LoaderState(NamedTuple):
@@ -110,7 +111,7 @@ class OpenShard:
             return
         seeker = Seeker(open_loader(), reopen=open_loader, batches_per_read=self._ranks)
         self._seeker = seeker
-        if state is not None and is_stateful(seeker.loader):
+        if state is not None and has_state_dict(seeker.loader):
             self._is_loading_state = True
             seeker.go_to(state.bookmark())
             self._is_loading_state = False
@@ -230,7 +231,7 @@ class OpenShard:
         return True
 
     def _is_state_due(self, seeker: Seeker) -> bool:
-        if not is_stateful(seeker.loader) or self._read_count == 0:
+        if not has_state_dict(seeker.loader) or self._read_count == 0:
             return False
         if self.state is not None and self.state.batches == self._read_count:
             return False

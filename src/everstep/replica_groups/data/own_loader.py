@@ -26,7 +26,8 @@ from everstep.core.loop.position import LoaderState
 from everstep.errors import ConfigError
 from everstep.replica_groups.engine.loop.batch_loop import STATE_EVERY_BATCHES
 from everstep.state.batch_checksum import UNKNOWN
-from everstep.state.seeker import Bookmark, Seeker, is_stateful
+from everstep.state.seeker import Bookmark, Seeker
+from everstep.state.stateful import has_state_dict
 
 _UNSENDABLE = (
     "the loader's state_dict() cannot be sent, so a rejoining group reads its epoch from the "
@@ -50,7 +51,7 @@ class OwnLoader:
         self._loader = given.iterable if is_bar else given
         self._seeker = Seeker(self._loader)
         self.length = length_of(self._loader)
-        self.is_stateful = is_stateful(self._loader)
+        self.is_stateful = has_state_dict(self._loader)
         self.has_indices = _has_indices(self._loader)
         self._takes_bookmarks = self.is_stateful and not self.has_indices
         # The script has given torchdata's loader a state from its own checkpoint.
@@ -196,7 +197,7 @@ def _has_indices(loader: object) -> bool:
     """Return whether the loader's sampler tells which samples each batch has."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
-    if not is_stateful(loader):
+    if not has_state_dict(loader):
         # A subclass may change the batches, or their order.
         return type(loader).__iter__ is DataLoader.__iter__
     # A state that the script has loaded moves the first batch. And any other sampler may have an
