@@ -46,7 +46,7 @@ def test_each_format_loads_into_the_model_without_its_wrappers(job, everstep, tm
     expected = torch.load(tmp_path / "expected.pt")
 
     assert "model of step 3" in everstep("export", directory, out / "model.pt")
-    everstep("export", directory, out / "model.safetensors")
+    everstep("export", directory, out)
     everstep("export", directory, out / "dcp", "--format=dcp")
 
     assert sorted(it.name for it in out.iterdir()) == ["dcp", "model.pt", "model.safetensors"]
@@ -106,6 +106,46 @@ def test_only_one_replica_of_the_model_is_read_and_what_is_read_is_verified(
     said = everstep("export", tmp_path / "resume", tmp_path / "other.pt", code=90)
     assert f"{file} has a wrong checksum" in said
     assert not (tmp_path / "other.pt").exists()
+
+
+def test_the_parts_of_torchtitans_model_are_joined_and_another_model_must_be_named(
+    job, everstep, tmp_path
+):
+    source = """
+    for names in (["trainer.model.0", "trainer.model.1"], ["teacher", "student"]):
+        layers = [torch.nn.ModuleDict({it: torch.nn.Linear(1, 1, bias=False)}) for it in "ab"]
+        optimizer = torch.optim.SGD(layers[0].parameters())
+        objects = {**dict(zip(names, layers)), "optimizer": optimizer}
+        for _ in es.MemoryCheckpointer(objects, name=names[0], directory="resume").steps(1):
+            optimizer.step()
+    """
+    job(source).wait()
+    words = ("export", tmp_path / "resume", tmp_path / "model.pt")
+
+    assert "--objects among: teacher, student" in everstep(*words, "--stage=teacher", code=90)
+    everstep(*words, "--stage=trainer.model.0")
+    assert list(torch.load(tmp_path / "model.pt")) == ["a.weight", "b.weight"]
+
+
+WITH_SMALL_FILES = """
+import resource, runpy, sys
+resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)
+del sys.argv[1:4]
+runpy.run_module("everstep.cli", run_name="__main__")
+"""
+
+
+@pytest.mark.soak
+def test_an_export_that_finds_no_room_fails_and_leaves_no_file(job, everstep, tmp_path):
+    setup = """
+    model = nn.Sequential(*(nn.Linear(1000, 1000) for _ in range(8)))
+    """
+    job(training(setup)).wait()
+    words = ("export", tmp_path / "resume", tmp_path / "out/model.pt")
+
+    for limit, remedy in [(10**6, "With --scratch"), (5 * 10**6, "model.pt cannot be written")]:
+        assert remedy in everstep(*words, code=90, prefix=["-c", WITH_SMALL_FILES, str(limit)])
+        assert not list((tmp_path / "out").iterdir())
 
 
 @pytest.mark.extra
@@ -172,7 +212,7 @@ def test_a_trainers_export_loads_with_from_pretrained(job, everstep, tmp_path, f
     """
     job(source, options=TWO_RANKS).wait()
 
-    everstep("export", tmp_path / "resume", tmp_path / "export0/model.safetensors")
+    everstep("export", tmp_path / "resume", tmp_path / "export0")
 
     model, found = transformers.AutoModelForCausalLM.from_pretrained(
         tmp_path / "export0", output_loading_info=True
@@ -202,7 +242,7 @@ def test_a_directory_of_release_0_8_is_exported(everstep, tmp_path, kind):
     [
         ("resume model.pt --objects=ema", "only of ['model', 'optimizer', 'progress', 'sched"),
         ("resume model.pt --step=3", "Its steps are: 5, 6"),
-        ("resume model", "or pass --format"),
+        ("resume model.onnx", "or pass --format"),
         ("resume taken.pt", "exists already"),
         ("resume model.safetensors --objects=progress", "there are none. Use --format torch"),
         ("resume model.pt --scratch=missing", "is not a directory"),

@@ -5,6 +5,8 @@ import shutil
 import time
 
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 
 from tests.commands.checkpoints.trainings import flip_byte, training
 from tests.releases.memory_directories import unpack
@@ -82,12 +84,17 @@ def test_all_stages_are_listed(everstep, tmp_path):
     assert {it["stage"] for it in everstep.listed(directory)} == {"warmup", "main"}
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_a_checkpointers_directory_is_listed_and_verified(everstep, tmp_path):
     directory = tmp_path / "saved"
     for steps in (1, 2, 3):
         Training(directory, keep=5).run(steps)
     everstep("rollback", 2, "--folder", directory)
     (directory / "step-4").mkdir()
+    # These are the script's own checkpoints.
+    dcp.save({"weight": torch.ones(1)}, checkpoint_id=directory / "step-5")
+    (directory / "step-6").mkdir()
+    torch.save({}, directory / "step-6/model.pt")
     flip_byte(directory / "step-1/__0_0.distcp", at=-200)
 
     listed = everstep.listed(directory)

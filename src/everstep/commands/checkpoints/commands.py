@@ -31,12 +31,13 @@ def checkpoints(args: Namespace) -> int:
 
 @command(
     _DIRECTORY,
-    option("output", metavar="OUTPUT", help="The path or URL to write. It must not exist yet."),
+    option(
+        "output", metavar="OUTPUT", help="The path or URL of a new file, or of a directory for it."
+    ),
     option(
         "--format",
         choices=("safetensors", "torch", "dcp"),
-        help="Default: by the ending of OUTPUT, which is .safetensors, or .pt, .pth or .bin for "
-        "torch. With dcp, OUTPUT is a directory.",
+        help="Default: torch for a name that ends in .pt, .pth or .bin, and otherwise safetensors.",
     ),
     option(
         "--objects",

@@ -8,7 +8,7 @@ import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from everstep.commands.checkpoints import formats
 from everstep.commands.checkpoints.listing import existing_location
@@ -19,6 +19,7 @@ from everstep.errors import ConfigError, StateMismatch
 from everstep.logs import configure_logging
 from everstep.memory.export import choose_checkpoint
 from everstep.replica_groups.checkpoints import export as of_replica_groups
+from everstep.replica_groups.checkpoints.files import METADATA, data_name
 from everstep.state.whole_state import CannotMerge, Export
 from everstep.storage.directory import Directory
 from everstep.storage.file_system import RETRY_S, Storage
@@ -35,10 +36,17 @@ _FORMAT_BY_ENDING = {
     ".pth": "torch",
     ".bin": "torch",
 }
+_NAME_IN_DIRECTORY = {"safetensors": "model.safetensors", "torch": "model.pt", "dcp": data_name(0)}
 # The model has one of these names in most scripts, and under the trainers' adapters.
 _MODEL_NAMES = ("model", "trainer.model")
 # torchtitan has a module for each of a rank's pipeline stages. Together they are the model.
 _MODEL_PART = re.compile(r"trainer\.model\.\d+")
+
+
+class _Output(NamedTuple):
+    format: str
+    directory: str
+    name: str
 
 
 class Source(Protocol):
@@ -59,35 +67,42 @@ class Source(Protocol):
 def export_objects(args: Namespace) -> None:
     configure_logging("text")
     began_at = time.monotonic()
-    output = checked_location(args.output)
-    write = _WRITERS[args.format or _format_of(output)]
+    output = _output_of(checked_location(args.output), args.format)
     if args.scratch is not None and not args.scratch.is_dir():
         raise ConfigError(f"--scratch {args.scratch} is not a directory")
     for module in args.modules:
         _import(module)
     source = _choose_source(existing_location(args.directory), args.stage, args.step)
     names = list(dict.fromkeys(args.objects or _model_among(source.objects())))
-    storage, name = _open_output(output)
-    scratch = args.scratch or (tempfile.gettempdir() if is_url(output) else storage.url)
+    storage = _open_directory(output)
+    scratch = args.scratch or (tempfile.gettempdir() if is_url(storage.url) else storage.url)
 
     of_step = "" if source.step is None else f" of step {source.step:,}"
     print_line(f"reading {', '.join(names)}{of_step} from {without_login(source.url)}")
     with Progress("reading") as reading:
         states = _read(source, names, str(scratch), reading)
     state = _arranged(states, are_model_parts=not args.objects)
-    print_line(f"read {size_text(reading.done_bytes)}; writing {without_login(output)}")
+    url = without_login(storage.url_of(output.name))
+    print_line(f"read {size_text(reading.done_bytes)}; writing {url}")
     with Progress("writing", formats.tensor_bytes(state)) as writing:
-        write(storage, name, state, writing)
+        _WRITERS[output.format](storage, output.name, state, writing)
     print_line(f"wrote {size_text(writing.done_bytes)} in {time.monotonic() - began_at:.1f} s")
 
 
-def _format_of(output: str) -> str:
-    if (found := _FORMAT_BY_ENDING.get(os.path.splitext(output)[1])) is None:
+def _output_of(location: str, given_format: str | None) -> _Output:
+    """Return what to write where. A name without a file's ending stands for a directory."""
+    parent, _, name = location.rpartition("/")
+    is_bucket = parent.endswith("/")
+    ending = "" if is_bucket or os.path.isdir(location) else os.path.splitext(name)[1]
+    chosen = given_format or (_FORMAT_BY_ENDING.get(ending) if ending else "safetensors")
+    if chosen is None:
         raise ConfigError(
-            f"the name {without_login(output)} does not show a format. Name a file such as "
+            f"the ending {ending} does not show a format. Name a directory, or a file such as "
             "model.safetensors or model.pt, or pass --format"
         )
-    return found
+    if ending and chosen != "dcp":
+        return _Output(chosen, parent or "/", name)
+    return _Output(chosen, location, _NAME_IN_DIRECTORY[chosen])
 
 
 def _import(module: str) -> None:
@@ -97,30 +112,25 @@ def _import(module: str) -> None:
         raise ConfigError(f"--import {module} has failed: {error}") from error
 
 
-def _open_output(output: str) -> tuple[Storage, str]:
-    """Return the output's parent directory, which is made if necessary, and its name there."""
-    parent, _, name = output.rpartition("/")
-    if parent.endswith("/"):
-        raise ConfigError(f"{without_login(output)} is a bucket. Name a file or directory in it")
-    storage = Storage(parent or "/", RETRY_S)
+def _open_directory(output: _Output) -> Storage:
+    """Make the output's directory if necessary. Raise ConfigError if its file exists."""
+    storage = Storage(output.directory, RETRY_S)
     storage.open()
     storage.make_root()
-    if name in storage.names():
-        raise ConfigError(
-            f"{without_login(output)} exists already. Delete it, or choose a new name such as "
-            f"{without_login(output)}/model.safetensors within a directory"
-        )
-    return storage, name
+    if taken := storage.names() & {output.name, METADATA}:
+        url = without_login(storage.url_of(min(taken)))
+        raise ConfigError(f"{url} exists already. Choose another OUTPUT")
+    return storage
 
 
 def _choose_source(location: str, stage: str, step: int | None) -> Source:
-    if not stage and (found := of_replica_groups.choose_checkpoint(location, step)) is not None:
-        return found
     listing = Directory(location).listing()
     if listing.stages and stage not in listing.stages and (stage or not listing.checkpoints):
-        raise ConfigError(
-            f"choose a stage of the training. --stage takes: {', '.join(listing.stages)}"
-        )
+        stages = ", ".join(listing.stages)
+        raise ConfigError(f"choose a stage of the training. --stage takes: {stages}")
+    may_be_of_groups = not stage and not listing.checkpoints
+    if may_be_of_groups and (found := of_replica_groups.choose_checkpoint(location, step)):
+        return found
     return choose_checkpoint(location, stage, step)
 
 

@@ -3,12 +3,13 @@
 The data is streamed, so nothing here copies a whole state. A file that fails is not left behind.
 """
 
+import contextlib
 import functools
 import json
 import logging
 import os
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, BinaryIO
 
@@ -98,7 +99,7 @@ def write_torch(
 
 
 def write_dcp(storage: Storage, name: str, state: Mapping[str, object], progress: Progress) -> None:
-    """Write the directory `name`. Its index comes last, and makes it complete."""
+    """Write the data file `name`, and then the index that makes its directory a checkpoint."""
     leaves = _named_leaves(state)
     entries: dict[str, files.Entry] = {}
 
@@ -115,13 +116,12 @@ def write_dcp(storage: Storage, name: str, state: Mapping[str, object], progress
             entries[key] = files.Entry(key, dcp_format.shard_of(tensor), writer.add(tensor))
         writer.finish()
 
-    data_name = files.data_name(0)
     blocks = functools.partial(_written_by, write_parts)
-    _create(storage, f"{name}/{data_name}", blocks, tensor_bytes(state), progress)
-    receipt = files.Receipt(files.VERSION, data_name, tuple(entries.values()))
+    _create(storage, name, blocks, tensor_bytes(state), progress)
+    receipt = files.Receipt(files.VERSION, name, tuple(entries.values()))
     paths = {dcp_format.name_of(keys): keys for keys, _ in dcp_format.leaves(state)}
     index = dcp_format.metadata_of([receipt], paths, writer="export")
-    _create(storage, f"{name}/{files.METADATA}", lambda: iter([index]), len(index), progress)
+    _create(storage, files.METADATA, lambda: iter([index]), len(index), progress)
 
 
 def _is_plain_tensor(value: object) -> bool:
@@ -150,14 +150,16 @@ def _create(
 ) -> None:
     done_before = progress.done_bytes
 
-    def counted() -> Iterator[bytes]:
+    def counted() -> Generator[bytes, None, None]:
         # The storage calls this again for each try.
         progress.done_bytes = done_before
         for block in blocks():
             yield block
             progress.add(len(block))
 
-    storage.create(name, counted, size)
+    # A try that has failed leaves its blocks unfinished, and perhaps a thread that waits to write.
+    with contextlib.ExitStack() as tries:
+        storage.create(name, lambda: tries.enter_context(contextlib.closing(counted())), size)
 
 
 def _written_by(write: Callable[[BinaryIO], object]) -> Iterator[bytes]:

@@ -4,6 +4,8 @@ import json
 import os
 import posixpath
 import time
+from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
 
@@ -26,6 +28,8 @@ _COLUMNS = ("step", "age", "size", "ranks", "state", "objects", "folder")
 _RIGHT_ALIGNED = ("step", "age", "size", "ranks")
 # The table names this many objects. The JSON has all.
 _OBJECTS_SHOWN_MAX = 4
+
+_Whole = TypeVar("_Whole")
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -78,6 +82,17 @@ def existing_location(directory: str) -> str:
     return location
 
 
+def _each(
+    summarize: Callable[[_Whole, Progress | None], Summary],
+    checkpoints: list[_Whole],
+    verifying: Progress | None,
+) -> list[Summary]:
+    """A long job keeps hundreds, so look at several at once. But verify them one by one."""
+    if verifying is not None:
+        return [summarize(it, verifying) for it in checkpoints]
+    return in_parallel(lambda it: summarize(it, None), checkpoints)
+
+
 # ---- es.MemoryCheckpointer
 
 
@@ -90,10 +105,10 @@ def _of_memory(location: str, verifying: Progress | None) -> list[Summary]:
     for stage in ["", *stages]:
         directory = Directory(stage_path(location, stage))
         listing = directory.listing()
-        for checkpoint in listing.checkpoints:
-            summary = _summarize_memory(of_memory.WholeCheckpoint(directory, checkpoint), verifying)
+        found = [of_memory.WholeCheckpoint(directory, it) for it in listing.checkpoints]
+        for whole, summary in zip(found, _each(_summarize_memory, found, verifying), strict=True):
             summary.stage = stage
-            summary.is_kept = listing.is_kept(checkpoint)
+            summary.is_kept = listing.is_kept(whole.checkpoint)
             summaries.append(summary)
     return summaries
 
@@ -143,7 +158,7 @@ def _summarize_memory(whole: of_memory.WholeCheckpoint, verifying: Progress | No
 
 
 def _of_replica_groups(location: str, verifying: Progress | None) -> list[Summary]:
-    return [_summarize_groups(it, verifying) for it in of_replica_groups.all_checkpoints(location)]
+    return _each(_summarize_groups, of_replica_groups.all_checkpoints(location), verifying)
 
 
 def _summarize_groups(

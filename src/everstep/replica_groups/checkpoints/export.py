@@ -15,6 +15,7 @@ from everstep.replica_groups.checkpoints.files import METADATA, Damaged
 from everstep.replica_groups.checkpoints.ownership import subfolders_among
 from everstep.replica_groups.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.replica_groups.checkpoints.succession import subfolder_by_step
+from everstep.replica_groups.checkpoints.tree import tree_name
 from everstep.state import whole_state
 from everstep.state.layout import as_bytes, join
 from everstep.state.manifest import DTYPES, Manifest, TensorNode, build, names_in, with_only
@@ -112,11 +113,8 @@ def all_checkpoints(location: str) -> list[WholeCheckpoint]:
     subfolders = [*subfolders_among(names), *sorted(filter(SET_ASIDE.fullmatch, names))]
     steps = {"": files.steps_among(names)}
     steps |= {subfolder: files.steps_among(storage.list(subfolder)) for subfolder in subfolders}
-    return [
-        WholeCheckpoint(Checkpoint.at(storage, subfolder, step))
-        for subfolder in steps
-        for step in steps[subfolder]
-    ]
+    found = (Checkpoint.at(storage, folder, step) for folder in steps for step in steps[folder])
+    return [WholeCheckpoint(it) for it in found if not _is_foreign(it)]
 
 
 def choose_checkpoint(location: str, step: int | None) -> WholeCheckpoint | None:
@@ -138,6 +136,19 @@ def choose_checkpoint(location: str, step: int | None) -> WholeCheckpoint | None
     missing = "from which a job would resume" if step is None else f"of step {step}"
     steps = ", ".join(map(str, sorted({it.step for it in complete if it.step is not None})))
     raise ConfigError(f"{storage.url} has no checkpoint {missing}. --step takes: {steps}")
+
+
+def _is_foreign(checkpoint: Checkpoint) -> bool:
+    """Return whether the script itself has saved something under the name of a checkpoint."""
+    names = checkpoint.size_by_file
+    if names and not any(map(files.is_checkpoint_file, names)):
+        return True
+    if not checkpoint.is_complete or files.proofs_among(names):
+        return False
+    try:
+        return tree_name(0) not in checkpoint.value_names
+    except Damaged:
+        return False
 
 
 def _open(location: str) -> tuple[Storage, Collection[str]]:
