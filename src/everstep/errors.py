@@ -42,6 +42,13 @@ class StateMismatch(ConfigError):
     """
 
 
+class TrainingFinished(ConfigError):
+    """The directory of an `es.MemoryCheckpointer` has a training with no step left to make.
+
+    `everstep run` prints the message once, in place of a traceback.
+    """
+
+
 class LighthouseRefused(EverstepError):
     """The lighthouse has permanently refused this process."""
 

@@ -11,7 +11,7 @@ from everstep.core.memory.choice import (
     Bounds,
     ResumeAction,
     Situation,
-    StageCompletion,
+    StageProgress,
     Stored,
     choose,
 )
@@ -232,7 +232,7 @@ def thrice(events):
 
 OLD, NEW = (CheckpointId(1, step, "", 4) for step in (3, 6))
 FINAL = CheckpointId(1, 100, "", 4, CheckpointKind.FINAL)
-FINISHED = StageCompletion(generation=1, stop=100, has_job_finished=True)
+FINISHED = StageProgress(generation=1, stop=100, has_job_finished=True)
 EMPTY = {"bounds": Bounds(100, 100)}
 
 
@@ -295,10 +295,10 @@ RULES = [
     ("next-job", stored(damaged=((NEW, "b.bin"), (OLD, "a.bin"))), "REFUSE", "b.bin; a.bin"),
     ("next-job", stored(CheckpointId(1, 6, "", 8)), "REFUSE", "changed from 8 to 4"),
     ("next-job", stored(NEW, FINAL), "LOAD", 6),
-    ("next-job", stored(NEW, FINAL, completion=FINISHED), "REFUSE", "has finished"),
-    ("next-job", stored(NEW, FINAL, completion=FINISHED) | {"bounds": Bounds(0, 101)}, "LOAD", 100),
-    ("next-job", stored(FINAL, CheckpointId(3, 105, "", 4), completion=FINISHED), "LOAD", 105),
-    ("next-job", stored(completion=StageCompletion(generation=1)) | EMPTY, "SKIP", "later"),
+    ("next-job", stored(NEW, FINAL, progress=FINISHED), "REFUSE", "has finished"),
+    ("next-job", stored(NEW, FINAL, progress=FINISHED) | {"bounds": Bounds(0, 101)}, "LOAD", 100),
+    ("next-job", stored(FINAL, CheckpointId(3, 105, "", 4), progress=FINISHED), "LOAD", 105),
+    ("next-job", stored(progress=StageProgress(generation=1)) | EMPTY, "SKIP", "later"),
     ("discard", stored(), "START", "discarded"),
     ("restart raise", stored() | {"bounds": None}, "RESUME", 10),
     (thrice("kill"), stored(), "RESUME", 10),

@@ -136,7 +136,7 @@ def test_another_world_size_model_or_loop_is_refused_and_nothing_is_overwritten(
     for source, ranks, message in [
         (script(), 2, "the world size has changed from 1 to 2"),
         (script(width=3), 1, "does not fit this script"),
-        (script(stop=3), 1, "loops differ"),
+        (script(stop=3), 1, "no step is left"),
     ]:
         run = job(source, options=f"--max-restarts 3 --nproc-per-node {ranks}").wait(90)
         assert message in run.log
@@ -234,10 +234,6 @@ def test_a_repeated_crash_sets_checkpoints_aside_only_if_the_script_resumes_by_i
 
     assert run.wait().steps == [5, 6, 7, 7, 7, *range(8 if has_own_resume else 7, 13)]
     assert ("step-4 set aside" in folders(tmp_path / "kept")) == has_own_resume
-
-
-def test_a_loop_that_ends_with_break_says_that_its_final_weights_are_not_stored(job):
-    assert "has step 4, and not the final weights" in job(script("if step == 4: break")).wait().log
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,14 @@
 """The next job may differ from the last: in its script, its arguments and its `stop`."""
 
+import re
+import shutil
+import signal
+
 import pytest
 
+import everstep as es
 from tests.memory.jobs import spans
+from tests.memory.tiny_jobs import folders
 
 SOAK = pytest.mark.soak
 
@@ -50,3 +56,198 @@ def test_a_rate_that_is_set_after_restore_applies_and_is_not_called_unused(job):
 
     assert run.said("weight") == ["8.0"]
     assert "not used" not in run.log
+
+
+def test_optional_objects_may_come_and_go_and_a_checkpoint_with_more_is_never_deleted(
+    job, tmp_path
+):
+    fail_at(job, 4, setup='t.objects["losses"] = [0.5]')
+    with_ema = 'ema = t.objects["ema"] = torch.nn.Linear(8192, 1, bias=False)'
+    refused = job(script(setup=with_ema), options="--max-restarts 3").wait(90)
+    assert 'pass optional=["ema", "losses"]' in refused.log
+
+    start_ema = """t.memory.restore()
+        if "ema" in t.memory.missing_objects: ema.load_state_dict(t.model.state_dict())"""
+    edited = {"setup": with_ema, "before": start_ema, "optional": ["ema", "losses"]}
+    fail_at(job, 6, **edited)
+    fail_at(job, 8, **edited)
+    run = job(script("say('ema', ema.weight.mean().item())", **edited)).wait()
+
+    assert run.said("ema") == ["4.0"] * 4
+    assert "after restore()" not in run.log
+    assert folders(tmp_path / "kept") == ["step-12-final", "step-4", "step-8"]
+
+
+# ---- how the last job has ended
+
+
+@pytest.mark.parametrize("leave", ["break", pytest.param("sys.exit(0)", marks=SOAK)])
+def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(
+    job, tmp_path, caplog, leave
+):
+    source = script(f"if next(made) == 7: {leave}", setup="made = iter(range(1, 99))")
+    first = job(source, "--lr", "1").wait()
+    assert "left its loop at step 7, and the directory has step 6. The same command" in first.log
+    assert es.MemoryCheckpointer.read(tmp_path / "kept")["progress"] == {"step": 6}
+    assert "the training went on to step 7" in caplog.text
+
+    other = job(source, "--lr", "2").wait(90)
+    assert "had other arguments" in other.log
+    second = job(source, "--lr", "1").wait()
+    assert (other.steps, second.steps, second.said("weight")) == ([], spans((7, 12)), ["12.0"])
+
+
+def test_a_loop_that_has_stopped_for_its_score_stops_there_again(job):
+    source = script("if t.model.weight.mean() >= 7: break")
+
+    assert [job(source).wait().said("weight") for _ in range(2)] == [["7.0"], ["7.0"]]
+
+
+LOOPS = {
+    "steps": "for _ in t.memory.steps(3 * size): t.train()",
+    "epochs": "for _ in t.memory.epochs(size):\n            for _ in t.memory.steps(3): t.train()",
+    "enumerate": "for _ in t.memory.enumerate(range(6)): t.train()",
+}
+
+
+def sized(loop, size, before="pass", **options):
+    return f"""
+        t = Tiny(directory="kept", **{options!r})
+        size = {size}
+        {before}
+        {LOOPS[loop]}
+        t.finish()
+        say("draws", torch.rand(1).item())
+    """
+
+
+@pytest.mark.parametrize(
+    ("loop", "before"),
+    [
+        ("steps", "pass"),
+        ("epochs", "t.memory.restore()"),
+        pytest.param("enumerate", "pass", marks=SOAK),
+    ],
+)
+def test_a_finished_training_gets_one_plain_message_or_with_the_argument_runs_its_last_lines(
+    job, tmp_path, loop, before
+):
+    first = job(sized(loop, 2)).wait()
+    stored = sorted(it.name for it in (tmp_path / "kept").glob("[a-z]*"))
+    refused = job(sized(loop, 2, before), options="--max-restarts 3").wait(90)
+    assert refused.log.count("this training has finished") == 1
+    assert "allow_finished=True" in refused.log
+    assert not re.search("Traceback|FAILED|failed", refused.log), refused.log
+
+    again = job(sized(loop, 2, before, allow_finished=True)).wait()
+    assert (again.steps, again.said("weight")) == ([], ["6.0"])
+    assert again.said("draws") == first.said("draws")
+    assert sorted(it.name for it in (tmp_path / "kept").glob("[a-z]*")) == stored
+
+
+def test_a_training_that_is_past_the_new_stop_can_be_ended_there_and_still_be_continued(job):
+    fail_at(job, 8)
+    assert "no step is left after its stored step 8" in job(script(stop=5)).wait(90).log
+
+    ended = job(script(stop=5, allow_finished=True)).wait()
+    assert (ended.steps, ended.said("weight")) == ([], ["8.0"])
+    assert job(script()).wait().steps == spans((9, 12))
+
+
+def test_a_stage_can_be_added_and_a_stage_that_was_left_early_continues(job):
+    stages = """
+        t = Tiny(directory="kept", allow_finished={})
+        for step in t.memory.steps(4): t.train()
+        t.memory = es.MemoryCheckpointer(t.objects, every_steps=2, directory="kept", name="tune")
+        for step in t.memory.steps(6):
+            t.train(-1)
+            if step == 2 and once("budget"): sys.exit(0)
+        t.finish()
+    """
+    job(script(stop=4)).wait()
+    assert job(stages.format(True)).wait().steps == [5, 6, 7]
+
+    last = job(stages.format(True)).wait()
+    assert (last.steps, last.said("weight")) == ([7, 8, 9, 10], ["-2.0"])
+
+
+def test_a_final_checkpoint_that_is_alone_is_used(job, tmp_path):
+    job(script(stop=5)).wait()
+    for path in (tmp_path / "kept").iterdir():
+        if "final" not in path.name:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    assert "this training has finished" in job(script(stop=5)).wait(90).log
+    assert job(script(stop=8)).wait().steps == [6, 7, 8]
+
+
+# ---- a job that cannot save any more
+
+UNSAVABLE = 'if step == 4 and once("file"): t.progress["file"] = open("log", "a")'
+
+
+def giving_up(start, own_step):
+    """Return a script that cannot save after step 4, saves itself once, and halts after step 10."""
+    return f"""
+        t = Tiny(directory="kept")
+        for step in t.memory.steps({start}, 12):
+            t.train()
+            {UNSAVABLE}
+            if step + 1 == {own_step}:
+                torch.save((t.model.state_dict(), {{"step": step + 1}}), "own.pt")
+            if step == 9: t.halt()
+        t.finish()
+    """
+
+
+RESTORE = "t.progress['step'] if t.memory.restore() else t.load()"
+
+
+@pytest.mark.parametrize(
+    ("start", "own_step", "first_step"),
+    [
+        (RESTORE, 8, 9),
+        (RESTORE, 4, 5),
+        pytest.param("t.load()", 8, 9, marks=SOAK),
+        pytest.param("t.load()", 2, 5, marks=SOAK),
+        pytest.param("0", None, 5, marks=SOAK),
+    ],
+)
+def test_after_a_job_that_could_not_save_the_scripts_own_resume_wins_if_it_is_further(
+    job, tmp_path, start, own_step, first_step
+):
+    source = giving_up(start, own_step)
+    first = job(source).until_halted()
+    first.agent.kill(signal.SIGTERM)
+    assert re.search(r"step 10 is not stored in .* progress\.file is a ", first.wait(92).log)
+
+    second = job(source).wait()
+    assert (second.steps, second.said("weight")) == (spans((first_step, 12)), ["12.0"])
+    assert ("step-4 set aside" in folders(tmp_path / "kept")) == (first_step == 9)
+
+
+def test_a_job_notifies_at_each_missed_write_and_stores_again_when_it_can(job, tmp_path):
+    notify = tmp_path / "notify"
+    notify.write_text(f"#!/bin/sh\ncat >> {tmp_path}/alerts")
+    notify.chmod(0o700)
+    (tmp_path / "alerts").touch()
+    body = f"""{UNSAVABLE}
+            if Path("repaired").exists(): t.progress.pop("file", None)
+            time.sleep(0.05)"""
+    run = job(script(body, stop=10**6, write_every_s=0.5), options=f"--notify {notify}")
+    run.until(lambda: len(set(re.findall(r"step \d+ is not stored", run.log))) >= 3)
+    run.until(lambda: "is not stored" in (tmp_path / "alerts").read_text())
+    (tmp_path / "repaired").touch()
+    run.until(lambda: "wrote" in run.log.partition("could be saved again")[2])
+    run.agent.kill(signal.SIGTERM)
+    run.wait(92)
+
+    assert f"saved step {run.steps[-1]:,}; the same command resumes" in run.log
+
+
+def test_a_stop_that_has_stored_nothing_new_says_so(job):
+    fail_at(job, 4)
+    run = job(script("t.halt(); until(bool)"), options="--shutdown-timeout 1").until_halted()
+    run.agent.kill(signal.SIGTERM)
+
+    assert "this job has stored nothing new" in run.wait(92).log

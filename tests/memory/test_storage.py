@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.core.memory.choice import StageCompletion
+from everstep.core.memory.choice import StageProgress
 from everstep.core.memory.parts import CheckpointId
 from everstep.storage import rollback
 from everstep.storage.directory import Directory, find_checkpoint
@@ -239,13 +239,13 @@ def test_a_rollback_deletes_nothing_and_another_one_undoes_it(tmp_path):
     directory = Directory(str(tmp_path))
     for checkpoint in (at(10), at(20), at(25, is_final=True)):
         store(tmp_path, checkpoint)
-    finished = StageCompletion(generation=2, stop=25, has_job_finished=True)
+    finished = StageProgress(generation=2, stop=25, has_job_finished=True)
     directory.write_progress(finished)
 
     roll_back(tmp_path, 10)
     store_and_prune(tmp_path, at(30, 4), at(40, 4), keep=1, first_generation=4)
     assert (resumable(tmp_path), steps(tmp_path)) == ([40, 10], [10, 20, 25, 40])
-    assert directory.read_progress(directory.listing()) == StageCompletion()
+    assert directory.read_progress(directory.listing()) == StageProgress()
 
     roll_back(tmp_path, 25)
     assert resumable(tmp_path) == [25, 10]
@@ -256,14 +256,14 @@ def test_0_8_finds_a_later_format_in_its_completion_file_whose_record_is_kept(tm
     record = b'{"generation":2,"stop":5,"has_job_finished":true}\n'
     write_as_0_8(tmp_path / "completion.jsonl", "completion.jsonl", record)
     directory = Directory(str(tmp_path))
-    finished = StageCompletion(generation=2, stop=5, has_job_finished=True)
+    finished = StageProgress(generation=2, stop=5, has_job_finished=True)
     assert directory.read_progress(directory.listing()) == finished
 
     directory.exclude_former_release()
     assert (tmp_path / "completion.jsonl").read_text().startswith('{"everstep_memory_format":2')
     assert directory.read_progress(directory.listing()) == finished
     for stop in (8, 9):
-        directory.write_progress(StageCompletion(generation=4, stop=stop))
+        directory.write_progress(StageProgress(generation=4, stop=stop))
     assert directory.read_progress(directory.listing()).stop == 9
     assert len(list(tmp_path.glob("progress-*"))) == 1
 

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from everstep.core.error_kinds import is_outage
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
-from everstep.errors import ConfigError, PeerLost, first_line
+from everstep.errors import ConfigError, PeerLost, TrainingFinished, first_line
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
+from everstep.storage.locations import without_login
 
 
 @contextlib.contextmanager
@@ -33,3 +34,10 @@ def report_failed_attempt(agent: AgentClient, rank: int, error: BaseException) -
     # Anything but an Exception has interrupted the function, since it hung or another rank failed.
     kind = kind_of_exception(text) if isinstance(error, Exception) else FailureKind.COMMUNICATION
     agent.tell(messages.EndAttempt(rank, kind, cause, type(error).__name__, is_outage(text)))
+
+
+def finished_error(agent: AgentClient, options: Options, why: str) -> TrainingFinished:
+    """Tell the agent to end the job with this message alone, and return the error to raise."""
+    text = without_login(f"cannot use the directory {options.directory}: {why}")
+    agent.tell(messages.ConfigErrorRaised(plain_message=text))
+    return TrainingFinished(text)

@@ -142,8 +142,8 @@ class StartHooks:
             elif name in found and _differ(after, found[name]):
                 setting.write(found[name])
 
-    def finish_resume(self) -> None:
-        """Apply the changes after the last load, and say what has become of them."""
+    def finish_resume(self) -> bool:
+        """Apply the changes after the last load, and log them. Return whether any is kept."""
         settings = self._settings()
         phrases: dict[str, list[str]] = {}
         for name, (value, why_undone) in self._changes.items():
@@ -160,6 +160,7 @@ class StartHooks:
         self._is_restart = False
         self._last_job = None
         self._changes = {}
+        return "" in phrases
 
     def _inputs_for(self, hook: Hook) -> dict[str, Any]:
         """Return the values that the hooks are to find in the next job."""

@@ -13,12 +13,12 @@ import itertools
 import os
 import sys
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from everstep.errors import ConfigError
 from everstep.integrations.memory.loader import Pass
-from everstep.integrations.memory.steps import Arguments, TrainerSteps
+from everstep.integrations.memory.steps import Arguments, Ending, TrainerSteps
 from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.versions import require
 from everstep.memory.options import WRITE_EVERY_S
@@ -43,6 +43,8 @@ def checkpoint_in_memory(
     directory: str | os.PathLike[str] | None = None,
     write_every_s: float = WRITE_EVERY_S,
     seek: str = "auto",
+    allow_finished: bool = False,
+    optional: Collection[str] = (),
 ) -> Any:
     """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
 
@@ -70,6 +72,8 @@ def checkpoint_in_memory(
         name=name,
         directory=directory,
         write_every_s=write_every_s,
+        allow_finished=allow_finished,
+        optional=optional,
     )
 
     # torchtitan builds a config's `_owner`, which is the class that the config's class is defined
@@ -131,7 +135,12 @@ class _Training:
         has_loaded = self._steps.target is not None or original(*args, **kwargs)
         if not self._has_begun:
             self._has_begun = True
-            self._steps.begin(self._objects(), self._step(), self._trainer.config.training.steps)
+            self._steps.begin(
+                self._objects(),
+                self._step(),
+                self._trainer.config.training.steps,
+                "`training.steps`",
+            )
         return has_loaded
 
     def _objects(self) -> dict[str, object]:
@@ -203,7 +212,8 @@ class _Training:
     def should_continue_training(self, original: Original) -> bool:
         if original():
             return True
-        self._steps.end(self._step(), self._passes)
+        is_at_limit = self._step() >= self._trainer.config.training.steps
+        self._steps.end(self._step(), self._passes, Ending.LIMIT if is_at_limit else Ending.REQUEST)
         return False
 
     def _step(self) -> int:

@@ -60,6 +60,8 @@ class FinalReport:
         self._groups_finished: list[str] = []
         # The main rank has finished its script, whatever the other ranks have done.
         self.is_job_complete = False
+        # The workers have only declined to train. This says why, in place of their failures.
+        self.plain_message = ""
 
     # ---- while the job runs
 
@@ -125,7 +127,9 @@ class FinalReport:
 
     def conclude(self, code: int, where_weights_are: str = "") -> int:
         """Print how the job went. Return the exit code, given the restart policy's `code`."""
-        if code not in (CODE_OK, CODE_DRAINED):
+        if self.plain_message:
+            write_line(logging.ERROR, self.plain_message)
+        elif code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
         if workers_message := agent_notes.last_line(self._scratch):
             write_line(logging.WARNING, workers_message)
