@@ -91,6 +91,7 @@ def test_a_moved_heading_leads_to_one_that_exists():
         ("ema", 'manager.register("ema"'),
         ("rdzv-conf", "`join_timeout`"),
         ("resume", "## Resume"),
+        ("export", "everstep export resume"),
         ("schedulers", "last_epoch"),
         ("reference/campaign", "class Plain"),
     ],
