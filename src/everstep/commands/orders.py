@@ -81,7 +81,9 @@ def force_lead(args: Namespace) -> None:
 @command(*JOB_OPTIONS)
 def new_history(args: Namespace) -> None:
     """Discard the state in memory, so that the job resumes from the script's checkpoint."""
-    _send_request(args, "new-history")
+    from everstep.commands.memory_rollback import start_new_history
+
+    start_new_history(args)
 
 
 @command(

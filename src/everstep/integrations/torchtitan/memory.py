@@ -21,7 +21,7 @@ from everstep.integrations.memory.loader import Pass
 from everstep.integrations.memory.steps import Arguments, Ending, TrainerSteps
 from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.versions import require
-from everstep.memory.options import WRITE_EVERY_S
+from everstep.memory.options import KEEP, WRITE_EVERY_S
 
 Original = Callable[..., Any]
 
@@ -42,6 +42,8 @@ def checkpoint_in_memory(
     name: str = "",
     directory: str | os.PathLike[str] | None = None,
     write_every_s: float = WRITE_EVERY_S,
+    keep: int = KEEP,
+    keep_every: int | None = None,
     seek: str = "auto",
     allow_finished: bool = False,
     optional: Collection[str] = (),
@@ -72,6 +74,8 @@ def checkpoint_in_memory(
         name=name,
         directory=directory,
         write_every_s=write_every_s,
+        keep=keep,
+        keep_every=keep_every,
         allow_finished=allow_finished,
         optional=optional,
     )

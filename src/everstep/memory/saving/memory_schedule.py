@@ -1,12 +1,14 @@
 """Decides after which step the ranks save their next in-memory checkpoint, or stop.
 
 They must all save after the same step, without asking each other at each step. So when a save is
-wanted, their background threads pick a step that no rank has passed yet.
+wanted, their background threads pick a step that no rank has passed yet. A step of `keep_every` is
+known in advance, and the training waits there until it is saved.
 """
 
 import math
 import threading
 import time
+from collections.abc import Callable
 
 from everstep.core.memory import interval
 from everstep.core.memory.interval import SaveCost
@@ -28,13 +30,21 @@ class MemorySchedule:
     `end`. The background thread calls the other methods.
     """
 
-    def __init__(self, every_steps: int | None, *, resumed_at: int = 0, reached: int = 0) -> None:
+    def __init__(
+        self,
+        every_steps: int | None,
+        *,
+        keep_every: int | None = None,
+        resumed_at: int = 0,
+        reached: int = 0,
+    ) -> None:
         self._every_steps = every_steps
+        self._keep_every = keep_every
         # The steps that a restart repeats, up to `reached`, are not saved again. So a script that
         # fails at the same step again does so before a newer checkpoint exists.
         self._earliest_step = self._step_after(max(resumed_at, reached))
         self._earliest_time = 0.0
-        self._agreed = 0
+        self._agreed: float = 0
         self._costs: list[SaveCost] = []
         self._has_reported_cost = False
         # The remaining fields are written under this condition. Some are read without it.
@@ -54,6 +64,12 @@ class MemorySchedule:
         self._deadline = 0.0
         self._saved_at = 0.0
         self._are_saves_quick = True
+        # The first save at or after this step is kept. None means that no step is known yet.
+        self._next_kept = self._kept_after(resumed_at) if resumed_at else None
+        # The training has stopped waiting for the save of this step.
+        self._abandoned: float | None = None
+        # The training waits until the kept step may be saved.
+        self.awaits_kept = False
 
     @property
     def is_idle(self) -> bool:
@@ -72,7 +88,37 @@ class MemorySchedule:
                 self.step_s = time.monotonic() - self._passed_at
                 self._passed_at = time.monotonic()
             self._passed = step
-            return step >= min(self._due, self.stop_step) and not self._is_over
+            if self._next_kept is None:
+                self._next_kept = self._kept_after(step - 1)
+            is_due = step >= min(self._due, self.stop_step) or self.must_wait_for_kept(step)
+            return is_due and not self._is_over
+
+    def is_kept(self, step: int) -> bool:
+        """Return whether a save at this step is the one that `keep_every` asks for."""
+        return self._next_kept is not None and step >= self._next_kept
+
+    def must_wait_for_kept(self, step: int) -> bool:
+        return self.is_kept(step) and self._abandoned != self._next_kept
+
+    def wait_for_kept(self, step: int, timeout_s: float, wake: Callable[[], None]) -> bool:
+        """Return True once this kept step may be copied, and False if it needs no further copy.
+
+        `wake` has the background thread look at `awaits_kept`.
+        """
+        with self._changed:
+            self.awaits_kept = True
+            wake()
+            if not self._changed.wait_for(
+                lambda: self._is_over or not self.is_kept(step) or self._due <= step, timeout_s
+            ):
+                self._abandoned = self._next_kept
+            self.awaits_kept = False
+            return self.must_wait_for_kept(step) and not self._is_over
+
+    def note_kept(self, step: int) -> None:
+        with self._changed:
+            self._next_kept = self._kept_after(step)
+            self._changed.notify()
 
     def note_save(self, step: int, *, is_copied: bool) -> None:
         """Note a save. If the next step to save is predictable, have `is_due` wait there briefly.
@@ -119,7 +165,7 @@ class MemorySchedule:
         return is_first and time.monotonic() > self._saved_at + interval.INTERVAL_MAX_S
 
     def agree_on_save(self, peers: Peers) -> None:
-        self._agreed = self._propose(peers, self._earliest_step)
+        self._agreed = min(self._propose(peers, self._earliest_step), self._next_kept or math.inf)
         with self._changed:
             self._due = self._agreed
             self._wanted = math.inf
@@ -153,6 +199,9 @@ class MemorySchedule:
             self._wanted = proposal = max(self._passed + 1, earliest)
             self._deadline = time.monotonic() + AGREEMENT_TIMEOUT_S
         return peers.all_reduce(proposal, max)
+
+    def _kept_after(self, step: int) -> float:
+        return (step // self._keep_every + 1) * self._keep_every if self._keep_every else math.inf
 
     def _step_after(self, step: int) -> int:
         every_steps = self._every_steps or 1

@@ -1,0 +1,109 @@
+"""`everstep rollback` and `everstep new-history` for a job with a directory."""
+
+import os
+
+import pytest
+
+from everstep import cli
+from everstep.storage.directory import Directory
+from everstep.storage.directory_claim import DirectoryClaim, Phase
+from everstep.storage.rollback import CONFIRM_S, StaleRequests
+from tests.memory.jobs import spans
+from tests.memory.stored_states import at, resumable, store
+from tests.memory.test_directory import failed_at, script
+from tests.memory.tiny_jobs import DEADLINE_S, folders, joining
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def everstep(capsys):
+    """Return a function that runs a command, checks its exit code, and returns its output."""
+
+    def run(*words, code=0):
+        try:
+            cli.main([str(word) for word in words])
+            exit_code = 0
+        except SystemExit as exited:
+            exit_code = exited.code or 0
+        assert exit_code == code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep, tmp_path):
+    kept = tmp_path / "kept"
+    failed_at(job, 4)
+    job(script(stop=8)).wait()
+    assert "The nearest steps: 4, 8" in everstep("rollback", 5, "--folder", kept, code=90)
+
+    said = everstep("rollback", 4, "--folder", kept)
+    assert "it sets step 8 aside, and deletes none\nto undo this, run `everstep rollback 8" in said
+    assert job(script("if step == 6: die()", stop=8)).wait(1).steps == spans((5, 7))
+    assert folders(kept) == ["step-4", "step-6", "step-8-final set aside"]
+
+    everstep("rollback", 8, "--folder", kept)
+    assert job(script(stop=10)).wait().steps == spans((9, 10))
+
+
+def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthouse, tmp_path):
+    failed_at(job, 2)
+    source = script("if step == 6: t.halt()")
+    run = job(source, options=f"--max-restarts 0 {joining(lighthouse)}").until_halted()
+    naming = ("--lighthouse", lighthouse.url)
+    run.until(lambda: "checkpoint of step 6" in everstep("status", *naming))
+
+    assert "the workers restart" in everstep("rollback", 2, *naming)
+    assert run.wait().steps == spans((3, 7), (3, 12))
+    assert folders(tmp_path / "kept") == ["step-12-final", "step-2", "step-6 set aside"]
+
+
+def test_a_new_history_says_what_it_sets_aside_and_can_be_undone(job, everstep, lighthouse):
+    failed_at(job, 2)
+    source = script('if step == 6: t.halt()\n            if step == 1: t.halt("again")')
+    run = job(source, options=joining(lighthouse)).until_halted()
+    naming = ("--lighthouse", lighthouse.url)
+    run.until(lambda: "checkpoint of step 6" in everstep("status", *naming))
+
+    said = everstep("new-history", *naming)
+    assert "is set aside there, with step 2" in said
+    assert "To undo this, run `everstep rollback STEP`" in said
+    run.until_halted("again")
+    everstep("rollback", 6, *naming)
+    assert run.wait().steps == spans((3, 7), (1, 2), (7, 12))
+
+
+def test_a_rollback_that_cannot_reach_the_running_job_is_withdrawn(everstep, tmp_path):
+    for step in (1, 2):
+        store(tmp_path, at(step))
+    claim = DirectoryClaim(Directory(str(tmp_path)).storage, "a", "a", print)
+    claim.announce(Phase.RUNNING)
+    claim.start()
+    try:
+        wait_until(lambda: claim.was_made, DEADLINE_S)
+        before = sorted(os.listdir(tmp_path))
+        assert "is withdrawn" in everstep("rollback", 1, "--folder", tmp_path, code=1)
+        assert sorted(os.listdir(tmp_path)) == before
+    finally:
+        claim.release()
+
+
+def test_a_job_that_trains_on_withdraws_a_request_that_it_has_missed(everstep, tmp_path):
+    for step in (1, 2):
+        store(tmp_path, at(step))
+    everstep("rollback", 1, "--folder", tmp_path)
+    stale = StaleRequests()
+
+    for now, expected in [(0, [1]), (CONFIRM_S, [1]), (3 * CONFIRM_S, [2, 1])]:
+        stale.withdraw(Directory(str(tmp_path)), now)
+        assert resumable(tmp_path) == expected
+
+
+def test_a_directory_with_several_stages_needs_a_choice(everstep, tmp_path):
+    for name in ("pre", "fine"):
+        (tmp_path / f"stage-{name}").mkdir()
+        store(tmp_path / f"stage-{name}", at(1))
+        if name == "pre":
+            assert "stage-pre/step-1" in everstep("rollback", 1, "--folder", tmp_path)
+
+    assert "Choose one with --folder" in everstep("rollback", 1, "--folder", tmp_path, code=90)
