@@ -233,6 +233,11 @@ def thrice(events):
 OLD, NEW = (CheckpointId(1, step, "", 4) for step in (3, 6))
 FINAL = CheckpointId(1, 100, "", 4, CheckpointKind.FINAL)
 FINISHED = StageProgress(generation=1, stop=100, has_job_finished=True)
+LEFT = StageProgress(generation=1, stop=100, is_complete=False, step=7, left_with=())
+UNSAVED = StageProgress(generation=1, is_complete=False, step=50, has_stopped_saving=True)
+# The checkpoint of step 6 is in epoch 2.
+IN_EPOCH_2 = {"progress": UNSAVED, "loop_numbers": ((NEW, 2),)}
+OTHER = {"arguments": ("--lr=2",)}
 EMPTY = {"bounds": Bounds(100, 100)}
 
 
@@ -299,6 +304,22 @@ RULES = [
     ("next-job", stored(NEW, FINAL, progress=FINISHED) | {"bounds": Bounds(0, 101)}, "LOAD", 100),
     ("next-job", stored(FINAL, CheckpointId(3, 105, "", 4), progress=FINISHED), "LOAD", 105),
     ("next-job", stored(progress=StageProgress(generation=1)) | EMPTY, "SKIP", "later"),
+    ("next-job", stored(NEW, FINAL, progress=FINISHED) | {"allows_finished": True}, "LOAD", 100),
+    ("next-job", stored(progress=LEFT), "LOAD", 6),
+    ("next-job", stored(progress=LEFT) | EMPTY, "LOAD", 6),
+    ("next-job", stored(NEW, FINAL, progress=LEFT), "LOAD", 100),
+    ("next-job", stored(progress=LEFT) | OTHER, "REFUSE", "other arguments"),
+    ("next-job", stored(progress=LEFT) | OTHER | {"allows_finished": True}, "LOAD", 6),
+    ("next-job", stored(progress=LEFT) | OTHER | {"bounds": Bounds(0, 101)}, "LOAD", 6),
+    ("next-job", stored(**IN_EPOCH_2) | {"bounds": Bounds(2, 9)}, "LOAD", 6),
+    ("next-job", stored(**IN_EPOCH_2) | {"bounds": Bounds(3, 9)}, "START", "on to step 50"),
+    ("next-job", stored(**IN_EPOCH_2) | {"bounds": None}, "START", "on to step 50"),
+    (
+        "next-job",
+        stored(CheckpointId(1, 51, "", 4), progress=UNSAVED) | {"bounds": None},
+        "LOAD",
+        51,
+    ),
     ("discard", stored(), "START", "discarded"),
     ("restart raise", stored() | {"bounds": None}, "RESUME", 10),
     (thrice("kill"), stored(), "RESUME", 10),

@@ -135,9 +135,9 @@ def test_a_finished_training_gets_one_plain_message_or_with_the_argument_runs_it
     first = job(sized(loop, 2)).wait()
     stored = sorted(it.name for it in (tmp_path / "kept").glob("[a-z]*"))
     refused = job(sized(loop, 2, before), options="--max-restarts 3").wait(90)
-    assert refused.log.count("this training has finished") == 1
-    assert "allow_finished=True" in refused.log
-    assert not re.search("Traceback|FAILED|failed", refused.log), refused.log
+    (message,) = re.findall("(?:ERROR|WARNING) .*", refused.log)
+    assert re.search("this training has finished.* allow_finished=True", message)
+    assert not re.search("Traceback|FAILED", refused.log), refused.log
 
     again = job(sized(loop, 2, before, allow_finished=True)).wait()
     assert (again.steps, again.said("weight")) == ([], ["6.0"])

@@ -5,6 +5,7 @@ import importlib
 import json
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -26,8 +27,10 @@ class Attempt:
         self.options = {
             "every_steps": plan.get("every_steps", 1),
             "directory": plan.get("directory"),
+            **plan.get("options", {}),
         }
         self._first = None
+        self.counts = dict(plan.get("counts", {}))
 
     def within_step(self, done):
         """Fail as planned, in the step that follows `done` others."""
@@ -38,6 +41,10 @@ class Attempt:
                     print(done, file=starts)
         if self.get("plain"):
             return
+        if done == self.get("unsavable_after"):
+            self.counts["file"] = sys.stdout
+        if "tokens" in self.counts:
+            self.counts["tokens"] += 1
         saver = MemorySession._latest().saver
         # Waiting for each save keeps a busy machine from changing the step of a resume.
         while done >= self._first + 2 and not saver.schedule.is_idle and saver.is_running:
@@ -56,9 +63,19 @@ class Attempt:
             while saver.schedule.stop_step == float("inf"):
                 time.sleep(0.001)
 
+    def is_over_budget(self, done):
+        """Return whether this job has made the number of steps that its plan allows."""
+        return self._first is not None and done - self._first == self.get("budget")
+
+    def own_objects(self):
+        """Return the objects that the plan adds to the trainer's."""
+        return ({"counts": self.counts} if self.counts else {}) | self.get("objects", {})
+
     def finish(self, model, **more):
         files = sorted(map(str, Path("out").rglob("*")))
         result = {"weights": digest_of(model), "files": files if self.rank == 0 else [], **more}
+        if "tokens" in self.counts:
+            result["tokens"] = self.counts["tokens"]
         Path(f"result-{self.rank}").write_text(json.dumps(result))
         if dist.is_initialized():
             dist.barrier()

@@ -90,6 +90,8 @@ def make_model(get):
         vocab_size=WORDS, num_attention_heads=2, attention_dropout=0.1, use_cache=False, **sizes
     )
     model = LlamaForCausalLM(config)
+    if get("compiled"):
+        model.model.norm = torch.compile(model.model.norm, backend="eager")
     if get("qlora"):
         model.save_pretrained("base")
         in_4_bits = transformers.BitsAndBytesConfig(
@@ -105,7 +107,11 @@ def make_model(get):
 
 
 def make_options(get):
-    options = {"num_train_epochs": 3, "per_device_train_batch_size": 2, "learning_rate": 0.003}
+    options = {
+        "num_train_epochs": 3,
+        "per_device_train_batch_size": 2,
+        "learning_rate": get("lr", 0.003),
+    }
     options |= {"gradient_accumulation_steps": 2, "optim": "adamw_torch", "output_dir": "out"}
     options |= {"save_steps": 6, "logging_steps": 3, "report_to": [], "disable_tqdm": True}
     options |= {"use_cpu": True, "bf16": False, "dataloader_pin_memory": False}
@@ -190,11 +196,14 @@ def train(attempt):
         def on_optimizer_step(self, args, state, control, **_):
             attempt.within_step(state.global_step)
 
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= attempt.is_over_budget(state.global_step)
+
     if get("rate_factor"):
         trainer.add_callback(Rates(get("rate_factor")))
     trainer.add_callback(Failures)
     if not get("plain"):
-        checkpoint_in_memory(trainer, **attempt.options)
+        checkpoint_in_memory(trainer, attempt.own_objects(), **attempt.options)
     # After a restart, the script names a checkpoint that could not be read.
     resume = "torn" if any(Path().glob("failed-*")) else get("resume")
     if get("changes_folder"):

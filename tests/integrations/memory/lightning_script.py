@@ -38,7 +38,7 @@ class Module(pl.LightningModule):
         super().__init__()
         self.attempt = attempt
         self.is_tuning = False
-        self.lr = 0.01
+        self.lr = attempt.get("lr", 0.01)
         self.rows = torch.randn(18 * int(os.environ["WORLD_SIZE"]), 8)
         self.backbone = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.2))
         self.head = nn.Linear(16, 8)
@@ -87,6 +87,14 @@ class Module(pl.LightningModule):
                 optimizer.step()
                 optimizer.zero_grad()
         return loss
+
+    def on_train_batch_end(self, *_):
+        if self.attempt.is_over_budget(self.global_step):
+            self.trainer.should_stop = True
+
+    def on_train_start(self):
+        if self.attempt.get("freezes") and not self.global_step:
+            self.head.requires_grad_(False)
 
     def validation_step(self, batch):
         self.log("error", self(batch), sync_dist=True)
@@ -208,6 +216,8 @@ def train(attempt):
     get = attempt.get
     pl.seed_everything(0, workers=True)
     module = Module(attempt)
+    if get("compiled"):
+        module.head = torch.compile(module.head, backend="eager")
     saves = pl.callbacks.ModelCheckpoint(
         "out", "{step:02}", every_n_train_steps=4, save_top_k=-1, enable_version_counter=False
     )
@@ -241,7 +251,11 @@ def train(attempt):
     if get("hook"):
         callbacks.append(Rates(*get("hook")))
     if not get("plain"):
-        callbacks.append(MemoryCheckpointCallback({"given": module.given}, **attempt.options))
+        callbacks.append(
+            MemoryCheckpointCallback(
+                {"given": module.given} | attempt.own_objects(), **attempt.options
+            )
+        )
     devices = int(os.environ["WORLD_SIZE"])
     trainer = pl.Trainer(devices=devices, callbacks=callbacks, **options | get("trainer", {}))
     if get("tunes"):

@@ -1,0 +1,135 @@
+"""Under the Trainer and Lightning, the next job may differ from the last. A training has 15 steps."""
+
+import importlib.util
+import re
+
+import pytest
+
+from tests.integrations.memory.jobs import Jobs, serve
+from tests.support.processes import Spawner
+
+EXTRA = pytest.mark.extra
+STORED = {"directory": "resume"}
+ALLOWED = {"options": {"allow_finished": True}}
+# These are each script's settings for the same purpose.
+PLANS = {
+    "lightning": {
+        "averaged": {"callbacks": ["saved_average"]},
+        "early_stopping": {"callbacks": ["early_stopping"], "trainer": {"max_epochs": 9}},
+        "five_steps": {"trainer": {"max_steps": 5}},
+        "frozen": {"freezes": True},
+        "own_resume": lambda step: {"ckpt_path": f"out/step={step:02}.ckpt"},
+    },
+    "huggingface": {
+        "averaged": {"own_state": "saved"},
+        "early_stopping": {"args": {"load_best_model_at_end": True, "num_train_epochs": 9}},
+        "five_steps": {"args": {"max_steps": 5}},
+        "frozen": {},
+        "own_resume": lambda step: {"resume": f"out/checkpoint-{step}", "args": {"save_steps": 4}},
+    },
+}
+
+
+@pytest.fixture(scope="module", params=["lightning", pytest.param("huggingface", marks=EXTRA)])
+def trainer(request):
+    if request.param == "huggingface" and importlib.util.find_spec("transformers") is None:
+        pytest.skip("transformers is not installed: `make test-extra` sees to it")
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def address(trainer, tmp_path_factory):
+    with Spawner(tmp_path_factory.mktemp("server")) as spawn:
+        yield serve(spawn, f"{trainer}_script")
+
+
+@pytest.fixture
+def jobs(address, spawn, tmp_path):
+    return Jobs(spawn, tmp_path, address)
+
+
+def weights(jobs, name="job"):
+    return jobs.results(name)[0]["weights"]
+
+
+def undisturbed_weights(jobs, **plan):
+    jobs.run("plain", plain=True, **plan)
+    return weights(jobs, "plain")
+
+
+def test_a_training_that_a_time_budget_has_stopped_continues_and_then_has_finished(jobs, trainer):
+    plan = PLANS[trainer]["averaged"]
+    assert "saved step 6; the same command resumes" in jobs.run(budget=6, **STORED, **plan)
+    for _ in range(2):
+        jobs.run(budget=6, **STORED, **plan)
+    expected = undisturbed_weights(jobs, **plan)
+    assert (jobs.starts(), weights(jobs)) == ([0, 6, 12], expected)
+
+    refusal = jobs.run(code=90, **STORED, **plan)
+    assert re.search("has finished.* allow_finished=True.* (`max_epochs`|number of steps)", refusal)
+    (jobs.folder / "job/result-0").unlink()
+    jobs.run(**STORED, **ALLOWED, **plan)
+    assert (jobs.starts(), weights(jobs)) == ([0, 6, 12], expected)
+
+
+@EXTRA
+def test_a_training_that_early_stopping_has_ended_has_finished(jobs, trainer):
+    plan = PLANS[trainer]["early_stopping"]
+    jobs.run(**STORED, **plan)
+    (first,) = jobs.results()
+    assert "this training has finished" in jobs.run(code=90, **STORED, **plan)
+
+    (jobs.folder / "job/result-0").unlink()
+    jobs.run(**STORED, **ALLOWED, **plan)
+    assert (jobs.starts(), weights(jobs)) == ([0], first["weights"])
+    assert jobs.results()[0]["best"] == first["best"]
+
+
+@EXTRA
+def test_a_training_that_is_past_the_new_limit_can_be_ended_there(jobs, trainer):
+    shorter = PLANS[trainer]["five_steps"]
+    jobs.run(code=92, stop=6, **STORED)
+    assert "no step is left after its stored step 7" in jobs.run(code=90, **STORED, **shorter)
+
+    jobs.run(**STORED, **ALLOWED, **shorter)
+    assert (jobs.starts(), weights(jobs)) == ([0], undisturbed_weights(jobs, budget=7))
+
+
+@EXTRA
+def test_a_final_checkpoint_that_is_alone_extends_the_training(jobs, trainer):
+    jobs.run(**STORED, **PLANS[trainer]["five_steps"])
+    for record in (jobs.folder / "job/resume").glob("*.jsonl"):
+        record.unlink()
+    jobs.run(**STORED)
+
+    assert jobs.starts() == [0, 5]
+
+
+@EXTRA
+def test_the_script_may_get_a_key_an_object_another_rate_and_a_compiled_layer(jobs, trainer):
+    plan = PLANS[trainer]["frozen"]
+    jobs.run(code=92, stop=6, counts={"spikes": 0}, **STORED, **plan)
+    edits = {"counts": {"spikes": 0, "tokens": 100}, "objects": {"losses": []}}
+    edits |= {"lr": 0.5, "compiled": True}
+    assert 'pass optional=["losses"]' in jobs.run(code=90, **STORED, **plan, **edits)
+
+    log = jobs.run(options={"optional": ["losses"]}, **STORED, **plan, **edits)
+    assert re.search(r"optimizer(\.0)?\.initial_lr=0\.5 \(the checkpoint has 0\.0", log)
+    # Lightning's script counts the remaining batches, and the Trainer's the steps.
+    assert jobs.results()[0]["tokens"] == 100 + (14 if trainer == "lightning" else 8)
+    assert weights(jobs) == undisturbed_weights(jobs, **plan)
+
+
+@EXTRA
+@pytest.mark.parametrize(("own_step", "start"), [(8, 8), (4, 5)])
+def test_after_a_job_that_could_not_save_the_trainers_own_checkpoint_wins_if_it_is_further(
+    jobs, trainer, own_step, start
+):
+    own_resume = PLANS[trainer]["own_resume"](own_step)
+    plan = {"counts": {"spikes": 0}, "args": own_resume.get("args", {})} | STORED
+    assert "is not stored" in jobs.run(code=92, unsavable_after=5, stop=9, **plan)
+    # The script takes the mark of that stop for a sign that its checkpoint is torn.
+    (jobs.folder / "job/failed-9").unlink()
+    jobs.run(**plan | own_resume)
+
+    assert jobs.starts() == [0, start]
