@@ -114,7 +114,7 @@ def kubernetes_cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
     (plane.folder / "app/train.py").write_text(script.replace(END_OF_STEP, END_OF_STEP + PAUSE))
     for path in (EXAMPLE, RUN_SLOWLY):
         shutil.copy(path, plane.folder / "app")
-    volumes = [("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "100Gi"), ("ReadWriteMany", "100Gi")]
+    volumes = [("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "2Ti"), ("ReadWriteMany", "2Ti")]
     for number, (mode, size) in enumerate(volumes):
         spec = {"capacity": {"storage": size}, "accessModes": [mode], "hostPath": {"path": "/no"}}
         volume = {"metadata": {"name": f"volume-{number}"}, "spec": spec}

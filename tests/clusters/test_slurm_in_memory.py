@@ -28,7 +28,7 @@ def slurm():
         yield cluster
 
 
-def start(slurm, *arguments, nodes=3, partition="urgent", sbatch=SBATCH, **variables):
+def start(slurm, *arguments, nodes=3, partition="urgent", sbatch=SBATCH, after=None, **variables):
     variables |= {"OMP_NUM_THREADS": 1, "EVERSTEP_NO_STANDBY": 1}
     exported = ",".join(f"{name}={value}" for name, value in variables.items())
     size = (
@@ -36,6 +36,7 @@ def start(slurm, *arguments, nodes=3, partition="urgent", sbatch=SBATCH, **varia
         f"--partition={partition}",
         "--gpus-per-node=1",
         "--cpus-per-task=1",
+        *([f"--dependency=afterany:{after.id}"] if after else []),
     )
     return submit(slurm, *size, f"--export=ALL,{exported}", sbatch, *arguments)
 
@@ -103,6 +104,33 @@ def test_a_preempted_job_repeats_no_step(undisturbed, slurm):
     job.start_again()
     finish(slurm, job)
     assert steps_in(job.log) == list(range(1, STEPS + 1))
+    assert_same_weights(slurm.home, undisturbed)
+
+
+def test_a_chain_of_more_jobs_than_the_training_needs_changes_no_weight(undisturbed, slurm):
+    # Each job has a budget of 12 of the 30 epochs, as if it stopped before its time limit.
+    changes = {
+        'args.output / "resume",\n': "    every_steps=20, allow_finished=True,\n",
+        "    scheduler.step()\n": "    if (epochs := globals().get('epochs', 0) + 1) == 12:\n        break\n",
+    }
+    source = EXAMPLE.read_text()
+    for line, added in changes.items():
+        assert line in source
+        source = source.replace(line, line + added)
+    (slurm.home / "chained.py").write_text(source)
+    (slurm.home / "hurry").touch()
+    jobs = []
+    for _ in range(5):
+        previous = jobs[-1] if jobs else None
+        words = (str(RUN_SLOWLY), "chained.py", EPOCHS)
+        jobs.append(start(slurm, *words, nodes=2, SPARES=0, after=previous))
+
+    for job in jobs:
+        job.expect_state("COMPLETED", DEADLINE_S)
+        assert job.ask("Restarts") == "0"
+
+    assert [bool(steps_in(job.log)) for job in jobs] == [True, True, True, False, False]
+    # The last job has written this file again, from the stored checkpoint.
     assert_same_weights(slurm.home, undisturbed)
 
 
