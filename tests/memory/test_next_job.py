@@ -49,10 +49,14 @@ def test_a_new_key_keeps_its_value_and_an_edited_rate_is_named_in_each_later_job
         assert "optimizer.lr=0.5 (the checkpoint has 1.0). To change one, set it after" in run.log
 
 
-def test_a_rate_that_is_set_after_restore_applies_and_is_not_called_unused(job):
+def test_a_rate_that_is_lowered_once_after_restore_applies_and_is_not_called_unused(job):
     fail_at(job, 4)
-    lower = 't.optimizer.param_groups[0]["lr"] = 0.5'
-    run = job(script(setup=lower, before=f"t.memory.restore(); {lower}")).wait()
+    setup = 't.progress["is_lowered"] = False; t.optimizer.param_groups[0]["lr"] = 0.5'
+    lower = """if t.memory.restore() and not t.progress["is_lowered"]:
+            t.progress["is_lowered"] = True
+            t.optimizer.param_groups[0]["lr"] /= 2"""
+    source = script('if step == 8 and once("kill"): die()', setup=setup, before=lower)
+    run = job(source, options="--max-restarts 1").wait()
 
     assert run.said("weight") == ["8.0"]
     assert "not used" not in run.log
