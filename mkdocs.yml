@@ -32,6 +32,7 @@ nav:
   - Guides:
       - Protect a script:
           - docs/guides/memory-checkpoints.md
+          - docs/guides/resize.md
           - docs/guides/convert.md
           - docs/guides/training-loop.md
           - docs/guides/restart-in-process.md

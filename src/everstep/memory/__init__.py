@@ -14,6 +14,7 @@ Read the files in this order:
     outermost_loop.py   follows the script's loops, and saves or restores between iterations
     memory_session.py   one training on one rank; the loops and the trainers' adapters use it
     saving/             saves checkpoints in the background
+    resizing/           loads one that another number of ranks has saved
     resuming/           chooses one after a restart or in the next job, and loads it
 
 They use these:

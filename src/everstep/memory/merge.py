@@ -18,6 +18,7 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.assembly import Assembly, ShardTag, have_equal_bytes
 from everstep.memory.contents.decoder import Decoder
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
+from everstep.memory.contents.partitions import FlatState
 from everstep.memory.host_reader import HostReader
 from everstep.memory.state_files import File
 from everstep.state import whole_state
@@ -28,6 +29,8 @@ from everstep.state.whole_state import Allocate, Export, cannot_merge
 
 # No earlier rank has had a value at this path.
 _ABSENT: Any = object()
+# With this after its name, the optimizer of a DeepSpeed engine is read. It is large.
+_OF_ENGINE = ".optimizer"
 
 
 def merge_ranks(
@@ -54,12 +57,19 @@ def merge_ranks(
     if rank is not None and (type(rank) is not int or not 0 <= rank < world_size):
         raise ConfigError(f"rank={rank!r} must be an integer from 0 to {world_size - 1}")
     allocate = whole_state.allocate_in_memory if export is None else export.allocate
-    reader = HostReader(names, allocate, is_merged=rank is None, skips_replicas=export is not None)
+    engines = {it.removesuffix(_OF_ENGINE) for it in names or () if it.endswith(_OF_ENGINE)}
+    reader = HostReader(
+        names, allocate, is_merged=rank is None, skips_replicas=export is not None, engines=engines
+    )
     merged: dict[str, Any] = {}
     for each in range(world_size) if rank is None else [rank]:
         if export is not None:
             export.on_rank(each, world_size)
-        for name, saved in reader.read(files_of(each)).items():
+        objects = reader.read(files_of(each))
+        for name in engines & objects.keys():
+            engine = objects[name] if name in (names or ()) else objects.pop(name)
+            objects.setdefault(name + _OF_ENGINE, _optimizer_of_engine(engine, each, name))
+        for name, saved in objects.items():
             if rank is None and isinstance(tags.tag_of(saved), tags.EngineTag):
                 saved = _module_of_engine(saved)
             if plain_names and isinstance(tags.tag_of(saved), tags.ModuleTag):
@@ -82,6 +92,18 @@ def _module_of_engine(engine: Tagged) -> Tagged:
         wrapped=("module", *(f"module.{path}" for path in module.tag.wrapped or ())),
     )
     return Tagged(tag, {f"module.{key}": it for key, it in module.content.items()})
+
+
+def _optimizer_of_engine(engine: Tagged, rank: int, name: str) -> Any:
+    """Return a rank's shards of the optimizer's state, by parameter."""
+    state = engine.content["optimizer"]
+    if type(state) is Tagged:
+        return state
+    if engine.tag.partitions is None:
+        raise cannot_merge(name + _OF_ENGINE, "the checkpoint does not say how it is divided")
+    if why := FlatState(engine).why_indivisible():
+        raise cannot_merge(name + _OF_ENGINE, f"the engine {why}")
+    return FlatState(engine).by_parameter(rank)
 
 
 def _with_plain_names(module: Tagged) -> Tagged:

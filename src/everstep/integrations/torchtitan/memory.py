@@ -47,6 +47,8 @@ def checkpoint_in_memory(
     seek: str = "auto",
     allow_finished: bool = False,
     optional: Collection[str] = (),
+    resizable: bool = False,
+    per_rank: Mapping[str, str] | None = None,
 ) -> Any:
     """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
 
@@ -74,6 +76,8 @@ def checkpoint_in_memory(
         name=name,
         directory=directory,
         write_every_s=write_every_s,
+        resizable=resizable,
+        per_rank=per_rank,
         keep=keep,
         keep_every=keep_every,
         allow_finished=allow_finished,

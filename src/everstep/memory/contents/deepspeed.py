@@ -5,6 +5,7 @@ The engine's own `state_dict()` has neither the optimizer nor the float32 master
 """
 
 import inspect
+import math
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -17,6 +18,7 @@ from everstep.memory.contents import tags
 from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.modules import is_partitioned, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter, unwrapped
+from everstep.memory.contents.partitions import describe
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.optimizers import parameters_of
 
@@ -51,7 +53,14 @@ class EngineAdapter:
             "counters": {name: getattr(engine, name) for name in _COUNTERS},
             "parts": {name: part.state_dict() for name, part in parts_of(engine).items()},
         }
-        return Tagged(tags.EngineTag(int(engine.zero_optimization_stage())), content)
+        partitions, feature = describe(engine)
+        tag = tags.EngineTag(
+            stage=int(engine.zero_optimization_stage()),
+            accumulation=int(engine.gradient_accumulation_steps()),
+            partitions=partitions,
+            feature=feature,
+        )
+        return Tagged(tag, content)
 
     def load(self, saved: Tagged, path: str) -> None:
         """Load the module, optimizer, scheduler and counters. Under ZeRO-3 this is a collective."""
@@ -79,6 +88,11 @@ class EngineAdapter:
             part.load_state_dict(content["parts"][name])
         for name in _COUNTERS:
             setattr(engine, name, content["counters"][name])
+        if saved.tag.accumulation not in (0, own.tag.accumulation):
+            # The engine steps whenever its accumulation divides this count. The script may yet
+            # return to the saved accumulation, with `set_train_batch_size()`.
+            both = math.lcm(saved.tag.accumulation, own.tag.accumulation)
+            engine.micro_steps -= engine.micro_steps % both
 
     def _torch_optimizer(self) -> OptimizerAdapter:
         return OptimizerAdapter(self._engine.optimizer, {"module": self._engine.module})

@@ -89,7 +89,8 @@ def _batches_after(known: _Samplers, samples: int) -> Iterator[list[int]]:
 
 def _samples_left(known: _Samplers, samples: int) -> int:
     sampler = known.sampler
-    length = len(sampler.dataset if isinstance(sampler, DistributedSampler) else sampler)
+    dataset: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
+    length = len(dataset)
     whole, remainder = divmod(max(length - samples, 0), known.ranks)
     count = whole if known.drops_last_samples or not remainder else whole + 1
     return count - count % known.batch_size if known.drops_last_batch else count

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from everstep.core.memory.choice import Choice, ResumeAction, Situation, Stored, choose
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import BeginGeneration, GetHoldings, Retain
-from everstep.core.memory.parts import CheckpointId, PartId, shared_parts
+from everstep.core.memory.parts import CheckpointId, PartId, home_of, parts_at, shared_parts
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer, checksum
 from everstep.memory.nodes.peers import Peers
@@ -36,6 +36,8 @@ def begin(
     agent: AgentClient, peers: Peers, options: Options, situation: Situation
 ) -> tuple[Choice, list[PartId]]:
     """Return how the training begins, and this rank's part followed by the shared state's slices.
+
+    After a resize, the parts of the former ranks whose home it is take the place of its own.
 
     All ranks call this. If a rank dies or a connection fails, it raises OSError and nothing is lost.
     """
@@ -72,11 +74,19 @@ def begin(
         choice = check_named_directory(agent, peers, options.directory, choice)
 
     if is_first and choice.action is not ResumeAction.REFUSE:
-        agent.tell(BeginGeneration(choice, tuple(peers.local_ranks)))
+        begin = BeginGeneration(
+            choice,
+            ranks=tuple(peers.local_ranks),
+            world_size=peers.world_size,
+            nodes=peers.node_ids,
+            is_resizable=situation.is_resizable,
+        )
+        agent.tell(begin)
     peers.barrier()
     if start is not None and choice.action is not ResumeAction.REFUSE:
         start.finish()
-    return choice, [part for part in parts if part.slices or part.index == peers.rank]
+    own_parts = parts_at([peers.rank], parts[0].checkpoint, peers.world_size) if parts else []
+    return choice, own_parts + [part for part in parts if part.slices]
 
 
 class Replicas:
@@ -102,9 +112,8 @@ class Replicas:
         if problem := peers.all_reduce(self._problem, max):
             self._agent.warn(f"a replica is missing until the next in-memory checkpoint: {problem}")
         elif self._checkpoint is not None and peers.local_rank == 0:
-            needed = [
-                PartId(self._checkpoint, it) for it in peers.local_ranks + peers.partner_ranks
-            ]
+            ranks = peers.local_ranks + peers.partner_ranks
+            needed = parts_at(ranks, self._checkpoint, peers.world_size)
             self._agent.tell(Retain(frozenset(needed + self._parts)))
 
     def _fetch(self) -> None:
@@ -113,10 +122,12 @@ class Replicas:
         if self._checkpoint is None:
             return
         try:
-            for rank in peers.partner_ranks[peers.local_rank :: peers.local_size]:
-                if not _is_intact(PartId(self._checkpoint, rank), self._agent):
+            parts = parts_at(peers.partner_ranks, self._checkpoint, peers.world_size)
+            for part in parts[peers.local_rank :: peers.local_size]:
+                if not _is_intact(part, self._agent):
+                    home = home_of(part.index, self._checkpoint.world_size, peers.world_size)
                     with contextlib.closing(Buffer()) as buffer:
-                        peers.fetch(PartId(self._checkpoint, rank), rank, buffer)
+                        peers.fetch(part, home, buffer)
         except OSError as error:
             self._problem = f"rank {peers.rank} cannot fetch it ({error})"
 
@@ -128,6 +139,7 @@ def _merge(one: Situation, other: Situation) -> Situation:
         directory=one.directory or other.directory,
         is_restart=one.is_restart or other.is_restart,
         has_discarded=one.has_discarded or other.has_discarded,
+        is_resizable=one.is_resizable and other.is_resizable,
     )
 
 
@@ -137,7 +149,7 @@ def _parts_of_node(
     shared = shared_parts(checkpoint, holdings[peers.node].parts)
     if not shared:
         shared = shared_parts(checkpoint, {part for node in holdings for part in node.parts})
-    return [*(PartId(checkpoint, rank) for rank in peers.local_ranks), *shared]
+    return [*parts_at(peers.local_ranks, checkpoint, peers.world_size), *shared]
 
 
 def _is_intact(part: PartId, agent: AgentClient) -> bool:

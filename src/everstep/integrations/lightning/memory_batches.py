@@ -1,0 +1,130 @@
+"""Continues Lightning on another number of ranks, or with another batch size.
+
+The loaders continue at their samples (memory/loaders/conversion.py). This file converts Lightning's
+counts of batches, and says what becomes of the metrics of each rank.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from everstep.integrations.memory.accumulation import StepSize
+from everstep.integrations.memory.loader import Pass
+from everstep.integrations.memory.steps import PREFIX, TrainerSteps
+from everstep.memory.loaders.conversion import REWIND
+from everstep.memory.options import Rule
+
+# `_Metrics` in memory.py keeps the logged values under these keys, by how they are reduced.
+KINDS = SUMS, MAXIMA, MINIMA = "sums", "maxima", "minima"
+_RULES = {
+    "progress": Rule.FIRST,
+    "metrics.latest": Rule.FIRST,
+    f"metrics.{SUMS}": Rule.SUM,
+    f"metrics.{MAXIMA}": Rule.MAX,
+    f"metrics.{MINIMA}": Rule.MIN,
+}
+# These are torchmetrics' functions for the argument `dist_reduce_fx`.
+_REDUCTIONS = {
+    "dim_zero_sum": Rule.SUM,
+    "dim_zero_cat": Rule.SUM,
+    "dim_zero_max": Rule.MAX,
+    "dim_zero_min": Rule.MIN,
+}
+
+_SEVERAL_LOADERS = (
+    "several training loaders can continue only with as many batches as before. Keep their batch "
+    "sizes, or after a resize derive them from the world size. "
+)
+_PAST_LIMIT = (
+    "the checkpoint lies after the limit_train_batches of this batch size and number of ranks. "
+)
+
+
+def rules_for(objects: Mapping[str, Any], torchmetrics: Mapping[str, Any]) -> dict[str, Rule]:
+    """Return the rules of `per_rank` for the adapter's objects, and for the module's metrics."""
+    rules = dict(_RULES)
+    for name, it in objects.items():
+        # Lightning's own callbacks load the state of rank 0 from its own checkpoints too.
+        if type(getattr(it, "callback", None)).__module__.startswith(("lightning.", "pytorch_l")):
+            rules[name] = Rule.FIRST
+    for name, metric in torchmetrics.items():
+        rules[f"metrics.torchmetrics.{name}._update_count"] = Rule.MAX
+        for state, function in metric._reductions.items():
+            # The states without a function are lists, which are gathered.
+            rule = _REDUCTIONS.get(getattr(function, "__name__", "")) if function else Rule.SUM
+            if rule is not None and (function or isinstance(getattr(metric, state), list)):
+                rules[f"metrics.torchmetrics.{name}.{state}"] = rule
+    return {PREFIX + name: rule for name, rule in rules.items()}
+
+
+def kind_of(metric: Any) -> str:
+    """Return the key under which a value from `self.log()` is saved."""
+    if metric.meta.is_max_reduction:
+        return MAXIMA
+    return MINIMA if metric.meta.is_min_reduction else SUMS
+
+
+class BatchConversion:
+    """Follows one call of `fit`."""
+
+    def __init__(self, trainer: Any, steps: TrainerSteps, saved: StepSize | None) -> None:
+        """`saved` is None without a checkpoint, and for one of release 0.8."""
+        self._trainer = trainer
+        self._steps = steps
+        self._saved = saved
+        self._given_accumulation = trainer.accumulate_grad_batches
+        # This is None until the loaders are known.
+        self.size: StepSize | None = None
+        # The number of this job's batches that come before the checkpoint, if that has changed.
+        self.index: int | None = None
+
+    def convert(self, passes: Sequence[Pass]) -> None:
+        """Find the index, or raise. Call this before the passes seek to the checkpoint."""
+        target = self._steps.target
+        if target is None or len(passes) != len(target.passes):
+            return
+        mismatch = self._steps.memory.mismatch
+        indices = []
+        for it, position in zip(passes, target.passes, strict=True):
+            reader = it.reader
+            if not reader.must_convert(position.bookmark):
+                continue
+            index = reader.converted(position.without_reads()).index
+            if index != position.index or reader.parts.length() != position.bookmark.length:
+                indices.append(index)
+        if not indices:
+            return
+        if len(passes) > 1 and (len(indices) < len(passes) or any(indices)):
+            raise mismatch(_SEVERAL_LOADERS + REWIND)
+        limit = self._trainer.num_training_batches
+        if limit <= indices[0] and limit < (passes[0].reader.parts.length() or 0):
+            raise mismatch(_PAST_LIMIT + REWIND)
+        self.index = indices[0]
+
+    def note_read(self, passes: Sequence[Pass]) -> None:
+        """Call this after each read. The first one has completed any resume."""
+        if self.size is not None:
+            return
+        trainer = self._trainer
+        batching = passes[0].reader.batching
+        size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
+        # The resume has restored the earlier value. If a callback had set that, it stays.
+        if self._saved is not None and self._saved.accumulation == trainer.accumulate_grad_batches:
+            if self._is_accumulation_free():
+                size = size.continuing(self._saved)
+                size.log_change(self._steps.memory.agent, "accumulate_grad_batches")
+            if self._saved.accumulation != size.accumulation:
+                trainer.accumulate_grad_batches = size.accumulation
+        self.size = size
+        if self.index is not None:
+            current = trainer.fit_loop.epoch_loop.batch_progress.current
+            current.ready = current.started = current.processed = current.completed = self.index
+
+    def _is_accumulation_free(self) -> bool:
+        """Return whether nothing else sets the accumulation, or has copied it."""
+        trainer = self._trainer
+        names = [kind.__name__ for it in trainer.callbacks for kind in type(it).__mro__]
+        return (
+            trainer.lightning_module.automatic_optimization
+            and not trainer.strategy.handles_gradient_accumulation
+            and "GradientAccumulationScheduler" not in names
+        )

@@ -1,0 +1,115 @@
+"""Notices counters that advance differently once the batches or the number of ranks have changed.
+
+A count of one rank's batches is equal on all ranks, and yet depends on their number. Nothing in a
+checkpoint shows that, except that its *increment* in each step changes.
+"""
+
+from collections.abc import Callable
+
+from everstep.errors import StateMismatch
+from everstep.memory.objects import Objects
+from everstep.memory.resizing.per_rank import Rules
+
+# The counters are read after this many steps that follow a start, a resume or a save.
+STEPS_MEASURED = 4
+# The increment of this counter is the global batch. No value of the script has an empty name.
+_SAMPLES = ""
+
+_BATCH = (
+    "the global batch has changed from {:,} to {:,} samples. The learning rate and the schedules "
+    "continue as they were saved, so the result differs from that of an undisturbed run. To prevent "
+    "that, derive the batch size or the accumulation from the world size"
+)
+_COUNTER = (
+    "{} grew by {:,} in each step, and grows by {:,} now, so what the script derives from it may be "
+    "wrong. Count for the whole job, or name it in per_rank="
+)
+_SCHEDULER = (
+    "{} advanced by {:,} in each step, and advances by {:,} on this number of ranks. Step it once "
+    "after each optimizer step"
+)
+
+
+class Increments:
+    """Follows the global batch, the schedulers, and the integers of dicts and plain objects."""
+
+    def __init__(self, objects: Objects, rules: Rules, warn: Callable[[str], None]) -> None:
+        self._objects = objects
+        self._rules = rules
+        self._warn = warn
+        # The increments that were the same in two steps in a row. A checkpoint has these.
+        self.steady: dict[str, int] = {}
+        # These have yet to be compared with the checkpoint's.
+        self._unchecked: set[str] = set()
+        self._is_resized = False
+        self._values: dict[str, int] = {}
+        self._latest: dict[str, int] = {}
+        self._steps_left = STEPS_MEASURED
+        # The global batch before and after the change.
+        self._batches = (1, 1)
+
+    def resume(self, saved: dict[str, int], *, is_resized: bool, has_other_batches: bool) -> None:
+        """Call this once the objects are loaded, with the checkpoint's `steady`."""
+        self.steady = dict(saved)
+        self._is_resized = is_resized
+        self._unchecked = set(saved) if is_resized or has_other_batches else set()
+        # The step's first batch may have been read already, so the samples count from its end.
+        self._values = self._counters() | self._schedulers()
+
+    def measure_again(self) -> None:
+        self._steps_left = STEPS_MEASURED
+
+    def note_step(self, samples: int) -> None:
+        """Raise StateMismatch if a scheduler advances differently. `samples` is a running count."""
+        if not self._steps_left:
+            self._values = {}
+            self._latest = {}
+            return
+        self._steps_left -= 1
+        schedulers = self._schedulers()
+        values = {_SAMPLES: samples} | self._counters() | schedulers
+        increments = {name: it - self._values.get(name, it) for name, it in values.items()}
+        for name, increment in increments.items():
+            if increment <= 0:
+                continue
+            # A wrong schedule must show before a new checkpoint replaces the previous one.
+            is_urgent = self._is_resized and name in schedulers and name in self._unchecked
+            if is_urgent and increment != self.steady[name]:
+                raise StateMismatch(_SCHEDULER.format(name, self.steady[name], increment))
+            if is_urgent or increment == self._latest.get(name):
+                self._note_steady(name, increment)
+        self._values = values
+        self._latest = increments
+
+    def _note_steady(self, name: str, increment: int) -> None:
+        if name in self._unchecked and increment != (before := self.steady[name]):
+            old_batch, new_batch = self._batches
+            if name == _SAMPLES:
+                self._batches = (before, increment)
+                self._warn(_BATCH.format(before, increment))
+            elif _SAMPLES in self._unchecked and self._steps_left:
+                # A count of the whole job's samples rightly follows the global batch.
+                return
+            elif increment * old_batch != before * new_batch:
+                self._warn(_COUNTER.format(name, before, increment))
+        self._unchecked.discard(name)
+        self.steady[name] = increment
+
+    def _counters(self) -> dict[str, int]:
+        return {
+            f"{owner}.{key}": value
+            for owner, table in self._objects.scalars().items()
+            for key, value in table.items()
+            if type(value) is int and value.bit_length() < 63
+            if self._rules.applying_to(f"{owner}.{key}") is None
+        }
+
+    def _schedulers(self) -> dict[str, int]:
+        counts = {}
+        for name, it in self._objects.by_name.items():
+            if hasattr(type(it), "step"):
+                # accelerate wraps the scheduler.
+                count = getattr(getattr(it, "scheduler", it), "last_epoch", None)
+                if type(count) is int:
+                    counts[name] = count
+        return counts

@@ -1,0 +1,201 @@
+"""Replaces the shards in the state of a rank's origin with those that this rank is to have.
+
+The script's own tensors show how the new ranks divide the state. They are filled in place, since a
+GPU may have no room for a second copy.
+"""
+
+import collections
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+import torch
+
+from everstep.errors import StateMismatch
+from everstep.memory.contents import tags
+from everstep.memory.contents.assembly import length_of, place_of
+from everstep.memory.contents.differences import require_equal
+from everstep.memory.contents.partitions import FlatState, holders_of
+from everstep.memory.contents.wrappers import unwrapped_name
+from everstep.memory.resizing import trees
+from everstep.memory.resizing.former_rank import FormerRanks
+from everstep.memory.resizing.shard_plan import plan
+from everstep.memory.resizing.survey import Survey
+from everstep.memory.resizing.zero_partitions import repartition
+from everstep.state.manifest import DTYPES, Tagged, TensorNode
+
+_Layout = tuple[tags.Mesh, tuple[tags.MeshPlacement, ...]]
+
+
+class Resharding:
+    """Reads this rank's shards for one load."""
+
+    def __init__(
+        self,
+        former: FormerRanks,
+        survey: Survey,
+        rank: int,
+        current: Mapping[str, object],
+        devices: Sequence[torch.device],
+    ) -> None:
+        """`current` is the script's encoded state. `devices` has one for each region of the origin."""
+        self._former = former
+        self._survey = survey
+        self._rank = rank
+        self._current = dict(trees.walk(current))
+        self._unwrapped = {
+            _unwrapped(path): it for path, it in self._current.items() if trees.is_shard(it)
+        }
+        self._devices = devices
+        # For each former layout, these are the script's layouts of such tensors, with their shapes.
+        self._layouts: dict[_Layout, set[tuple[tags.Shape, _Layout]]] = collections.defaultdict(set)
+        self._plan = functools.cache(plan)
+
+    def apply(self, state: dict[str, Any]) -> dict[str, Any]:
+        """`state` has a TensorNode in place of each sharded tensor."""
+        for path, saved in trees.walk(state):
+            if type(old := tags.tag_of(saved)) is tags.DTensorTag:
+                new = tags.tag_of(self._own_shard(path))
+                if type(new) is tags.DTensorTag:
+                    self._layouts[old.mesh, old.placements].add(
+                        (old.shape, (new.mesh, new.placements))
+                    )
+        return {name: self._value(it, (name,)) for name, it in state.items()}
+
+    def _value(self, value: Any, path: trees.Path) -> Any:
+        tag = tags.tag_of(value)
+        if type(tag) is tags.DTensorTag:
+            return self._dtensor(value, path)
+        if type(tag) is tags.FlatShardTag:
+            return self._zero3_parameter(value, path)
+        if type(tag) is tags.EngineTag:
+            return self._engine(value, path)
+        if trees.is_zero_optimizer(tag):
+            return self._zero_optimizer(value, path)
+        return trees.map_members(value, path, self._value)
+
+    def _own_shard(self, path: trees.Path) -> Any:
+        """Return the script's value at this path, or its shard under other wrappers, or None."""
+        if path in self._current:
+            return self._current[path]
+        return self._unwrapped.get(_unwrapped(path))
+
+    # ---- DTensors
+
+    def _dtensor(self, saved: Tagged, path: trees.Path) -> Tagged:
+        old = saved.tag
+        own = self._own_shard(path)
+        mesh, placements = self._layout_for(old, tags.tag_of(own), path)
+        new = msgspec.structs.replace(old, mesh=mesh, placements=placements)
+        shape = tuple(map(length_of, place_of(new)))
+        dtype = DTYPES[saved.content.dtype]
+        local = getattr(own, "content", None)
+        if type(local) is not torch.Tensor or (local.shape, local.dtype) != (shape, dtype):
+            local = torch.empty(shape, dtype=dtype, device=self._devices[saved.content.region])
+
+        missing = local.numel()
+        for block in self._plan(old, new):
+            former = self._former[self._survey.rank_at(old.mesh, block.coordinate)]
+            node = former.outline[path].content
+            if node.shape != tuple(map(length_of, place_of(old, block.coordinate))):
+                raise StateMismatch(f"{trees.name_of(path)} is not sharded as its placements say")
+            target = local.detach()[block.in_new]
+            former.read_into(target, node, block.in_former)
+            missing -= target.numel()
+        assert not missing, f"{missing} elements of {path} were not read"
+        return Tagged(new, local)
+
+    def _layout_for(self, old: tags.DTensorTag, own: object, path: trees.Path) -> _Layout:
+        """An optimizer has no state yet, so that follows the parameters that were sharded alike."""
+        if type(own) is tags.DTensorTag:
+            return own.mesh, own.placements
+        alike = self._layouts[old.mesh, old.placements]
+        layouts = {layout for shape, layout in alike if shape == old.shape}
+        layouts = layouts or {layout for _, layout in alike}
+        if len(layouts) != 1:
+            raise StateMismatch(f"no tensor of the script shows how to shard {trees.name_of(path)}")
+        return layouts.pop()
+
+    # ---- ZeroRedundancyOptimizer
+
+    def _zero_optimizer(self, saved: Tagged, path: trees.Path) -> Tagged:
+        own = self._current.get(path)
+        name = trees.name_of(path)
+        if own is None or not trees.is_zero_optimizer(tags.tag_of(own)):
+            raise StateMismatch(f"{name} is a ZeroRedundancyOptimizer only in the checkpoint")
+        if list(map(len, own.tag.groups)) != list(map(len, saved.tag.groups)):
+            raise StateMismatch(f"{name} has other parameter groups than in the checkpoint")
+        shard = saved.content["state_dict"]["shard"]
+        own_shard = own.content["state_dict"]["shard"]
+        shard["state"] = {}
+        for number, index in enumerate(own.tag.shard):
+            owner = self._survey.owners[trees.name_of((*path, index))]
+            there = self._former[owner].outline[path]
+            state = there.content["state_dict"]["shard"]["state"].get(there.tag.shard.index(index))
+            if state is not None:
+                existing = own_shard["state"].get(number, {})
+                shard["state"][number] = {
+                    key: self._whole(it, owner, existing.get(key)) for key, it in state.items()
+                }
+        for group, own_group in zip(shard["param_groups"], own_shard["param_groups"], strict=True):
+            group.update(
+                {key: own_group[key] for key in ("params", "param_names") if key in own_group}
+            )
+        return Tagged(msgspec.structs.replace(saved.tag, shard=own.tag.shard), saved.content)
+
+    def _whole(self, value: Any, rank: int, existing: object = None) -> Any:
+        """Read a former rank's value, into the existing tensor if that fits."""
+        if type(value) is not TensorNode:
+            return trees.map_members(value, (), lambda member, _: self._whole(member, rank))
+        former = self._former[rank]
+        dtype = DTYPES[value.dtype]
+        if type(existing) is not torch.Tensor or (existing.shape, existing.dtype) != (
+            value.shape,
+            dtype,
+        ):
+            kind = torch.device(former.stored.devices[value.region]).type
+            device = next((it for it in self._devices if it.type == kind), torch.device(kind))
+            existing = torch.empty(value.shape, dtype=dtype, device=device)
+        former.read_into(existing, value, [slice(0, size) for size in value.shape])
+        return existing
+
+    # ---- DeepSpeed
+
+    def _engine(self, saved: Tagged, path: trees.Path) -> Tagged:
+        own = self._current[path]
+        name = trees.name_of(path)
+        require_equal({name: f"at stage {saved.tag.stage}"}, {name: f"at stage {own.tag.stage}"})
+        if own.tag.feature or (saved.tag.partitions is None) != (own.tag.partitions is None):
+            raise StateMismatch(f"{name} divides its state in another way than in the checkpoint")
+        result: Tagged = trees.map_members(saved, path, self._value)
+        if saved.tag.partitions is None:
+            return result
+        flat_state = functools.cache(lambda rank: FlatState(self._former[rank].outline[path]))
+
+        def read(target: torch.Tensor, rank: int, key: str | None, buffer: int, start: int) -> None:
+            node = flat_state(rank).tensor(key, buffer)
+            self._former[rank].read_into(target, node, [slice(start, start + len(target))])
+
+        repartition(FlatState(result), FlatState(own), self._rank, read, name)
+        return result
+
+    def _zero3_parameter(self, saved: Tagged, path: trees.Path) -> Tagged:
+        """Fill this rank's part of a parameter. It may be frozen, and have no master weights."""
+        own = self._own_shard(path)
+        shape = saved.tag.shape
+        if type(tags.tag_of(own)) is not tags.FlatShardTag or own.tag.shape != shape:
+            raise StateMismatch(f"the script has no {trees.name_of(path)} of shape {shape}")
+        size = -(-torch.Size(shape).numel() // self._former.world_size)
+        first = own.tag.start
+        wanted = range(first, first + len(own.content))
+        for rank, elements, shift in holders_of(tags.Slot("", shape, 0, 0, size), wanted):
+            former = self._former[rank]
+            target = own.content[elements.start - first : elements.stop - first]
+            span = slice(elements.start + shift, elements.stop + shift)
+            former.read_into(target, former.outline[path].content, [span])
+        return Tagged(own.tag, own.content)
+
+
+def _unwrapped(path: trees.Path) -> str:
+    return unwrapped_name(trees.name_of(path))
