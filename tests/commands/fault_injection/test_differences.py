@@ -1,5 +1,9 @@
 """What a comparison takes for a difference, and what for noise."""
 
+import argparse
+import os
+import pickle
+import time
 from pathlib import Path
 
 import pytest
@@ -73,6 +77,62 @@ def test_a_file_that_differs_or_is_missing_is_named(tmp_path):
     comparison = Comparison()
     comparison.add_files(run(0.5, "best"), run(0.5, "best"), run(0.75))
     assert set(failed(comparison)) == {"file out/best", "file out/log.txt"}
+
+
+class MakesFolder:
+    def __reduce__(self):
+        return os.mkdir, ("made by the file",)
+
+
+@pytest.mark.parametrize("save", [torch.save, lambda it, file: file.write_bytes(pickle.dumps(it))])
+def test_a_file_with_unknown_classes_is_compared_by_value_and_runs_no_code(
+    tmp_path, monkeypatch, save
+):
+    monkeypatch.chdir(tmp_path)
+
+    def run(*, is_resumed=False, output="out", rate=0.5):
+        betas = (0.9, 0.99)
+        # After a resume, equal values are no longer one object, which changes a pickle's bytes.
+        groups = [betas, tuple(map(float, betas)) if is_resumed else betas]
+        settings = argparse.Namespace(output=Path(output), hook=MakesFolder(), tags={"a", "b"})
+        weights = torch.full((2, 8), rate).T if save is torch.save else rate
+        save({"groups": groups, "settings": settings, "weights": weights}, Path("final.pt"))
+        return read_files(Path("final.pt"), "final.pt")
+
+    def findings(**changes):
+        comparison = Comparison()
+        comparison.add_files(run(), run(), run(**changes))
+        return [(it.holds, it.detail) for it in comparison.findings()[1:]]
+
+    assert findings(is_resumed=True) == [(True, "equal")]
+    assert findings(output="other")[0][1].startswith("settings.output.")
+    assert findings(rate=0.75)[0][1].startswith("weights ")
+    assert not Path("made by the file").exists()
+
+
+def test_folders_that_are_named_after_each_start_are_compared_as_one(tmp_path):
+    def run(name, *starts, expected=None):
+        for age, files in enumerate(starts):
+            moment = time.localtime(time.time() - 60 * age - len(name))
+            folder = tmp_path / name / time.strftime("%Y-%m-%d/%H-%M-%S", moment)
+            folder.mkdir(parents=True)
+            (folder / "train.log").write_text(name)
+            for file, loss in files.items():
+                torch.save({"loss": loss, "folder": str(folder)[-19:]}, folder / file)
+        return read_files(tmp_path / name, "out", expected)
+
+    first = run("a", {"best.pt": 0.1, "last.pt": 0.2})
+    second = run("bb", {"best.pt": 0.1, "last.pt": 0.2})
+    starts = ({"last.pt": 0.3}, {"best.pt": 0.1, "early.pt": 0.9})
+    comparison = Comparison()
+    comparison.add_files(first, second, run("ccc", *starts, expected={it for it, _ in first}))
+
+    assert {it.subject: it.holds for it in comparison.findings()[1:]} == {
+        "file out/TIME/best.pt": True,
+        "file out/TIME/last.pt": False,
+        "file out/TIME/early.pt": None,
+        "file out/TIME/train.log": None,
+    }
 
 
 def test_faults_follow_the_first_save_and_reach_the_end_of_the_scripts_own_range():

@@ -7,7 +7,7 @@ finds the files that its first execution has written.
 import contextlib
 import os
 
-import fsspec
+import fsspec  # type: ignore[import-untyped]
 import xxhash
 
 from everstep.core.memory.messages import NoteFile

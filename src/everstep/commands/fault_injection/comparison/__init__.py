@@ -6,6 +6,8 @@ run.py             runs the script to its end on emulated machines, and injects 
 private_files.py   keeps each run from changing any real file
 observer.py        is loaded into the job's processes, and reports to the campaign (records.py)
 snapshot.py        turns objects and variables into named values; result_files.py does so for files
+inert_pickle.py    reads a pickle's values without running its code
+start_names.py     recognizes paths that differ at each start, such as Hydra's
 differences.py     compares those values
 report.py          writes the result
 """

@@ -13,7 +13,13 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from everstep.commands.fault_injection.comparison.snapshot import FinalState, Key, Values, digest
+from everstep.commands.fault_injection.comparison.snapshot import (
+    FinalState,
+    Key,
+    Unchecked,
+    Values,
+    digest,
+)
 
 # A difference may be this many times the noise.
 NOISE_FACTOR = 10.0
@@ -53,7 +59,7 @@ class Comparison:
     """
 
     def __init__(self, ignored: Iterable[str] = ()) -> None:
-        self._ignored = set(ignored)
+        self._ignored = {it.rstrip("/") for it in ignored}
         self._entries: dict[str, list[_Entry]] = {}
         self._noises: list[float] = []
 
@@ -81,7 +87,7 @@ class Comparison:
         """
         added = []
         for name, path in runs[0] | runs[2] if keys is None else keys:
-            if any(f"{name}.{path}.".startswith(f"{it}.") for it in self._ignored):
+            if any(f"{name}.{path}.".startswith((f"{it}.", f"{it}/")) for it in self._ignored):
                 continue
             values = (run.get((name, path), _MISSING) for run in runs)
             added.append(_Entry(f"{path or 'the value'} {rank}".strip(), *values))
@@ -105,6 +111,9 @@ def _compare(subject: str, entries: list[_Entry], usual_noise: float) -> Finding
     `usual_noise` alone. A value is *varying*, and is not checked, if the undisturbed runs already
     differ too much for its limit.
     """
+    for value in (it for entry in entries for it in (entry.first, entry.faulty)):
+        if isinstance(value, Unchecked):
+            return Finding(subject, None, value.why)
     varying = []
     wrong = []
     largest = 0.0
