@@ -25,12 +25,13 @@ ENVIRONMENT = {
 COMPLAINTS = ("differs from its first", "would not restore", "does not call", "not exact")
 
 
-def serve(spawn, script):
+def serve(spawn, script, **variables):
     """Start the fork server for this script, and return its address."""
     address = f"everstep-test-{uuid.uuid4()}"
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     arguments = ["-m", fork_server.__name__, "serve", address, f"{__package__}.{script}"]
-    server = spawn(arguments, env=ENVIRONMENT | {"PYTHONPATH": path}, until_teardown=True)
+    environment = ENVIRONMENT | {"PYTHONPATH": path} | variables
+    server = spawn(arguments, env=environment, until_teardown=True)
     server.expect_line("listening", DEADLINE_S)
     return address
 
@@ -43,19 +44,24 @@ class Jobs:
 
     def run(self, name="job", code=0, ranks=1, **plan):
         """Run a job in the folder of this name, and return its log."""
-        folder = self.folder / name
-        (folder / "out").mkdir(parents=True, exist_ok=True)
         restarts = len(plan.get("kills", ()))
         options = ["--standalone", f"--nproc-per-node={ranks}", f"--max-restarts={restarts}"]
+        agent = self.start(options, name, **plan)
+        assert agent.wait(DEADLINE_S) == code, agent.output()
+        return stderr_of(agent)
+
+    def start(self, options, name="job", agent_file="agent", **plan):
+        """Start one node. Its agent's process id is written to `agent_file`."""
+        folder = self.folder / name
+        (folder / "out").mkdir(parents=True, exist_ok=True)
         worker = [sys.executable, "-S", fork_server.__file__, "work", self._address]
-        worker.append(json.dumps(plan | {"folder": str(folder)}))
-        options += ["--no-standby", "--no-python"]
+        worker.append(json.dumps(plan | {"folder": str(folder), "agent_file": agent_file}))
+        options = [*options, "--no-standby", "--no-python"]
         # A DataLoader's workers bind sockets in TMPDIR, and such a path has at most 107 bytes.
         scratch = tempfile.mkdtemp(dir=self.folder.parent)
         agent = start_agent(self._spawn, folder, *options, *worker, TMPDIR=scratch)
-        (folder / "agent").write_text(str(agent.pid))
-        assert agent.wait(DEADLINE_S) == code, agent.output()
-        return stderr_of(agent)
+        (folder / agent_file).write_text(str(agent.pid))
+        return agent
 
     def starts(self):
         """Return the number of steps before each attempt's first."""

@@ -5,6 +5,7 @@ An epoch has 72 samples. No number of ranks divides a parameter, and one paramet
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -87,6 +88,9 @@ class Training:
             print(json.dumps(line), file=log)
         self.net.seen.clear()
         self.attempt.within_step(step - 1)
+        if step == self.get("loses_node") and self.attempt.rank == 2:
+            os.kill(int(Path(self.get("agent_file")).read_text()), signal.SIGKILL)
+            os.killpg(0, signal.SIGKILL)
         # No rank may begin a save while another waits for the agreement on a stop.
         dist.barrier()
 

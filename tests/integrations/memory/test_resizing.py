@@ -3,15 +3,23 @@
 By default an epoch has 6 steps of 12 samples, and a batch has 2 on each rank.
 """
 
-import collections
 import importlib.util
 import itertools
-import json
+import signal
 
 import pytest
 import torch
 
 import everstep as es
+from tests.integrations.memory.jobs import DEADLINE_S
+from tests.integrations.memory.resizing_jobs import (
+    assert_each_sample_once,
+    assert_undisturbed,
+    run,
+    steps_of,
+)
+from tests.support import s3_server
+from tests.support.kit.agents import stderr_of
 
 pytestmark = pytest.mark.extra
 
@@ -21,37 +29,12 @@ if importlib.util.find_spec("transformers") is None:
     )
 
 SCRIPT = "resizing_script"
-SAMPLES = 72
-# Another number of ranks adds the float32 gradients in another order.
-TOLERANCE = 2e-5
 
 
-def run(jobs, *changes, **plan):
-    """Run one job for each dict of changes. Return their logs."""
-    plans = [{"directory": "resume"} | plan | it for it in changes]
-    return [jobs.run(code=92 if "stop" in it else 0, **it) for it in plans]
-
-
-def steps_of(jobs):
-    """Return the ranks' lines of each execution of a step."""
-    lines = collections.defaultdict(list)
-    for file in jobs.folder.glob("job/steps-*"):
-        for line in map(json.loads, file.read_text().splitlines()):
-            lines[line["step"]].append(line)
-    return [lines[step] for step in sorted(lines)]
-
-
-def assert_each_sample_once(jobs):
-    for epoch in range(2):
-        lines = (line for lines in steps_of(jobs) for line in lines if line["epoch"] == epoch)
-        assert sorted(it for line in lines for it in line["ids"]) == list(range(SAMPLES))
-
-
-def assert_undisturbed(jobs, **plan):
-    jobs.run("plain", ranks=2, **plan)
-    (actual,), (expected,) = jobs.results(), jobs.results("plain")
-    assert actual.pop("weights") == pytest.approx(expected.pop("weights"), abs=TOLERANCE)
-    assert actual == {key: pytest.approx(it, abs=1e-3) for key, it in expected.items()}
+@pytest.fixture
+def lighthouse():
+    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as running:
+        yield running
 
 
 @pytest.mark.parametrize(
@@ -67,6 +50,27 @@ def test_an_engine_moves_to_three_ranks_and_back(jobs, plan):
     run(jobs, {"ranks": 2, "stop": 2}, {"ranks": 3, "stop": 7}, {"ranks": 2}, loop="engine", **plan)
     assert_each_sample_once(jobs)
     assert_undisturbed(jobs, loop="engine", **plan)
+
+
+def test_zero3_is_resized_from_a_bucket(jobs, tmp_path, monkeypatch):
+    url = f"s3://{s3_server.BUCKET}/resume"
+    with s3_server.running(tmp_path) as server:
+        for name, value in server.environment().items():
+            monkeypatch.setenv(name, value)
+        run(jobs, {"ranks": 2, "stop": 2}, {"ranks": 3}, loop="engine", zero=3, directory=url)
+    assert_each_sample_once(jobs)
+    assert_undisturbed(jobs, loop="engine", zero=3)
+
+
+def test_zero3_shrinks_from_memory(jobs, lighthouse):
+    meeting = ["--lighthouse", lighthouse.url, "--rdzv-id=default", "--local-addr=127.0.0.1"]
+    meeting += ["--nnodes=2:3", "--max-restarts=1"]
+    plan = {"loop": "engine", "zero": 3, "loses_node": 5}
+    nodes = [jobs.start([*meeting, f"--node-name={it}"], agent_file=it, **plan) for it in "abc"]
+    assert sorted(it.wait(DEADLINE_S) for it in nodes) == [-signal.SIGKILL, 0, 0], nodes[0].output()
+    assert jobs.starts() == [0, 4]
+    assert any("resized from 3 to 2 ranks" in stderr_of(it) for it in nodes)
+    assert_undisturbed(jobs, loop="engine", zero=3)
 
 
 def test_another_stage_of_zero_is_refused(jobs):

@@ -3,7 +3,11 @@
 import pytest
 
 import everstep as es
+from tests.memory.resizing.jobs import DEADLINE_S
 from tests.memory.resizing.train import SAMPLES
+from tests.releases.memory_directories import unpack
+from tests.support import s3_server
+from tests.support.kit.agents import start_agent, stderr_of
 
 soak = pytest.mark.soak
 EVEN = (6, 48, 60, 6)
@@ -129,3 +133,25 @@ def test_a_scheduler_that_counts_batches_is_refused_before_any_save(training):
 def test_a_wrong_argument_is_explained(options, text):
     with pytest.raises(es.ConfigError, match=text):
         es.MemoryCheckpointer({"progress": {}}, **options)
+
+
+@soak
+def test_a_job_is_resized_from_a_bucket(training, tmp_path):
+    with s3_server.running(tmp_path) as server:
+        jobs = training(server.environment(), kind="fsdp2", directory=f"s3://{s3_server.BUCKET}/a")
+        jobs.run(2, stop=4).run(3).assert_undisturbed()
+
+
+@soak
+@pytest.mark.parametrize(
+    ("ending", "code", "text"),
+    [("stopped", 90, "0.8"), ("finished", 0, "resized from 2 to 1 ranks")],
+)
+def test_a_checkpoint_of_0_8_is_resized_only_after_an_epoch(spawn, tmp_path, ending, code, text):
+    unpack("0.8.0", "fsdp2", ending, tmp_path / "resume")
+    source = "from tests.releases.memory_jobs import *; OPTIONS['resizable'] = True; fsdp2(2)"
+    (tmp_path / "train.py").write_text(source)
+    agent = start_agent(spawn, tmp_path, "--standalone", "--no-standby", "train.py")
+
+    assert agent.wait(DEADLINE_S) == code, agent.output()
+    assert text in stderr_of(agent)

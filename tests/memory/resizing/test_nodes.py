@@ -58,6 +58,23 @@ def test_a_node_that_is_told_to_leave_costs_no_step(training, lighthouse):
     jobs.assert_undisturbed()
 
 
+@pytest.mark.soak
+def test_nodes_may_have_different_numbers_of_ranks(training, lighthouse):
+    jobs = training(directory=None, widths=[7, 300, 301, 1], holds=[5, 9, 13])
+    first, second = (jobs.add_node(lighthouse, "1:2", ranks=it) for it in (1, 2))
+    jobs.until_held(5, 3, first)
+    jobs.power_off(second)
+    jobs.release(5)
+    jobs.until_held(9, 1, first)
+    third = jobs.add_node(lighthouse, "1:2", ranks=3)
+    jobs.until_held(13, 4, first)
+    jobs.release(13)
+    jobs.wait(first, third)
+
+    assert jobs.sizes() == [3, 1, 4]
+    jobs.assert_undisturbed()
+
+
 def test_without_the_argument_a_new_node_is_a_spare_and_a_lost_one_is_awaited(training, lighthouse):
     jobs = training(resizable=False, holds=[3, 7])
     first, second = (jobs.add_node(lighthouse, "2:4", last_call_s=0.1) for _ in range(2))
