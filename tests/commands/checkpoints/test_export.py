@@ -52,8 +52,9 @@ def test_each_format_loads_into_the_model_without_its_wrappers(job, everstep, tm
     assert sorted(it.name for it in out.iterdir()) == ["dcp", "model.pt", "model.safetensors"]
     from_dcp = Net().state_dict()
     dcp.load(from_dcp, checkpoint_id=out / "dcp")
+    read = es.MemoryCheckpointer.read(directory, names=["model"], plain_names=True)["model"]
     from_torch = torch.load(out / "model.pt")
-    for state in (from_torch, read_safetensors(out / "model.safetensors"), from_dcp):
+    for state in (from_torch, read_safetensors(out / "model.safetensors"), from_dcp, read):
         assert_equal(state, expected)
     assert from_torch._metadata["module"] == expected._metadata["module"]
     assert all("module." in key for key in es.MemoryCheckpointer.read(directory)["model"])
