@@ -7,7 +7,7 @@ from tests.memory.resizing.jobs import DEADLINE_S
 from tests.memory.resizing.train import SAMPLES
 from tests.releases.memory_directories import unpack
 from tests.support import s3_server
-from tests.support.kit.agents import start_agent, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
 
 soak = pytest.mark.soak
 EVEN = (6, 48, 60, 6)
@@ -148,10 +148,9 @@ def test_a_job_is_resized_from_a_bucket(training, tmp_path):
     [("stopped", 90, "0.8"), ("finished", 0, "resized from 2 to 1 ranks")],
 )
 def test_a_checkpoint_of_0_8_is_resized_only_after_an_epoch(spawn, tmp_path, ending, code, text):
-    unpack("0.8.0", "fsdp2", ending, tmp_path / "resume")
+    unpack("0.8.0", "fsdp2", ending, tmp_path / "cwd/resume")
     source = "from tests.releases.memory_jobs import *; OPTIONS['resizable'] = True; fsdp2(2)"
-    (tmp_path / "train.py").write_text(source)
-    agent = start_agent(spawn, tmp_path, "--standalone", "--no-standby", "train.py")
+    agent = start_agent(spawn, tmp_path, "--standalone", "--no-standby", script(tmp_path, source))
 
     assert agent.wait(DEADLINE_S) == code, agent.output()
     assert text in stderr_of(agent)
