@@ -371,7 +371,7 @@ def test_a_job_that_waits_for_a_lost_node_writes_its_parts_from_the_replica(
     runs.pop(lost).until_halted().agent.kill()
     runs[0].until_logged("wrote").agent.kill(signal.SIGTERM)
     runs[0].wait(92)
-    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("kept/step-4-*/[!.]*"))
+    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("kept/step-4-*/*"))
     assert files == ["checkpoint", "rank-0", "rank-1", "shared-0-of-1"]
 
     # The same ranks now share one node.

@@ -71,9 +71,23 @@ def test_a_checkpoint_appears_only_with_its_last_file_and_has_the_shared_state_o
         es.MemoryCheckpointer.read(tmp_path)
 
     assert run(node_write(tmp_path, TWO_RANKS, [0])) == [True]
-    assert os.listdir(tmp_path) == [folder_name(TWO_RANKS)]
-    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("*/*.bin"))
-    assert files == ["rank-0", "rank-1", "shared-0-of-1"]
+    assert sorted(os.listdir(tmp_path)) == [".writes", folder_name(TWO_RANKS)]
+    files = sorted(it.name.partition(".")[0] for it in tmp_path.glob("step-*/*"))
+    assert files == ["checkpoint", "rank-0", "rank-1", "shared-0-of-1"]
+
+
+def test_a_checkpoint_gets_no_record_if_a_part_was_deleted_during_the_write(tmp_path):
+    run(node_write(tmp_path, TWO_RANKS, [1]), queued=lambda: [at(6)])
+    next(tmp_path.glob("step-*/rank-1*")).unlink()
+    publisher = node_write(tmp_path, TWO_RANKS, [0])
+
+    def cancel():
+        publisher.is_canceled = True
+        return []
+
+    with pytest.raises(WriteCanceled):
+        run(publisher, queued=cancel)
+    assert not resumable(tmp_path)
 
 
 def test_the_parts_of_two_lost_nodes_are_written_from_their_replicas(tmp_path):
@@ -210,6 +224,7 @@ def test_a_final_checkpoint_does_not_replace_the_last_one_within_the_loop(tmp_pa
     store_and_prune(tmp_path, at(1), at(2), at(3, is_final=True), keep=1)
 
     assert steps(tmp_path) == [2, 3]
+    assert len(os.listdir(tmp_path / ".writes")) == 1
 
 
 def test_a_folder_without_a_record_is_deleted_only_if_it_was_never_complete(tmp_path):
@@ -282,6 +297,10 @@ def test_a_url_that_has_become_a_path_is_a_url_unless_0_8_has_stored_there(tmp_p
     path = Path("s3://bucket/run")
     (path / "stage-main").mkdir(parents=True)
     assert checked_location(path) == "s3://bucket/run"
+    with pytest.raises(es.ConfigError, match="Pass 's3://bucket/run' as it is"):
+        checked_location(path.absolute())
+    assert checked_location("day1:/run") == str(tmp_path / "day1:/run")
 
     store_as_0_8(path / "stage-main", at(5))
+    assert checked_location(path.absolute()) == checked_location(path)
     assert checked_location(path) == str(tmp_path / "s3:/bucket/run")

@@ -254,6 +254,11 @@ class Storage:
     def _names(self, folder: str) -> set[str]:
         if self._is_s3:
             return set().union(*s3.listing_pages(self._fs, self._path(folder)))
+        if self._is_object_store:
+            # It has no folders, so the parent's listing could not confirm that one is missing.
+            with contextlib.suppress(FileNotFoundError):
+                return set(self._ls(folder))
+            return set()
         if not self.is_local:
             return set(self._list(folder))
         try:

@@ -15,6 +15,8 @@ BEAT_S = 2.0
 SILENT_S = 10.0
 # An agent waits this long for the storage to delete its last heartbeat.
 STOP_TIMEOUT_S = 5.0
+# During an outage, only this many failed tries are remembered, to delete what they may have created.
+FAILED_TRIES_MAX = 4
 
 
 class HeartbeatFiles:
@@ -32,6 +34,7 @@ class HeartbeatFiles:
         self._count += 1
         name = f"{label}.{self._count}"
         self._names.append(name)
+        del self._names[1:-FAILED_TRIES_MAX]
         self._storage.create_empty(f"{self._folder}/{name}")
         return name
 

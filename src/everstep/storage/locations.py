@@ -9,7 +9,7 @@ from everstep.errors import ConfigError
 STAGE_PREFIX = "stage-"
 
 # `pathlib.Path("s3://bucket")` has only one slash left.
-_URL_AS_PATH = re.compile(r"(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
+_URL_AS_PATH = re.compile(r"(?P<parents>.*?/)??(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 
@@ -21,18 +21,29 @@ def checked_location(directory: object) -> str:
             f"directory={directory!r} must be a URL such as s3://bucket/run, or a path on a file "
             "system that all nodes have mounted"
         )
-    path = path.removeprefix("file://")
-    if found := _URL_AS_PATH.fullmatch(path):
-        # Release 0.8 took this for a relative path, and may have stored the training there.
-        if found["protocol"] == "file" and not _has_checkpoints(path):
-            path = f"/{found['rest']}"
-        elif not _has_checkpoints(path):
-            path = f"{found['protocol']}://{found['rest']}"
+    path = _restored_url(path).removeprefix("file://")
     if not is_url(path):
         return os.path.abspath(os.path.expanduser(path))
     if path.rstrip("/").endswith(":"):
         raise ConfigError(f"directory={directory!r} names no bucket")
     return path.rstrip("/")
+
+
+def _restored_url(path: str) -> str:
+    """Return the URL that this path was before `Path` joined its two slashes, or else the path.
+
+    Release 0.8 took it for a local folder. If that has checkpoints, the training continues there.
+    """
+    found = None if is_url(path) else _URL_AS_PATH.fullmatch(path)
+    if found is None or not _is_protocol(found["protocol"]) or _has_checkpoints(path):
+        return path
+    slash = "/" if found["protocol"] == "file" else ""
+    url = f"{found['protocol']}://{slash}{found['rest']}"
+    if found["parents"]:
+        raise ConfigError(
+            f"directory={path!r} is a URL that was made into an absolute path. Pass {url!r} as it is"
+        )
+    return url
 
 
 def is_url(location: str) -> bool:
@@ -49,6 +60,12 @@ def stage_path(location: str, name: str) -> str:
 def without_login(text: str) -> str:
     """Remove the user and password from each URL. They must not reach a log or the status."""
     return _LOGIN.sub("", text)
+
+
+def _is_protocol(name: str) -> bool:
+    import fsspec  # type: ignore[import-untyped]
+
+    return name in fsspec.available_protocols() or name in fsspec.registry
 
 
 def _has_checkpoints(path: str) -> bool:

@@ -87,6 +87,7 @@ class Pruner:
             is_proven = has_prefix or listing.has(Mark.INCOMPLETE, checkpoint)
             if checkpoint.state is State.INCOMPLETE and is_proven and checkpoint.id != before:
                 self._delete(checkpoint, listing)
+        self._delete_write_folders(before)
         # A write may have ended before its first file appeared.
         marked = {it for it in listing.names if it.startswith(Mark.INCOMPLETE.value)}
         for folder in {it.removeprefix(Mark.INCOMPLETE.value) for it in marked} - listing.names:
@@ -117,14 +118,20 @@ class Pruner:
     def _delete_files(self, folder: str) -> None:
         storage = self.directory.storage
         self._delete_file(f"{folder}/{RECORD}")
-        entries = storage.names(folder)
-        subfolders = [f"{folder}/{it}" for it in entries & {names.WRITERS, names.PUBLISHERS}]
-        # The files which say that the parts are durable go before those.
-        paths = [f"{it}/{name}" for it in subfolders for name in storage.names(it)]
-        paths += [f"{folder}/{it}" for it in entries if names.is_own_file(it)]
-        in_parallel(self._delete_file, paths)
-        for each in (*subfolders, folder):
-            storage.delete_if_empty(each)
+        files = filter(names.is_own_file, storage.names(folder))
+        in_parallel(self._delete_file, [f"{folder}/{it}" for it in files])
+        storage.delete_if_empty(folder)
+
+    def _delete_write_folders(self, before: CheckpointId) -> None:
+        """Delete the empty files by which the nodes of earlier writes have coordinated."""
+        storage = self.directory.storage
+        for checkpoint in filter(None, map(names.parse_write_name, storage.names(names.WRITES))):
+            if checkpoint < before:
+                folder = names.write_folder(checkpoint)
+                for each in (f"{folder}/{names.WRITERS}", f"{folder}/{names.PUBLISHERS}"):
+                    in_parallel(self._delete_file, [f"{each}/{it}" for it in storage.names(each)])
+                    storage.delete_if_empty(each)
+                storage.delete_if_empty(folder)
 
     def _delete_file(self, path: str) -> None:
         if self.is_interrupted():

@@ -1,7 +1,8 @@
 """How the nodes that write one checkpoint learn of each other's progress, through empty files.
 
 A node writes its parts in *batches*: the parts of consecutive ranks, or the shared state. The files
-of a batch have the same random token in their names. Two subfolders of the checkpoint have the rest:
+of a batch have the same random token in their names. The rest is in two subfolders of the write's
+own folder, so that the checkpoint has only its parts and its record:
 
     WRITERS/rank-8-15.TOKEN.COUNT      a heartbeat of the node that writes this batch
     WRITERS/rank-8-15.TOKEN.done       the batch is durable
