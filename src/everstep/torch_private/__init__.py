@@ -50,8 +50,8 @@ They are attributes or keys of objects that torch or the script hands over:
     _ddp_params_and_buffers_to_ignore       replica_groups/engine/reductions/module_buffers.py
     _ddp_params_and_buffers_to_ignore       replica_groups/gradients/ddp_face.py
     _ddp_params_and_buffers_to_ignore       integrations/torchtitan/trainer.py
-    _extra_state                            state/module_state.py, state/fit.py,
-                                            replica_groups/engine/state/late_entries.py
+    _extra_state                            state/module_state.py, state/fit.py
+    _extra_state                            replica_groups/engine/state/late_entries.py
     _metadata                               state/layout.py, state/manifest.py
 
 They are text in code that must not import torch, and so cannot import this folder:
