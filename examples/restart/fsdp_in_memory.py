@@ -24,6 +24,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=100)
 parser.add_argument("--output", type=Path, default=Path("output"))
 parser.add_argument("--directory", help="a path or URL for checkpoints; default: OUTPUT/resume")
+parser.add_argument("--global-batch", type=int, help="with this, the number of ranks may change")
 args = parser.parse_args()
 
 device, backend = ("cuda", "nccl") if torch.cuda.is_available() else ("cpu", "gloo")
@@ -31,12 +32,13 @@ if device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group(backend)
 rank, world_size = dist.get_rank(), dist.get_world_size()
+global_batch = args.global_batch or 32 * world_size
 
 torch.manual_seed(0)
-points = torch.randn(1024 * world_size, 64)
+points = torch.randn(32 * global_batch, 64)
 dataset = TensorDataset(points, points.sin())
 sampler = DistributedSampler(dataset)
-loader = DataLoader(dataset, batch_size=32, sampler=sampler)
+loader = DataLoader(dataset, batch_size=global_batch // world_size, sampler=sampler)
 
 model = nn.Sequential(nn.Linear(64, 256), nn.GELU(), nn.Dropout(0.1), nn.Linear(256, 64))
 fully_shard(model.to(device), mesh=init_device_mesh(device, (world_size,)))
@@ -47,6 +49,8 @@ progress = {"loss": 0.0}
 memory = es.MemoryCheckpointer(
     {"model": model, "optimizer": optimizer, "scheduler": scheduler, "progress": progress},
     directory=args.directory or args.output / "resume",
+    resizable=args.global_batch is not None,
+    per_rank={"progress.loss": "first"},
 )
 for epoch in memory.epochs(0, args.epochs):
     sampler.set_epoch(epoch)
