@@ -23,6 +23,7 @@ They use these:
     errors.py           the errors that it gets
     stop_signal.py      turns the agent's signals into a stop
     objects.py          reads and loads the state of the script's objects
+    live_state.py       those objects with their unused gradients
     contents/           what is stored for each kind of object and value
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     random_state.py     the states of random number generators

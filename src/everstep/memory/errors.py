@@ -7,10 +7,15 @@ from collections.abc import Iterator
 from everstep.core.error_kinds import is_outage
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
-from everstep.errors import ConfigError, PeerLost, TrainingFinished, first_line
+from everstep.errors import ConfigError, PeerLost, RecoveryFailed, TrainingFinished, first_line
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
 from everstep.storage.locations import without_login
+
+_CANNOT_LOAD = (
+    "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "
+    "script, or pass another directory. es.MemoryCheckpointer.read() returns the stored objects"
+)
 
 
 @contextlib.contextmanager
@@ -26,6 +31,16 @@ def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigErr
     """Tell the agent not to restart the job, and return the error for the caller to raise."""
     agent.tell(messages.ConfigErrorRaised())
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
+
+
+def mismatch_error(agent: AgentClient, options: Options, why: str) -> Exception:
+    """Return what to raise if the checkpoint does not fit the script.
+
+    With a directory, that ends the job. Otherwise the script restarts, and resumes by itself.
+    """
+    if options.directory:
+        return directory_error(agent, options, _CANNOT_LOAD.format(why))
+    return RecoveryFailed(why)
 
 
 def report_failed_attempt(agent: AgentClient, rank: int, error: BaseException) -> None:

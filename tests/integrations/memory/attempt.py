@@ -27,7 +27,7 @@ class Attempt:
         self.options = {
             "every_steps": plan.get("every_steps", 1),
             "directory": plan.get("directory"),
-            **plan.get("options", {}),
+            **plan.get("adapter", {}),
         }
         self._first = None
         self.counts = dict(plan.get("counts", {}))

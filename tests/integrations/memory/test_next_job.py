@@ -10,7 +10,7 @@ from tests.support.processes import Spawner
 
 EXTRA = pytest.mark.extra
 STORED = {"directory": "resume"}
-ALLOWED = {"options": {"allow_finished": True}}
+ALLOWED = {"adapter": {"allow_finished": True}}
 # These are each script's settings for the same purpose.
 PLANS = {
     "lightning": {
@@ -113,7 +113,7 @@ def test_the_script_may_get_a_key_an_object_another_rate_and_a_compiled_layer(jo
     edits |= {"lr": 0.5, "compiled": True}
     assert 'pass optional=["losses"]' in jobs.run(code=90, **STORED, **plan, **edits)
 
-    log = jobs.run(options={"optional": ["losses"]}, **STORED, **plan, **edits)
+    log = jobs.run(adapter={"optional": ["losses"]}, **STORED, **plan, **edits)
     assert re.search(r"optimizer(\.0)?\.initial_lr=0\.5 \(the checkpoint has 0\.0", log)
     # Lightning's script counts the remaining batches, and the Trainer's the steps.
     assert jobs.results()[0]["tokens"] == 100 + (14 if trainer == "lightning" else 8)

@@ -17,6 +17,6 @@ Read the files in this order:
     output_files.py follows the trainer's own files, such as its best checkpoint
     attributes.py   warns about state in subclasses and callbacks that is not saved
 
-The adapters are the files memory.py in the trainers' folders. Each has all the private names that
-are used of its trainer.
+The adapters are the files memory.py in the trainers' folders. With the files memory_*.py beside
+it, each has all the private names that are used of its trainer.
 """

@@ -1,8 +1,10 @@
 """Checks that a checkpoint is worth saving, and that a resume from it is exact.
 
-health.py      whether the state is worth saving
-ddp_check.py   warns if DDP's parameters differ between the ranks
-forgotten.py   warns about objects that the script has not passed
-step_check.py  compares the first repeated steps with their first execution
-norms.py       the norms of a step's gradients and weights, for that comparison
+Read the files in this order:
+
+    health.py      whether the state is worth saving
+    ddp_check.py   warns if DDP's parameters differ between the ranks
+    forgotten.py   warns about objects that the script has not passed
+    step_check.py  compares the first repeated steps with their first execution
+    norms.py       the norms of a step's gradients and weights, for that comparison
 """

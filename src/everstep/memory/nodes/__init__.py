@@ -1,9 +1,11 @@
 """Holds the files of a checkpoint in a node's memory, and moves them between nodes.
 
-connect.py       finds the agent and the other ranks
-agent_client.py  the connection to the agent
-peers.py         the connections between ranks
-transfer.py      sends a part over one
-buffers.py       the files themselves
-pinning.py       lets a GPU write to them directly
+Read the files in this order:
+
+    connect.py       finds the agent and the other ranks
+    agent_client.py  the connection to the agent
+    peers.py         the connections between ranks
+    transfer.py      sends a part over one
+    buffers.py       the files themselves
+    pinning.py       lets a GPU write to them directly
 """

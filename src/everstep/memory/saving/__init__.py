@@ -1,9 +1,11 @@
-"""Saves checkpoints while the script trains. Read the files in this order:
+"""Saves checkpoints while the script trains.
 
-saver.py            the background thread, which agrees with the others on when to save or stop
-committer.py        copies, verifies, replicates and commits one checkpoint
-memory_schedule.py  the step of the next save
-buffer_sets.py      which files the next save may overwrite
-host_memory.py      whether the nodes have room
-script_saves.py     waits for the script's asynchronous saves
+Read the files in this order:
+
+    saver.py            the background thread, which agrees with the others on when to save or stop
+    committer.py        copies, verifies, replicates and commits one checkpoint
+    memory_schedule.py  the step of the next save
+    buffer_sets.py      which files the next save may overwrite
+    host_memory.py      whether the nodes have room
+    script_saves.py     waits for the script's asynchronous saves
 """

@@ -1,0 +1,99 @@
+"""The parts of the Trainer's state that an in-memory checkpoint has besides the model and optimizer.
+
+Each class gives one of them `state_dict()` and `load_state_dict()`.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from everstep.integrations.memory.steps import PREFIX, TrainerSteps
+from everstep.memory.options import Rule
+
+# These attributes of a trainer are saved, if its release has them.
+_COUNTERS = (
+    "current_flos",
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+)
+_TRL_STATE = (
+    *("_metrics", "_total_train_tokens", "_step", "_buffered_inputs"),
+    *("entropy_coef", "_last_world_entropy", "_entropy_window_stats"),
+)
+# These fields of the TrainerState follow from this job's arguments and nodes.
+INTERVALS = ("logging_steps", "eval_steps", "save_steps")
+_OF_THIS_JOB = (
+    *("max_steps", "num_train_epochs", *INTERVALS),
+    *("train_batch_size", "is_local_process_zero", "is_world_process_zero"),
+)
+# The log's history has each rank's own timings.
+PER_RANK = {
+    f"{PREFIX}progress.state": Rule.FIRST,
+    f"{PREFIX}progress.unlogged_loss": Rule.SUM,
+    f"{PREFIX}progress.attributes.current_flos": Rule.SUM,
+}
+
+
+class Progress:
+    """The TrainerState, and the counters that the Trainer keeps beside it."""
+
+    def __init__(self, trainer: Any, steps: TrainerSteps) -> None:
+        self._trainer = trainer
+        self._steps = steps
+        is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
+        self.names = (*_COUNTERS, *(_TRL_STATE if is_trl else ()))
+        # This is the Trainer's sum of the losses since it last logged them.
+        self.unlogged_loss = torch.zeros((), device=trainer.args.device)
+
+    def state_dict(self) -> dict[str, Any]:
+        attributes = vars(self._trainer)
+        fields = {
+            key: it for key, it in vars(self._trainer.state).items() if key not in _OF_THIS_JOB
+        }
+        # As text, even a long history is a single value.
+        fields["log_history"] = json.dumps(fields["log_history"], default=_as_json)
+        return {
+            "state": fields,
+            "attributes": {name: attributes[name] for name in self.names if name in attributes},
+            "unlogged_loss": self.unlogged_loss,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        history = json.loads(state["state"]["log_history"])
+        vars(self._trainer.state).update(state["state"], log_history=history)
+        vars(self._trainer).update(state["attributes"])
+        self.unlogged_loss = state["unlogged_loss"]
+        self._trainer.state.best_model_checkpoint = self._locate_best()
+
+    def _locate_best(self) -> str | None:
+        """Return the path of the loaded state's best checkpoint, unless that is gone."""
+        files = self._steps.files
+        best = files.locate(self._trainer.state.best_model_checkpoint or "")
+        is_own = Path(best).resolve().is_relative_to(Path(self._trainer.args.output_dir).resolve())
+        if not self._steps.is_same_job and files.has_lost_best("", "" if is_own else best):
+            return None
+        return best or None
+
+
+class Exported:
+    """The state of a callback that is an ExportableState."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._callback.state()
+        # The Trainer would pass the "args" to a new instance, but the script may hold this one.
+        kept = {key: it for key, it in state.get("args", {}).items() if key in vars(self._callback)}
+        return {**kept, **state.get("attributes", {})}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, value in state.items():
+            setattr(self._callback, name, value)
+
+
+def _as_json(value: Any) -> object:
+    return value.tolist() if hasattr(value, "tolist") else str(value)
