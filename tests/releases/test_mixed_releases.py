@@ -22,13 +22,13 @@ sys.path.insert(0, sys.argv.pop(1))
 runpy.run_module("everstep.cli", run_name="__main__")
 """
 SCRIPT = """
-import os, time
+import os, sys, time
 import torch
 import everstep as es
 
 weight = torch.nn.Parameter(torch.zeros(1))
 optimizer = torch.optim.SGD([weight], lr=1.0)
-memory = es.MemoryCheckpointer({"optimizer": optimizer}, every_steps=2)
+memory = es.MemoryCheckpointer({"optimizer": optimizer}, every_steps=2, **dict(it.split("=") for it in sys.argv[1:]))
 for step in memory.steps(12):
     print("step", step)
     weight.grad = -torch.ones(1)
@@ -54,17 +54,20 @@ def source_of(release: str, folder: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    ("of_agent", "of_workers", "resumes"),
+    ("of_agent", "of_workers", "arguments", "resumes"),
     [
-        ("today", "0.8.0", True),
-        ("0.8.0", "today", True),
-        ("today", "0.7.0", False),
-        ("0.7.0", "today", False),
+        ("today", "0.8.0", [], True),
+        ("0.8.0", "today", [], True),
+        ("today", "0.8.0", ["directory=kept"], True),
+        ("0.8.0", "today", ["directory=kept"], True),
+        ("today", "0.7.0", [], False),
+        ("0.7.0", "today", [], False),
     ],
 )
 def test_the_job_resumes_from_memory_or_trains_without_it_and_warns(
     of_agent: str,
     of_workers: str,
+    arguments: list[str],
     resumes: bool,
     spawn: Spawner,
     tmp_path: Path,
@@ -74,7 +77,7 @@ def test_the_job_resumes_from_memory_or_trains_without_it_and_warns(
     (tmp_path / "train.py").write_text(SCRIPT)
     command = ["-c", AGENT, source_of(of_agent, tmp_path), "run", "--standalone", "--no-standby"]
     variables = {"PYTHONPATH": source_of(of_workers, tmp_path), "OMP_NUM_THREADS": "1"}
-    job = spawn([*command, "--max-restarts", "1", "train.py"], env=variables)
+    job = spawn([*command, "--max-restarts", "1", "train.py", *arguments], env=variables)
 
     assert job.wait(DEADLINE_S) == 0, job.output()
     version = everstep.__version__ if of_workers == "today" else of_workers
