@@ -47,7 +47,9 @@ endif
 $(STAMP): pyproject.toml constraints.txt
 	@scripts/venv.sh $(VENV) $(STAMP)
 
-demo: $(STAMP) ### train three replica groups through the kill of one, and say what it cost
+demo: $(STAMP) ### resume from memory and on more ranks, then train through a kill with replica groups
+	@$(VENV)/bin/everstep demo --mode memory
+	@printf '\nNow with replica groups:\n'
 	@$(VENV)/bin/everstep demo
 
 quick: $(STAMP) ### lint, the core's tests, and one job through a kill: below a minute

@@ -77,6 +77,35 @@ def test_whatever_ends_the_demo_ends_all_that_it_has_started(
 
 
 @pytest.mark.soak
+def test_the_memory_demo_survives_a_kill_and_a_stop_and_ends_with_the_undisturbed_weights(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    demo = start_demo(spawn, tmp_path, "--mode", "memory", "--json", "--seed", "7")
+    result = json.loads(demo.read_line(DEADLINE_S))
+    assert demo.wait(END_S) == 0, demo.output()
+    assert (result["ranks"], result["weights_match"]) == ([2, 3], True)
+    assert 0 < result["steps_repeated"] < result["killed_after_step"]
+    assert result["continued_with_step"] == result["stopped_after_step"] + 1 < result["steps"]
+    told = demo.stderr_path.read_text()
+    assert "resuming from the in-memory checkpoint" in told
+    assert "the weights match an undisturbed run's" in told
+    assert len(re.findall("WARNING", told)) == 1, "only the kill deserves a warning"
+    assert not [*tmp_path.glob("everstep-demo-*")]
+
+
+@pytest.mark.soak
+def test_a_signal_ends_the_memory_demo_and_its_job(spawn: Spawner, tmp_path: Path) -> None:
+    demo = start_demo(spawn, tmp_path, "--mode", "memory")
+    demo.expect_line("2 ranks", DEADLINE_S)
+    job = proc.descendants(demo.pid)
+    assert len(job) >= 3
+    demo.kill(signal.SIGINT)
+    assert demo.wait(END_S) == ExitCode.DRAINED
+    wait_until(lambda: not any(proc.is_same_alive(process) for process in job), END_S)
+    assert not [*tmp_path.glob("everstep-demo-*")]
+
+
+@pytest.mark.soak
 def test_the_demos_worker_trains_until_it_is_asked_to_leave(spawn: Spawner, tmp_path: Path) -> None:
     arguments = ["--replica-groups", "2", "-m", "everstep.commands.demo.worker"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, CUDA_VISIBLE_DEVICES="")

@@ -213,7 +213,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"make \w+",  # the Makefile's targets: checked above; `test` and `lint` are what runs this
         r"pip install \.(\[uvloop\])?",  # the wheel is built by test_packaging
         r"\.venv/bin/python bench/replica_groups/timeline\.py",  # test_bench
-        r"everstep demo( --json)?",  # tests of the demo
+        r"everstep demo( --mode memory)?( --json)?",  # tests of the demo
         r"everstep campaign .*train\.py .*",  # fault_injection/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
         r"everstep run .*train\.py( --lr \S+| \S+=\S+)*",  # launcher/test_launcher_documents
