@@ -112,7 +112,7 @@ def kubernetes_cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
     assert script.count(END_OF_STEP) == 1
     (plane.folder / "app").mkdir(exist_ok=True)
     (plane.folder / "app/train.py").write_text(script.replace(END_OF_STEP, END_OF_STEP + PAUSE))
-    for path in (EXAMPLE, RUN_SLOWLY):
+    for path in (EXAMPLE, RUN_SLOWLY, RUN_SLOWLY.with_name("resizable_job.py")):
         shutil.copy(path, plane.folder / "app")
     volumes = [("ReadWriteOnce", "1Gi"), ("ReadWriteMany", "2Ti"), ("ReadWriteMany", "2Ti")]
     for number, (mode, size) in enumerate(volumes):

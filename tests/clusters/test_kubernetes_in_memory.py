@@ -1,12 +1,18 @@
 """The chart and the JobSet for in-memory checkpoints, on a real control plane."""
 
 import json
+import subprocess
+import sys
 
 import pytest
+import torch
 import yaml
 
+from tests.clusters import resizable_job
+from tests.clusters.control_plane import API_HOST
 from tests.clusters.exact_job import EPOCHS, STEPS, assert_same_weights, steps_in
 from tests.clusters.kubernetes import EXAMPLES, NODES
+from tests.support import s3_server
 
 pytestmark = pytest.mark.extra
 
@@ -15,9 +21,9 @@ COMMAND = ["/app/run_slowly.py", "/app/fsdp_in_memory.py", EPOCHS]
 JOB = "demo-nodes"
 
 
-def install_chart(cluster):
+def install_chart(cluster, **changes):
     values = {"image": "any", "command": COMMAND, "gpusPerNode": 0, "lostNodeSeconds": 5}
-    values |= {"nodes": 2, "spares": 1, "stateGiBPerNode": 1}
+    values |= {"nodes": 2, "spares": 1, "stateGiBPerNode": 1} | changes
     helm = ("helm", "install", "demo", str(FOLDER / "chart"), "--values=-")
     cluster.plane.run(*helm, stdin=json.dumps(values))
 
@@ -105,3 +111,44 @@ def test_under_the_jobset_the_eviction_of_one_pod_or_of_all_repeats_no_step(undi
     train_some_steps(cluster)
     assert_same_weights(finish(cluster), undisturbed)
     assert steps_of(cluster) == list(range(1, STEPS + 1))
+
+
+def test_with_a_bucket_and_a_range_of_nodes_the_job_shrinks_and_a_smaller_one_continues(
+    cluster, tmp_path
+):
+    def train_on(ranks):
+        def sizes():
+            return resizable_job.sizes_in("".join(pod.log for pod in cluster.pods(JOB)))
+
+        cluster.wait(f"it trains on {ranks} ranks", lambda: sizes().count(ranks) > 12)
+
+    url = f"s3://{s3_server.BUCKET}/demo"
+    values = {"command": ["/app/resizable_job.py", "$(CHECKPOINT_URL)"], "spares": 0, "minNodes": 1}
+    values |= {"bucket": {"url": url, "secret": "keys"}}
+    with s3_server.running(tmp_path, API_HOST) as server:
+        keys = [f"--from-literal={name}={it}" for name, it in server.environment().items()]
+        cluster.kubectl("create", "secret", "generic", "keys", *keys)
+        install_chart(cluster, **values)
+        train_on(2)
+        assert not cluster.kubectl("get", "persistentvolumeclaims", "--output=name")
+        cluster.kubectl("cordon", *NODES)
+        cluster.kubectl("delete", "pod", cluster.pods(JOB)[-1].name)
+        train_on(1)
+
+        old = cluster.pods(JOB)
+        cluster.plane.run("helm", "uninstall", "demo")
+        cluster.wait("they have ended", lambda: all(pod.exit_code is not None for pod in old))
+        cluster.kubectl("uncordon", *NODES)
+        install_chart(cluster, **values, nodes=1)
+        cluster.wait("a new pod runs", lambda: cluster.pods(JOB)[-1] not in old)
+        new = cluster.pods(JOB)[-1]
+        (new.volume("job") / "hurry").touch()
+        cluster.wait("the job has succeeded", lambda: cluster.job_is(JOB, "SuccessCriteriaMet"))
+        assert "step 1 on" not in new.log
+
+        export = [sys.executable, "-m", "everstep", "export", url, tmp_path / "model.pt"]
+        subprocess.run(export, env=server.environment(), check=True)
+    weights = dict(torch.load(tmp_path / "model.pt"))
+    torch.testing.assert_close(
+        weights, dict(resizable_job.undisturbed_weights()), rtol=0, atol=1e-6
+    )

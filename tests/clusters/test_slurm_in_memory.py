@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.clusters import resizable_job
 from tests.clusters.exact_job import (
     DEADLINE_S,
     EPOCHS,
@@ -132,6 +133,27 @@ def test_a_chain_of_more_jobs_than_the_training_needs_changes_no_weight(undistur
     assert [bool(steps_in(job.log)) for job in jobs] == [True, True, True, False, False]
     # The last job has written this file again, from the stored checkpoint.
     assert_same_weights(slurm.home, undisturbed)
+
+
+def test_a_resizable_job_trains_without_a_lost_node_and_in_another_allocation(slurm):
+    def train_on(job, ranks):
+        job.wait(lambda: resizable_job.sizes_in(job.log).count(ranks) > 12, DEADLINE_S, "steps")
+
+    words = (resizable_job.__file__, "resume")
+    first = start(slurm, *words, nodes=3, SPARES=0, MIN_NODES=1)
+    train_on(first, 3)
+    slurm.fail(slurm.run("scontrol", "show", "hostnames", first.ask("NodeList")).split()[-1])
+    train_on(first, 2)
+    slurm.run("scancel", first.id)
+    first.expect_state("CANCELLED")
+    assert first.ask("Restarts") == "0"
+
+    # This allocation has no node to spare.
+    second = start(slurm, *words, nodes=1, SPARES=1, MIN_NODES=1)
+    train_on(second, 1)
+    finish(slurm, second)
+    assert "step 1 on" not in second.log
+    resizable_job.assert_undisturbed(slurm.home / "resume")
 
 
 def test_a_script_that_fails_is_not_requeued(slurm):

@@ -26,8 +26,9 @@ BUCKET = "bucket"
 
 
 class S3Server:
-    def __init__(self, folder: Path, port: int) -> None:
-        self.endpoint = f"http://127.0.0.1:{port}"
+    def __init__(self, folder: Path, host: str, port: int) -> None:
+        self.endpoint = f"http://{host}:{port}"
+        self._host = host
         self.hold = folder / "hold"
         # The server creates this file when it holds an upload.
         self.held = folder / "held"
@@ -43,7 +44,7 @@ class S3Server:
         return {
             **dict.fromkeys(("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"), self.endpoint),
             **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull),
-            **dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1"),
+            **dict.fromkeys(("NO_PROXY", "no_proxy"), self._host),
             "AWS_ACCESS_KEY_ID": key,
             "AWS_SECRET_ACCESS_KEY": "dummy",
             "AWS_DEFAULT_REGION": "us-east-1",
@@ -52,13 +53,14 @@ class S3Server:
 
 
 @contextlib.contextmanager
-def running(folder: Path) -> Iterator[S3Server]:
-    command = [sys.executable, "-m", __name__, str(folder)]
+def running(folder: Path, host: str = "127.0.0.1") -> Iterator[S3Server]:
+    """Start a server. An emulated cluster passes an address of its own network namespace."""
+    command = [sys.executable, "-m", __name__, str(folder), host]
     environment = os.environ | {"AWS_EC2_METADATA_DISABLED": "true"}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, cwd=ROOT, env=environment, **pipes) as process:
         try:
-            yield S3Server(folder, int(process.stdout.readline()))
+            yield S3Server(folder, host, int(process.stdout.readline()))
         finally:
             process.kill()
 
@@ -75,7 +77,7 @@ def end_clients() -> None:
     fsspec.asyn.reset_lock()
 
 
-def _serve(folder: Path) -> None:
+def _serve(folder: Path, host: str) -> None:
     import threading
 
     from moto.server import DomainDispatcherApplication, create_backend_app
@@ -111,7 +113,7 @@ def _serve(folder: Path) -> None:
         return moto(request, respond)
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    server = make_server("127.0.0.1", 0, application, threaded=True)
+    server = make_server(host, 0, application, threaded=True)
     assert Client(application).put(f"/{BUCKET}").status_code == 200
     threading.Thread(target=server.serve_forever, daemon=True).start()
     print(server.server_port, flush=True)
@@ -120,4 +122,4 @@ def _serve(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    _serve(Path(sys.argv[1]))
+    _serve(Path(sys.argv[1]), sys.argv[2])
