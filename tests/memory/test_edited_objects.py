@@ -17,7 +17,9 @@ from everstep.memory.state_files import read_state
 from tests.memory.states import saved, views
 
 
-def next_job(first, train, second, *, optional=(), job="second", is_recorded=True):
+def next_job(
+    first, train, second, *, optional=(), job="second", is_recorded=True, own_resume=False
+):
     """Save `first` after `train`, and load that into `second`. Return the lines for the log."""
     setup = ScriptEdits(Objects(first), (), "first").setup
     train()
@@ -25,10 +27,11 @@ def next_job(first, train, second, *, optional=(), job="second", is_recorded=Tru
     objects = Objects(second)
     edits = ScriptEdits(objects, optional, job)
     edits.note_checkpoint(setup if is_recorded else None)
+    edits.has_own_resume = own_resume
     # A resume loads twice.
     for _ in range(2):
         objects.load(read_state(files, objects.state(()), objects.dicts(), allowed=edits.allowed))
-    lines = [*edits.about_load(), *edits.about_settings(has_own_resume=False, has_overrides=False)]
+    lines = [*edits.about_load(), *edits.about_settings(has_overrides=False)]
     return "\n".join("WARNING " * it.is_warning + it.text for it in lines)
 
 
@@ -80,6 +83,19 @@ def test_a_restart_of_the_same_job_drops_the_keys_of_the_scripts_own_newer_check
     losses = {0: 0.9, 1: 0.8}
     assert not next_job({"losses": {0: 0.9}}, list, {"losses": losses}, job="first")
     assert losses == {0: 0.9}
+
+
+def test_after_the_scripts_own_resume_a_key_is_new_only_where_the_training_adds_none():
+    first = {"steps": 0, "seen": {}}
+    second = {"steps": 47, "seen": {"cat": 9, "dog": 1}, "tokens": 0}
+
+    def train():
+        first.update(steps=40, seen={"cat": 8})
+
+    log = next_job({"progress": first}, train, {"progress": second}, own_resume=True)
+
+    assert second == {"steps": 40, "seen": {"cat": 8}, "tokens": 0}
+    assert "WARNING the resume drops progress.seen.dog, which" in log
 
 
 def test_a_checkpoint_of_0_8_drops_new_keys_and_names_them():

@@ -175,6 +175,66 @@ def test_a_stage_can_be_added_and_a_stage_that_was_left_early_continues(job):
     assert (last.steps, last.said("weight")) == ([7, 8, 9, 10], ["-2.0"])
 
 
+@pytest.mark.parametrize(
+    ("steps", "leave", "code"), [(4, "sys.exit(0)", 0), pytest.param(1, "die()", 1, marks=SOAK)]
+)
+def test_the_same_command_passes_through_a_complete_stage(job, steps, leave, code):
+    source = f"""
+        t = Tiny(directory="kept")
+        for step in t.memory.steps({steps}): t.train()
+        t.memory = es.MemoryCheckpointer(t.objects, every_steps=2, directory="kept", name="tune")
+        for step in t.memory.steps(6):
+            t.train(-1)
+            if step == 2 and once("leave"): {leave}
+        t.finish()
+    """
+    job(source).wait(code)
+
+    assert job(source).wait().said("weight") == [f"{steps - 6:.1f}"]
+
+
+@SOAK
+def test_a_stage_that_was_left_early_has_not_finished_if_the_next_has_only_restored(job):
+    after = '    es.MemoryCheckpointer(t.objects, directory="kept", name="tune").restore()'
+    source = script('if step == 6 and once("budget"): break') + after
+    job(source).wait()
+
+    assert job(source).wait().steps == spans((7, 12))
+
+
+@SOAK
+def test_a_chain_whose_jobs_leave_before_their_first_save_advances_by_its_own_resume(job):
+    fail_at(job, 4)
+    source = """
+        t = Tiny(directory="kept", every_steps=100)
+        for step in t.memory.steps(t.load(), 12):
+            t.train()
+            t.save()
+            break
+    """
+
+    assert [job(source).wait().steps for _ in range(3)] == [[5], [6], [7]]
+
+
+@SOAK
+def test_a_chain_trains_on_while_the_obstacle_lasts_and_an_empty_loop_sets_nothing_aside(
+    job, tmp_path
+):
+    source = """
+        t = Tiny(directory="kept", allow_finished=True)
+        start = t.load()
+        for step in t.memory.steps(start, {}):
+            if step >= 4: t.progress["file"] = sys.stdout
+            t.train()
+            torch.save((t.model.state_dict(), dict(step=step + 1)), "own.pt")
+    """
+    job(source.format(8)).wait()
+    assert not job(source.format(8)).wait().steps
+    assert folders(tmp_path / "kept") == ["step-4"]
+
+    assert [job(source.format(stop)).wait().steps for stop in (10, 12)] == [[9, 10], [11, 12]]
+
+
 def test_a_final_checkpoint_that_is_alone_is_used(job, tmp_path):
     job(script(stop=5)).wait()
     for path in (tmp_path / "kept").iterdir():

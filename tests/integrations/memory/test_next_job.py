@@ -73,6 +73,15 @@ def test_a_training_that_a_time_budget_has_stopped_continues_and_then_has_finish
 
 
 @EXTRA
+@pytest.mark.parametrize("trainer", ["lightning"], indirect=True)
+def test_each_job_gets_lightnings_max_time_anew_once_that_has_stopped_one(jobs):
+    for _ in range(2):
+        jobs.run(trainer={"max_time": {"seconds": 1}, "max_epochs": 10**6}, **STORED)
+
+    assert jobs.starts()[1] > 0
+
+
+@EXTRA
 def test_a_training_that_early_stopping_has_ended_has_finished(jobs, trainer):
     plan = PLANS[trainer]["early_stopping"]
     jobs.run(**STORED, **plan)

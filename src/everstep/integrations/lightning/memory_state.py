@@ -142,11 +142,20 @@ class CallbackState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         saved = state["attributes"]
         vars(self.callback).update({name: saved[name] for name in self._names if name in saved})
-        if own := state["state"]:
+        if (own := state["state"]) and not self._is_used_up_timer(own):
             if self.files is not None:
                 own = self.files.adapted(own)
             with self._ignoring_early_errors():
                 self.callback.load_state_dict(own)
+
+    def _is_used_up_timer(self, saved: dict[str, Any]) -> bool:
+        """Return whether `max_time` has stopped the last job. This job then gets that time anew."""
+        timer = self.callback
+        if self._steps.is_same_job or not isinstance(timer, import_lightning("callbacks").Timer):
+            return False
+        if (remaining_s := timer.time_remaining()) is None:
+            return False
+        return bool(saved["time_elapsed"]["train"] >= remaining_s + timer.time_elapsed())
 
     def _ignoring_early_errors(self) -> contextlib.suppress:
         """At the first load, a callback may lack what it creates in `on_fit_start` or later."""

@@ -8,7 +8,7 @@ it.
 
 import collections
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from everstep.errors import StateMismatch
 from everstep.memory import random_state
 from everstep.memory.contents import classes, dtensors, tags
 from everstep.memory.contents.adapters import adapter_of, load_completely
+from everstep.memory.contents.differences import NewKeys
 from everstep.memory.contents.encoder import (
     DICTS,
     SEQUENCES,
@@ -40,10 +41,9 @@ class Decoder:
     def __init__(
         self,
         current_dtensors: Iterable[torch.Tensor] = (),
-        keeps_key: Callable[[str], bool] | None = None,
+        new_keys: NewKeys | None = None,
     ) -> None:
-        """`keeps_key` gets the path of each key that only the script has, and may return True."""
-        self._keeps_key = keeps_key
+        self._new_keys = new_keys
         self._dtensors = dtensors.Builder(current_dtensors)
         self._find = functools.cache(classes.find)
         self._instances: dict[int, object] = {}
@@ -69,10 +69,9 @@ class Decoder:
                 saved[key] = self.decode(item, current.get(key), join(path, key))
                 if saved[key] is OMITTED:
                     del saved[key]
-        if self._keeps_key is not None:
-            for key, item in current.items():
-                if key not in saved and self._keeps_key(join(path, key)):
-                    saved[key] = item
+        if self._new_keys is not None and (lacking := [it for it in current if it not in saved]):
+            for key in self._new_keys(path, saved, lacking):
+                saved[key] = current[key]
 
     def decode_tagged(self, saved: Tagged, current: Any, path: str) -> Any:
         content = saved.content

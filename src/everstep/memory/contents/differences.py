@@ -19,6 +19,9 @@ DIFFERENCES_MAX = 5
 
 # A callback for differences that do not prevent loading. It may raise, or only warn.
 OnDifference = Callable[[str], None]
+# This gets a dict's path, its saved keys, and those that only the script has. It returns which of
+# the latter stay.
+NewKeys = Callable[[str, Collection[object], list[object]], list[object]]
 
 
 @dataclasses.dataclass
@@ -27,8 +30,7 @@ class AllowedDifferences:
 
     # The objects of these names may be missing on either side.
     optional: Collection[str] = ()
-    # This gets the path of a key that only the script has, and returns whether the key stays.
-    keeps_key: Callable[[str], bool] | None = None
+    new_keys: NewKeys | None = None
     # A load fills in which of the optional objects were missing.
     only_in_script: set[str] = dataclasses.field(default_factory=set)
     only_in_checkpoint: set[str] = dataclasses.field(default_factory=set)

@@ -40,6 +40,14 @@ from everstep.state.param_groups import groups_of
 KEYS_SHOWN_MAX = 20
 
 _HASH = struct.Struct("<Q")
+_NOT_RECORDED = (
+    "Release 0.8 has not recorded whether the training had deleted a key. Set a new one within the "
+    "loop, as with setdefault()"
+)
+_MAY_BE_LOADED = (
+    "That may be from the script's own checkpoint. To keep a new key, load that checkpoint only if "
+    "memory.restore() returns False"
+)
 _HOW_TO_OVERRIDE = (
     "To change one, set it after memory.restore(), or in a trainer's hook for the start of the "
     "training (`everstep help memory-checkpoints`)"
@@ -72,12 +80,15 @@ class ScriptEdits:
         )
         self.allowed = AllowedDifferences(optional)
         # The checkpoint is from another job, whose script may have been different.
-        self._is_from_other_job = False
+        self.is_from_other_job = False
         # This stays None for a checkpoint of release 0.8.
         self._saved: ScriptSetup | None = None
-        self._possibly_new: set[int] = set()
-        # The paths of the possibly new keys that the checkpoint lacks, in order.
-        self._lacking: dict[str, None] = {}
+        # The script has loaded a checkpoint of its own, so the objects are not as it set them up.
+        self.has_own_resume = False
+        self._own_keys = set(hashes)
+        self._former_keys: set[int] = set()
+        # The paths of the keys that the checkpoint lacks, in order, with whether they stay.
+        self._lacking: dict[str, bool] = {}
 
     def note_checkpoint(self, saved: ScriptSetup | None) -> None:
         """Take the setup that the checkpoint has recorded, before it is loaded."""
@@ -85,16 +96,23 @@ class ScriptEdits:
             # The script is the same, but its own resume may have changed the objects since.
             self.setup = saved
         elif self.setup.job:
-            self._is_from_other_job = True
+            self.is_from_other_job = True
             self._saved = saved
-            self._possibly_new = _hashes_in(self.setup) - _hashes_in(saved)
-            self.allowed.keeps_key = self._keeps_key if self._possibly_new else None
+            self._former_keys = _hashes_in(saved)
+            self.allowed.new_keys = self._new_keys
 
-    def _keeps_key(self, path: str) -> bool:
-        if _hash_of(path) not in self._possibly_new:
-            return False
-        self._lacking[path] = None
-        return self._saved is not None
+    def _new_keys(
+        self, path: str, saved: Collection[object], lacking: list[object]
+    ) -> list[object]:
+        hashes = ((key, _hash_of(join(path, key))) for key in lacking)
+        added = [key for key, it in hashes if it in self._own_keys and it not in self._former_keys]
+        # Where the training adds keys, one from the script's own checkpoint looks like a new one.
+        may_be_trained = self.has_own_resume and any(
+            _hash_of(join(path, key)) not in self._former_keys for key in saved
+        )
+        are_new = self._saved is not None and not may_be_trained
+        self._lacking.update({join(path, key): are_new for key in added})
+        return added if are_new else []
 
     def about_load(self) -> Iterator[LogOnce]:
         """Say which objects and keys were missing in the loads so far."""
@@ -102,24 +120,19 @@ class ScriptEdits:
             yield LogOnce(f"not restored, since the checkpoint lacks it: the optional {names}")
         if names := _listed([repr(it) for it in sorted(self.allowed.only_in_checkpoint)]):
             yield LogOnce(f"not restored, since the script lacks it: the optional {names}")
-        paths = _listed(self._lacking)
-        if paths and self._saved is not None:
+        if paths := _listed([path for path, stays in self._lacking.items() if stays]):
             yield LogOnce(f"new in the script, and not changed by the resume: {paths}")
-        elif paths:
-            text = (
-                f"the resume drops {paths}, which the checkpoint lacks. Release 0.8 has not "
-                "recorded whether the training had deleted a key. Set a new one within the loop, "
-                "as with setdefault()"
-            )
+        if paths := _listed([path for path, stays in self._lacking.items() if not stays]):
+            why = _NOT_RECORDED if self._saved is None else _MAY_BE_LOADED
+            text = f"the resume drops {paths}, which the checkpoint lacks. {why}"
             yield LogOnce(text, is_warning=True)
 
-    def about_settings(self, *, has_own_resume: bool, has_overrides: bool) -> Iterator[LogOnce]:
+    def about_settings(self, *, has_overrides: bool) -> Iterator[LogOnce]:
         """Say which edited settings have no effect. Call this once, after the final load.
 
-        With `has_own_resume`, the script's values are from its own checkpoint. With
-        `has_overrides`, it has changed some of the loaded ones.
+        With `has_overrides`, the script has changed some of the loaded ones.
         """
-        if not self._is_from_other_job:
+        if not self.is_from_other_job:
             return
         script = self.setup.settings
         loaded = _settings_in(self._objects)
@@ -128,7 +141,7 @@ class ScriptEdits:
         if has_overrides:
             # A script that sets the rate itself seldom sets `initial_lr` too.
             unused = [it for it in unused if not it.endswith(".initial_lr")]
-        if has_own_resume:
+        if self.has_own_resume:
             # The script's own checkpoint may be of any step, so a moving value proves no edit.
             unused = [it for it in unused if loaded[it] == initial.get(it)]
         # Without the initial settings, a rate that the training has moved looks like an edit.
