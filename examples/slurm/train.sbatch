@@ -121,7 +121,10 @@ echo "everstep status --lighthouse $addresses --job $EVERSTEP_JOB_ID --token-fil
 on_sigterm() { # never queue again after scancel. At the time limit do it now, since Slurm may kill a slow save
   [ -z "$is_terminated" ] || return
   is_terminated=1
-  [ "$(squeue --noheader --jobs "$self" --format %r)" != TimeLimit ] || scontrol requeue "$self"
+  [ "$(squeue --noheader --jobs "$self" --format %r)" = TimeLimit ] || return
+  echo >>"$folder/overruns"
+  if (($(wc -l <"$folder/overruns") < 3)); then scontrol requeue "$self"; return; fi
+  echo "The job is not requeued: three runs in a row have not stopped before their time limit. Raise --signal and --term-timeout."
 }
 is_terminated=
 trap on_sigterm TERM
@@ -134,5 +137,6 @@ srun=$!
 while kill -0 $srun 2>/dev/null; do wait $srun; done
 wait $srun
 code=$?
+[ -n "$is_terminated" ] || rm -f "$folder/overruns"
 [ -z "$is_terminated" ] && [ -e "$folder/unfinished" ] && scontrol requeue "$self"
 exit $code

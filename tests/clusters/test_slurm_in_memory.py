@@ -204,6 +204,17 @@ def test_a_stop_that_overruns_the_time_limit_is_requeued_but_not_after_scancel(s
     assert canceled.ask("Restarts") == "0"
 
 
+def test_a_job_with_replica_groups_ends_with_its_third_overrun_in_a_row(slurm):
+    job = start_slow_to_stop(slurm, sbatch=SBATCH_FOR_GROUPS)
+    # Two earlier runs would have left this.
+    (slurm.home / f"everstep-{job.id}/overruns").write_text("\n\n")
+    slurm.run("scontrol", "update", f"JobId={job.id}", "EndTime=now+2")
+    job.expect("three runs in a row have not stopped")
+    (slurm.home / "hurry").touch()
+    job.expect_state("TIMEOUT")
+    assert job.ask("Restarts") == "0"
+
+
 def test_the_cache_of_triton_is_private_to_the_node_and_is_deleted(slurm):
     job = start_slow_to_stop(slurm)
     cache = Path(job.log.partition("has begun, with ")[2].split()[0])

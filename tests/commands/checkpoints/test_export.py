@@ -128,6 +128,21 @@ def test_the_parts_of_torchtitans_model_are_joined_and_another_model_must_be_nam
     assert list(torch.load(tmp_path / "model.pt")) == ["a.weight", "b.weight"]
 
 
+def test_a_directorys_name_may_have_a_dot(everstep, tmp_path):
+    directory = unpack("0.8.0", "ddp", "stopped", tmp_path / "resume")
+    for name in ("llama-3.1", "model.best/"):
+        everstep("export", directory, f"{tmp_path}/{name}")
+        assert (tmp_path / name / "model.safetensors").is_file()
+
+
+def test_the_keys_of_a_peft_model_are_warned_of(job, everstep, tmp_path):
+    setup = """
+    model = nn.ModuleDict({"base_model": nn.ModuleDict({"model": nn.Linear(1, 1)})})
+    """
+    job(training(setup)).wait()
+    assert "keys of a PEFT model" in everstep("export", tmp_path / "resume", tmp_path / "out")
+
+
 WITH_SMALL_FILES = """
 import resource, runpy, sys
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)

@@ -2,6 +2,7 @@
 
 import functools
 import importlib
+import logging
 import os
 import re
 import tempfile
@@ -41,6 +42,13 @@ _NAME_IN_DIRECTORY = {"safetensors": "model.safetensors", "torch": "model.pt", "
 _MODEL_NAMES = ("model", "trainer.model")
 # torchtitan has a module for each of a rank's pipeline stages. Together they are the model.
 _MODEL_PART = re.compile(r"trainer\.model\.\d+")
+_PEFT_PREFIX = "base_model.model."
+_IS_OF_PEFT = (
+    "these are the keys of a PEFT model, which from_pretrained() would not match. Wrap the model as "
+    "the training did, call its load_state_dict() with this export, and then its save_pretrained()"
+)
+
+log = logging.getLogger("everstep")
 
 
 class _Output(NamedTuple):
@@ -67,7 +75,7 @@ class Source(Protocol):
 def export_objects(args: Namespace) -> None:
     configure_logging("text")
     began_at = time.monotonic()
-    output = _output_of(checked_location(args.output), args.format)
+    output = _output_of(args.output, args.format)
     if args.scratch is not None and not args.scratch.is_dir():
         raise ConfigError(f"--scratch {args.scratch} is not a directory")
     for module in args.modules:
@@ -82,6 +90,8 @@ def export_objects(args: Namespace) -> None:
     with Progress("reading") as reading:
         states = _read(source, names, str(scratch), reading)
     state = _arranged(states, are_model_parts=not args.objects)
+    if any(str(key).startswith(_PEFT_PREFIX) for key in state):
+        log.warning(_IS_OF_PEFT)
     url = without_login(storage.url_of(output.name))
     print_line(f"read {size_text(reading.done_bytes)}; writing {url}")
     with Progress("writing", formats.tensor_bytes(state)) as writing:
@@ -89,15 +99,19 @@ def export_objects(args: Namespace) -> None:
     print_line(f"wrote {size_text(writing.done_bytes)} in {time.monotonic() - began_at:.1f} s")
 
 
-def _output_of(location: str, given_format: str | None) -> _Output:
+def _output_of(given: str, given_format: str | None) -> _Output:
     """Return what to write where. A name without a file's ending stands for a directory."""
+    location = checked_location(given)
     parent, _, name = location.rpartition("/")
+    ending = os.path.splitext(name)[1]
     is_bucket = parent.endswith("/")
-    ending = "" if is_bucket or os.path.isdir(location) else os.path.splitext(name)[1]
+    # The dot in a name such as llama-3.1 begins no ending.
+    if is_bucket or given.endswith("/") or os.path.isdir(location) or not ending[1:].isalpha():
+        ending = ""
     chosen = given_format or (_FORMAT_BY_ENDING.get(ending) if ending else "safetensors")
     if chosen is None:
         raise ConfigError(
-            f"the ending {ending} does not show a format. Name a directory, or a file such as "
+            f"the ending {ending} does not show a format. End a directory with /, name a file such as "
             "model.safetensors or model.pt, or pass --format"
         )
     if ending and chosen != "dcp":
