@@ -384,3 +384,14 @@ def test_simulated_nodes_save_replace_a_node_and_resume_from_their_directory(run
 @pytest.mark.soak
 def test_a_write_to_the_directory_needs_no_copy_in_host_memory(run: Run) -> None:
     assert run("bench/memory/directory.py", "--mib=128", "--rounds=1")["extra_mib"] < 16
+
+
+@pytest.mark.soak
+def test_a_write_to_a_bucket_needs_less_memory_than_half_the_state(run: Run) -> None:
+    assert run("bench/memory/bucket.py", "--mib=768", "--rounds=1")["extra_mib"] < 384
+
+
+@pytest.mark.soak
+def test_a_nodes_requests_for_a_write_do_not_grow_with_the_job(run: Run) -> None:
+    few, many = run("bench/memory/storage_requests.py", "--nodes", "10", "300")["rows"]
+    assert many["median"] < 1.5 * few["median"]

@@ -7,6 +7,9 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+# The writeback of a file is started whenever this much more has been written.
+WRITEBACK_BYTES = 32 << 20
+
 
 def sync_file(descriptor: int) -> None:
     """Make what was written to the descriptor survive a loss of power."""
@@ -44,12 +47,16 @@ def create(root: str, name: str, blocks: Iterable[bytes], *, is_durable: bool) -
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
     try:
         try:
+            cached_bytes = 0
             for block in blocks:
                 remaining = memoryview(block)
                 while remaining:
                     remaining = remaining[os.write(descriptor, remaining) :]
-                # This starts the writeback, and frees the page cache of what is written already.
-                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                cached_bytes += len(block)
+                if cached_bytes >= WRITEBACK_BYTES:
+                    # This also frees the page cache of what is written back already.
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                    cached_bytes = 0
             if is_durable:
                 sync_file(descriptor)
         finally:
