@@ -106,13 +106,16 @@ def test_an_interrupted_upload_leaves_neither_an_object_nor_pieces_that_are_bill
 
 
 @pytest.mark.soak
-def test_a_chain_of_jobs_that_end_at_random_moments_has_the_undisturbed_weights(job, url, server):
+def test_a_chain_of_jobs_that_end_at_random_moments_has_the_undisturbed_weights(
+    job, url, server, tmp_path
+):
     def source(stop, directory):
         return f"""
             torch.manual_seed(RANK)
             t = Tiny(directory={directory!r}, write_every_s=0.2)
             for step in t.memory.steps({stop}):
                 t.train(torch.rand(1).item())
+                if os.path.exists("crash"): die()
                 time.sleep({0.02 if directory else 0})
             t.finish()
         """
@@ -129,13 +132,16 @@ def test_a_chain_of_jobs_that_end_at_random_moments_has_the_undisturbed_weights(
         if how == "stop":
             run.agent.kill(signal.SIGTERM)
             assert run.wait(92).steps[-1] == find_checkpoint(url)[1].id.step
+        elif how == "worker":
+            (tmp_path / "crash").touch()
+            run.wait(1)
+            (tmp_path / "crash").unlink()
         else:
             if how == "kill in mid-write":
                 server.held.unlink(missing_ok=True)
                 server.hold.touch()
                 run.until(server.held.exists)
-            if how != "worker":
-                run.agent.kill()
+            run.agent.kill()
             for pid in processes:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

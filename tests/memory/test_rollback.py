@@ -99,6 +99,15 @@ def test_a_job_that_trains_on_withdraws_a_request_that_it_has_missed(everstep, t
         assert resumable(tmp_path) == expected
 
 
+def test_a_rollback_names_a_later_stage_that_would_load_its_own_checkpoint(everstep, tmp_path):
+    for saved_at, name in enumerate(("first", "second")):
+        (tmp_path / f"stage-{name}").mkdir()
+        store(tmp_path / f"stage-{name}", at(1), saved_at=saved_at)
+
+    assert "stage-second has later" in everstep("rollback", 1, "--folder", tmp_path / "stage-first")
+    assert "warning" not in everstep("rollback", 1, "--folder", tmp_path / "stage-second")
+
+
 def test_a_directory_with_several_stages_needs_a_choice(everstep, tmp_path):
     for name in ("pre", "fine"):
         (tmp_path / f"stage-{name}").mkdir()

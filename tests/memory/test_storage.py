@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.core.memory.choice import StageProgress
+from everstep.core.memory.choice import Situation, StageProgress, Stored, choose
+from everstep.core.memory.history import Holdings
 from everstep.core.memory.parts import CheckpointId
 from everstep.storage import rollback
 from everstep.storage.directory import Directory, find_checkpoint
@@ -265,6 +266,43 @@ def test_a_rollback_deletes_nothing_and_another_one_undoes_it(tmp_path):
     roll_back(tmp_path, 25)
     assert resumable(tmp_path) == [25, 10]
     assert directory.read_progress(directory.listing()) == finished
+
+
+def test_undoing_a_rollback_keeps_the_training_that_has_followed_it(tmp_path):
+    store_and_prune(tmp_path, at(500), at(1000))
+    roll_back(tmp_path, 500)
+    store_and_prune(tmp_path, at(800, 4), at(900, 4), first_generation=4)
+    roll_back(tmp_path, 1000)
+    store_and_prune(tmp_path, at(1100, 6), keep=1, first_generation=6)
+
+    assert steps(tmp_path) == [500, 800, 900, 1000, 1100]
+
+
+def test_a_rollback_to_the_end_of_a_training_that_was_extended_lasts(tmp_path):
+    directory = Directory(str(tmp_path))
+    for checkpoint in (at(5), at(10, is_final=True), at(15, 4)):
+        store(tmp_path, checkpoint)
+    directory.write_progress(StageProgress(generation=4, stop=20))
+    roll_back(tmp_path, 10)
+
+    listing = directory.listing()
+    found = Stored(
+        checkpoints=tuple(it.id for it in listing.resumable),
+        progress=directory.read_progress(listing),
+        generation=4,
+    )
+    choice = choose([Holdings()], Situation(world_size=1, directory=str(tmp_path)), found)
+    assert (choice.checkpoint.step, choice.finished) == (10, None)
+
+
+def test_a_checkpoint_that_is_set_aside_stays_so_when_it_is_renamed(tmp_path):
+    folder = store(tmp_path, at(9))
+    Directory(str(tmp_path)).reject(CheckpointId(3), "a")
+    (tmp_path / folder).rename(tmp_path / "diverged")
+    assert not resumable(tmp_path)
+
+    roll_back(tmp_path, 9)
+    assert resumable(tmp_path) == [9]
 
 
 def test_0_8_finds_a_later_format_in_its_completion_file_whose_record_is_kept(tmp_path):
