@@ -70,6 +70,13 @@ def test_a_node_that_fails_whenever_it_trains_costs_at_most_a_tenth_of_the_time(
     assert job.restarts * RESTART_S < job.now / 10
 
 
+def test_the_job_trains_while_nodes_return_one_by_one():
+    job = Job(900)
+    assert job.train(HOUR_S, do_nodes_wait=True) == 0
+    job.restart(901)
+    assert job.train(HOUR_S, do_nodes_wait=True) == 2 * RESTART_S
+
+
 def test_the_loss_of_another_node_does_not_count():
     job = Job(63)
     job.restart(64)

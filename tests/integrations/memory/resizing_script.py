@@ -164,7 +164,10 @@ class Training:
                     training.after_step(self.global_step, self.current_epoch, 0.0)
 
             def configure_optimizers(self):
-                return training.optimizer()
+                optimizer = training.optimizer()
+                steps = 99 if training.get("is_stream") else self.trainer.estimated_stepping_batches
+                scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda it: 1 - it / steps)
+                return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
         module = Module()
         module.net = self.net

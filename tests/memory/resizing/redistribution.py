@@ -92,10 +92,11 @@ LIBRARIES = {
 class Rank:
     """One rank of one job, which begins in its second epoch unless it gets a position."""
 
-    def __init__(self, loader, position=None, *, is_resized=False, seek="auto"):
+    def __init__(self, loader, position=None, *, is_resized=False, seek="auto", **objects):
         self.loader = loader
         self._seek = seek
-        self._readers = Readers(Objects({"progress": {}}), AgentClient(memory_server_address(), ""))
+        objects = Objects(objects | {"progress": {}})
+        self._readers = Readers(objects, AgentClient(memory_server_address(), ""))
         if position is None:
             self.begin_epoch(0)
             self.read()
@@ -162,15 +163,63 @@ def check_refusals():
         rank = Rank(first)
         rank.read(2)
         position = rank.position()
-        assert Rank(second, position, seek="rewind", **options).read() == Rank(second).read()
+        assert Rank(second, position, **options | {"seek": "rewind"}).read() == Rank(second).read()
         with pytest.raises(StateMismatch, match='seek="rewind"') as raised:
             Rank(second, position, **options)
         return str(raised.value)
 
     assert "the batch size was 4, and is 2" in refusal(unknown(4), unknown(2))
+    assert "the batch size was 4, and is 2" in refusal(unknown(4), unknown(2), seek="count")
     assert "belongs to one rank" in refusal(unknown(4), unknown(4), is_resized=True)
     other_seed = DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 3, 0, seed=4))
     assert "with the seed 4" in refusal(distributed(2, 0, 3), other_seed, is_resized=True)
+
+
+class Curriculum(DistributedSampler):
+    """Like many such subclasses, this one does not call its base's constructor."""
+
+    def __init__(self):
+        self.level = 0
+
+    def set_epoch(self, epoch):
+        self.level += 1
+
+    def __iter__(self):
+        return iter(range(10 * self.level))
+
+    def state_dict(self):
+        return {"level": self.level}
+
+    def load_state_dict(self, state):
+        self.level = state["level"]
+
+
+def check_sampler_with_state():
+    def rank(size, *position, **options):
+        sampler = Curriculum()
+        return Rank(DataLoader(DATA, size, sampler=sampler), *position, sampler=sampler, **options)
+
+    at_start = rank(4).position()
+    assert rank(2, at_start).read() == list(range(20))
+    with pytest.raises(StateMismatch, match="belongs to one rank"):
+        rank(4, at_start, is_resized=True)
+
+
+def check_one_rank_of_accelerate():
+    from accelerate.data_loader import prepare_data_loader
+
+    loader = prepare_data_loader(shuffled(1, 0, 4), num_processes=1, process_index=0)
+    assert "use_seedable_sampler" in Rank(loader).tracker.reader.why_not_resizable()
+    assert not Rank(prepared(1, 0, 4)).tracker.reader.why_not_resizable()
+
+
+def check_trainers_count():
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    first, second = (Rank(StatefulDataLoader(DATA, it, shuffle=True)) for it in (2, 4))
+    first.read(3)
+    with pytest.raises(StateMismatch, match="the batch size was 2, and is 4"):
+        second.tracker.reader.require_same_count(first.tracker.position().bookmark)
 
 
 def check_0_8():
@@ -207,5 +256,7 @@ if __name__ == "__main__":
         make, histories = (TORCH | LIBRARIES)[name]
         for jobs in histories:
             print_failure(check, make, jobs, name=name)
-    for function in (check_refusals, check_0_8) if sys.argv[1] in TORCH else (check_own_state,):
+    of_torch = (check_refusals, check_sampler_with_state, check_0_8)
+    of_libraries = (check_own_state, check_one_rank_of_accelerate, check_trainers_count)
+    for function in of_torch if sys.argv[1] in TORCH else of_libraries:
         print_failure(function)

@@ -9,8 +9,10 @@ import torch
 from everstep.core.memory.parts import home_of, origin_of, predecessors_of
 from everstep.memory.contents import tags
 from everstep.memory.contents.assembly import place_of
+from everstep.memory.options import Rule
 from everstep.memory.random_state import on_gpu
 from everstep.memory.resizing.generators import Hashes, new_seed
+from everstep.memory.resizing.per_rank import Rules
 from everstep.memory.resizing.shard_plan import plan
 
 ROWS = tags.MeshPlacement("shard", 0)
@@ -80,3 +82,10 @@ def test_ranks_draw_the_same_numbers_only_if_the_script_wants_that(seeded, saved
 def test_a_rank_on_another_gpu_takes_its_generator_along():
     states = {"torch": b"t", "cuda:0": b"unused", "cuda:1": b"own"}
     assert on_gpu(states, 1, 0) == {"torch": b"t", "cuda:0": b"own", "cuda:1": b"unused"}
+
+
+def test_a_buffer_has_its_rule_under_any_wrappers():
+    rules = Rules({}, ["model.norm.running_mean"])
+    assert rules.applying_to("model.module.norm.running_mean") is Rule.FIRST
+    assert rules.has_rule_within("model._orig_mod.norm")
+    assert rules.applying_to("model.module.norm.weight") is None

@@ -10,6 +10,9 @@ import math
 # A growth is in vain if a new node is lost within this many times the duration of a restart. That
 # is also the longest wait, so such restarts take at most a tenth of the time.
 RESTARTS_MAX = 20
+# After a growth, the job trains for this many times the duration of a restart before the next one.
+# Otherwise nodes that return one by one would keep it from making any step.
+RESTARTS_BETWEEN_GROWTHS = 2
 # A restart counts as taking at least this long.
 RESTART_S_MIN = 1.0
 
@@ -32,6 +35,7 @@ class Growth:
         # When the round has begun, until its workers train.
         self._starting_since: float | None = None
         self._restart_s = RESTART_S_MIN
+        self._may_grow_at = -math.inf
 
     @property
     def wait_s(self) -> float:
@@ -40,6 +44,7 @@ class Growth:
 
     def note_round(self, now: float) -> None:
         """Note that new workers start."""
+        self._may_grow_at = math.inf if self._is_growing else -math.inf
         self._was_growing |= self._is_growing
         self._is_growing = False
         self._waiting_since = None
@@ -67,6 +72,9 @@ class Growth:
         if self._starting_since is not None:
             self._restart_s = max(now - self._starting_since, RESTART_S_MIN)
             self._starting_since = None
+            self._may_grow_at = min(
+                self._may_grow_at, now + RESTARTS_BETWEEN_GROWTHS * self._restart_s
+            )
 
     def is_due(self, now: float, *, do_nodes_wait: bool) -> bool:
         """Return True, once in a round, if the workers are to stop for the nodes that wait."""
@@ -75,7 +83,7 @@ class Growth:
             return False
         if self._waiting_since is None:
             self._waiting_since = now
-        if self._is_growing or now < self._waiting_since + self.wait_s:
+        if self._is_growing or now < max(self._waiting_since + self.wait_s, self._may_grow_at):
             return False
         self._is_growing = True
         return True

@@ -88,6 +88,8 @@ class BatchConversion:
         if size.accumulation == size.given_accumulation:
             return
         size.log_change(self._steps.memory.agent, "gradient_accumulation_steps")
+        if not self._creates_scheduler():
+            self._steps.memory.agent.warn(f"the accumulation has changed{_OWN_SCHEDULE}")
         trainer = self._trainer
         undo.callback(setattr, trainer.args, "gradient_accumulation_steps", size.given_accumulation)
         trainer.args.gradient_accumulation_steps = size.accumulation

@@ -4,12 +4,14 @@ The loaders continue at their samples (memory/loaders/conversion.py). This file 
 counts of batches, and says what becomes of the metrics of each rank.
 """
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from everstep.integrations.memory.accumulation import StepSize
-from everstep.integrations.memory.loader import Pass
+from everstep.integrations.memory.loader import Pass, untracked
 from everstep.integrations.memory.steps import PREFIX, TrainerSteps
+from everstep.memory.loaders.batching import batching_of
 from everstep.memory.loaders.conversion import REWIND
 from everstep.memory.options import Rule
 
@@ -76,6 +78,28 @@ class BatchConversion:
         self.size: StepSize | None = None
         # The number of this job's batches that come before the checkpoint, if that has changed.
         self.index: int | None = None
+        self._is_creating_optimizers = False
+
+    @contextlib.contextmanager
+    def creating_optimizers(self) -> Iterator[None]:
+        """Within the block, `estimated_stepping_batches` uses the accumulation that is to come."""
+        self._is_creating_optimizers = True
+        try:
+            self.note_loaders()
+            yield
+        finally:
+            self._is_creating_optimizers = False
+
+    def note_loaders(self) -> None:
+        """Call this when Lightning may have created the loaders, as it does for that estimate."""
+        loaders = self._trainer.fit_loop._combined_loader
+        if not self._is_creating_optimizers or self._saved is None or loaders is None:
+            return
+        if self._is_accumulation_free():
+            batching = batching_of(untracked(loaders.flattened[0]), may_have_order=True)
+            size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
+            # The resume replaces this with the saved value, and `note_read` then decides.
+            self._trainer.accumulate_grad_batches = size.continuing(self._saved).accumulation
 
     def convert(self, passes: Sequence[Pass]) -> None:
         """Find the index, or raise. Call this before the passes seek to the checkpoint."""
@@ -87,6 +111,7 @@ class BatchConversion:
         for it, position in zip(passes, target.passes, strict=True):
             reader = it.reader
             if not reader.must_convert(position.bookmark):
+                reader.require_same_count(position.bookmark)
                 continue
             index = reader.converted(position.without_reads()).index
             if index != position.index or reader.parts.length() != position.bookmark.length:

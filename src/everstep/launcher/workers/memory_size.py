@@ -95,7 +95,7 @@ class MemorySize:
         do_nodes_wait = not any(map(_would_repeat_steps, progress)) and _do_nodes_wait(rendezvous)
         if self._growth.is_due(now, do_nodes_wait=do_nodes_wait):
             self.is_growing = True
-        elif do_nodes_wait and not self._has_logged_wait:
+        elif do_nodes_wait and self._growth.wait_s and not self._has_logged_wait:
             self._has_logged_wait = True
             log.info(_GROWS_LATER, self._growth.wait_s)
         return self.is_growing

@@ -122,6 +122,9 @@ def _known_samplers(loader: Any) -> _Samplers | None:
         return None
 
     sampler = batches.sampler
+    if _order_of(sampler) is None:
+        # A subclass of DistributedSampler may lack even its attributes.
+        return None
     batch_size = batches.batch_size
     rank, ranks = 0, 1
     drops_last_samples = bool(batches.drop_last)

@@ -141,7 +141,9 @@ class StatefulReader(LoaderReader):
 
     def _has_position_in_state(self, bookmark: ReaderBookmark) -> bool:
         states = bookmark.details_as(_States)
-        return states is not None and bool(states.current and states.at_start)
+        is_checked = bookmark.checksum != UNKNOWN and not has_shuffle_buffer(self._stream)
+        reads_forward = self.mode is Seek.AUTO and bookmark.index > 0 and not is_checked
+        return states is not None and bool(states.current and states.at_start) and not reads_forward
 
     def _state(self) -> bytes:
         return self._loaded or _packed_state(self._owner)

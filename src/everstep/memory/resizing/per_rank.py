@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
 from everstep.memory.contents.encoder import DICTS, sequence_like
+from everstep.memory.contents.wrappers import unwrapped_name
 from everstep.memory.objects import Objects
 from everstep.memory.options import Rule
 from everstep.memory.resizing import trees
@@ -33,16 +34,20 @@ _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 class Rules:
     """The rules by the names of their values."""
 
-    def __init__(self, by_name: Mapping[str, Rule]) -> None:
-        self.by_name = dict(by_name)
-        self._containers = {it for name in by_name for it in _containers_of(name)}
+    def __init__(self, by_name: Mapping[str, Rule], buffers: Collection[str] = ()) -> None:
+        """`buffers` get the values of rank 0, whichever wrappers the checkpoint's modules had."""
+        self.by_name = dict.fromkeys(buffers, Rule.FIRST) | dict(by_name)
+        self._containers = {it for name in self.by_name for it in _containers_of(name)}
+        self._buffers = set(map(unwrapped_name, buffers))
+        self._with_buffers = {it for name in self._buffers for it in _containers_of(name)}
 
     def applying_to(self, name: str) -> Rule | None:
         names = (name, *_containers_of(name))
-        return next((self.by_name[it] for it in names if it in self.by_name), None)
+        default = Rule.FIRST if self._buffers and unwrapped_name(name) in self._buffers else None
+        return next((self.by_name[it] for it in names if it in self.by_name), default)
 
     def has_rule_within(self, name: str) -> bool:
-        return name in self._containers
+        return name in self._containers or unwrapped_name(name) in self._with_buffers
 
     def combining(self, owners: Collection[str]) -> list[str]:
         """Return the objects that have a value which is combined from several ranks."""
@@ -51,9 +56,9 @@ class Rules:
         return [owner for owner in owners if trees.name_of((owner,)) in named]
 
 
-def rules_for_buffers(objects: Objects) -> dict[str, Rule]:
-    """Return rules for BatchNorm's statistics, and for the buffers that DDP takes from rank 0."""
-    rules = {}
+def buffers_of_rank_0(objects: Objects) -> list[str]:
+    """Name BatchNorm's statistics, and the buffers that DDP takes from rank 0."""
+    names = []
     for owner, module in objects.modules.items():
         broadcast = {
             id(buffer)
@@ -64,8 +69,8 @@ def rules_for_buffers(objects: Objects) -> dict[str, Rule]:
         }
         for name, buffer in module.named_buffers(remove_duplicate=False):
             if id(buffer) in broadcast or name.rpartition(".")[2] in _STATISTICS:
-                rules[f"{owner}.{without_wrappers(name)}"] = Rule.FIRST
-    return rules
+                names.append(f"{owner}.{without_wrappers(name)}")
+    return names
 
 
 def pack_first_values(state: Mapping[str, Any], rules: Rules, differing: Collection[str]) -> bytes:
