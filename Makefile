@@ -199,7 +199,7 @@ gpu-nccl-%: .venv-gpu/%/.installed
 	python3 -m venv $(@D)
 	sed 's/^torch==.*/torch==$*/' constraints.txt >$(@D)/constraints.txt
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -c $(@D)/constraints.txt -e . \
-	  'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*' pytest pytest-xdist hypothesis numpy transformers accelerate datasets lightning
+	  'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*' pytest pytest-xdist hypothesis numpy transformers accelerate datasets lightning deepspeed
 	touch $@
 
 gpu-wheels: $(STAMP) ## fill wheels/ with what `make gpu` may miss on a machine without a network

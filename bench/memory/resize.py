@@ -4,10 +4,12 @@
     python bench/memory/resize.py --plan [--ranks 8000] [--json]
 
 The first form stores a sharded state with three ranks and with two. Two ranks then load it in
-turns: `restore()` of the former, `restore()` of the latter, and `dcp.load` of the former. All files
-are in the page cache. The second form runs some ranks' part in a resize from `--ranks` ranks to 8
-fewer, with the tensors of Llama 3 405B and Adam. Each tensor keeps only one column, and the other
-ranks' messages are made up, so this times everything but the transfer.
+turns: `restore()` of the former, `restore()` of the latter, and `dcp.load` of the former. After the
+first round, all files are in the page cache.
+
+The second form runs some ranks' part in a resize from `--ranks` ranks to 8 fewer, with the tensors
+of Llama 3 405B and Adam. Each tensor keeps only one column, and the other ranks' messages are made
+up, so this times everything but the transfer.
 """
 
 import argparse
