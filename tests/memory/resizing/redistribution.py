@@ -219,7 +219,7 @@ def check_trainers_count():
     first, second = (Rank(StatefulDataLoader(DATA, it, shuffle=True)) for it in (2, 4))
     first.read(3)
     with pytest.raises(StateMismatch, match="the batch size was 2, and is 4"):
-        second.tracker.reader.require_same_count(first.tracker.position().bookmark)
+        second.tracker.reader.require_same_count(first.tracker.position().without_reads())
 
 
 def check_0_8():

@@ -111,7 +111,7 @@ class BatchConversion:
         for it, position in zip(passes, target.passes, strict=True):
             reader = it.reader
             if not reader.must_convert(position.bookmark):
-                reader.require_same_count(position.bookmark)
+                reader.require_same_count(position.without_reads())
                 continue
             index = reader.converted(position.without_reads()).index
             if index != position.index or reader.parts.length() != position.bookmark.length:
