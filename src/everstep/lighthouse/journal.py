@@ -38,7 +38,7 @@ from everstep.lighthouse.journal_formats import (
     read_file,
 )
 from everstep.net import fork_guard
-from everstep.storage.local_files import sync_folder
+from everstep.net.file_sync import sync_folder
 
 _FILE_NAME_BYTES_MAX = 200
 # A long job id gives the name "job-ID+DIGEST.journal". The id is cut, so that this many characters

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from everstep.errors import ConfigError
+from everstep.net.file_sync import sync_file, sync_folder
 from everstep.storage import local_files, s3
 from everstep.storage.locations import is_url
 from everstep.storage.parallel import in_parallel
@@ -472,7 +473,7 @@ class Storage:
         """Make what was written to this file so far survive a loss of power."""
         if getattr(self._fs, "local_file", False):
             file.flush()
-            local_files.sync_file(file.fileno())
+            sync_file(file.fileno())
 
     def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
         self._make_folder_of(name)
@@ -505,7 +506,7 @@ class Storage:
             return
         # fsspec's `mv` is not used: if the rename fails it copies the file, which is not atomic.
         os.replace(old, new)
-        local_files.sync_folder(posixpath.dirname(new))
+        sync_folder(posixpath.dirname(new))
 
     # ---- deleting
 

@@ -1,33 +1,15 @@
 """The calls to a mounted file system: a disk, NFS, or a bucket behind FUSE. They raise OSError."""
 
 import contextlib
-import errno
 import io
 import os
 from collections.abc import Iterable
 from pathlib import Path
 
+from everstep.net.file_sync import sync_file, sync_folder
+
 # The writeback of a file is started whenever this much more has been written.
 WRITEBACK_BYTES = 32 << 20
-
-
-def sync_file(descriptor: int) -> None:
-    """Make what was written to the descriptor survive a loss of power."""
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        # Some mounted file systems write synchronously, and refuse this call.
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
-            raise
-
-
-def sync_folder(path: str | Path) -> None:
-    """Make the names in a folder survive a loss of power."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def make_folders(root: str, folder: str) -> list[str]:
