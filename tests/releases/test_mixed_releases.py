@@ -84,4 +84,6 @@ def test_the_job_resumes_from_memory_or_trains_without_it_and_warns(
     assert f"weight 12.0 {version}" in job.output()
     assert job.stdout_path.read_text().count("step 0\n") == (1 if resumes else 2)
     warnings = [it for it in job.output().splitlines() if "WARNING" in it and "release" in it]
-    assert bool(warnings) != resumes, job.output()
+    # Workers of 0.8 cannot read what a later agent stores.
+    is_unreadable = of_workers == "0.8.0" and bool(arguments)
+    assert bool(warnings) == (is_unreadable or not resumes), job.output()

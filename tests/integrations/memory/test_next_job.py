@@ -2,6 +2,7 @@
 
 import importlib.util
 import re
+import shutil
 
 import pytest
 
@@ -18,6 +19,7 @@ PLANS = {
         "early_stopping": {"callbacks": ["early_stopping"], "trainer": {"max_epochs": 9}},
         "five_steps": {"trainer": {"max_steps": 5}},
         "frozen": {"freezes": True},
+        "worsening": {"default_directory": True},
         "own_resume": lambda step: {"ckpt_path": f"out/step={step:02}.ckpt"},
     },
     "huggingface": {
@@ -25,6 +27,9 @@ PLANS = {
         "early_stopping": {"args": {"load_best_model_at_end": True, "num_train_epochs": 9}},
         "five_steps": {"args": {"max_steps": 5}},
         "frozen": {},
+        "worsening": {
+            "args": {"load_best_model_at_end": True, "greater_is_better": True, "save_steps": 2}
+        },
         "own_resume": lambda step: {"resume": f"out/checkpoint-{step}", "args": {"save_steps": 4}},
     },
 }
@@ -102,6 +107,17 @@ def test_a_training_that_is_past_the_new_limit_can_be_ended_there(jobs, trainer)
 
     jobs.run(**STORED, **ALLOWED, **shorter)
     assert (jobs.starts(), weights(jobs)) == ([0], undisturbed_weights(jobs, budget=7))
+
+
+@EXTRA
+def test_a_job_on_a_new_disk_chooses_the_best_among_its_own_checkpoints(jobs, trainer):
+    plan = PLANS[trainer]["worsening"] | STORED
+    jobs.run(code=92, stop=6, **plan)
+    for folder in ("out", "logs"):
+        shutil.rmtree(jobs.folder / "job" / folder, ignore_errors=True)
+
+    assert "the last job's best checkpoint" in jobs.run(**plan)
+    assert (jobs.folder / "job" / jobs.results()[0]["best"]).exists()
 
 
 @EXTRA

@@ -3,6 +3,7 @@
 Each class gives one of them `state_dict()` and `load_state_dict()`.
 """
 
+import glob
 import json
 from pathlib import Path
 from typing import Any
@@ -66,16 +67,20 @@ class Progress:
         vars(self._trainer.state).update(state["state"], log_history=history)
         vars(self._trainer).update(state["attributes"])
         self.unlogged_loss = state["unlogged_loss"]
-        self._trainer.state.best_model_checkpoint = self._locate_best()
+        self._locate_best()
 
-    def _locate_best(self) -> str | None:
-        """Return the path of the loaded state's best checkpoint, unless that is gone."""
+    def _locate_best(self) -> None:
+        """Correct the path of the loaded state's best checkpoint, or forget one that is gone."""
         files = self._steps.files
-        best = files.locate(self._trainer.state.best_model_checkpoint or "")
-        is_own = Path(best).resolve().is_relative_to(Path(self._trainer.args.output_dir).resolve())
-        if not self._steps.is_same_job and files.has_lost_best("", "" if is_own else best):
-            return None
-        return best or None
+        state = self._trainer.state
+        best = files.locate(state.best_model_checkpoint or "")
+        state.best_model_checkpoint = best or None
+        folder = Path(self._trainer.args.output_dir).resolve()
+        is_own = Path(best).resolve().is_relative_to(folder)
+        own_files = f"{glob.escape(str(folder))}/checkpoint-*" if is_own else ""
+        if not self._steps.is_same_job and files.has_lost_best("", best, own_files=own_files):
+            # With the lost score, none of this job's checkpoints might count as the best.
+            vars(state).update(best_model_checkpoint=None, best_metric=None, best_global_step=None)
 
 
 class Exported:

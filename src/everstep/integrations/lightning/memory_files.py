@@ -5,6 +5,7 @@ start under Hydra, or with a logger's version. Here a job keeps its first folder
 the scores and the paths, but writes and deletes only in the folder that its own script names.
 """
 
+import glob
 from collections.abc import Callable
 from typing import Any
 
@@ -36,10 +37,11 @@ class CheckpointFiles:
         if "best_k_models" in saved:
             state["best_k_models"] = {locate(key): it for key, it in saved["best_k_models"].items()}
         has_moved = state["dirpath"] != str(self._callback.dirpath)
-        best_elsewhere = state.get("best_model_path", "") if has_moved else ""
+        best = state.get("best_model_path", "")
+        pattern = f"{glob.escape(state['dirpath'])}/*{self._callback.FILE_EXTENSION}"
         if self._steps.is_same_job:
             self._callback.dirpath = state["dirpath"]
-        elif self._files.has_lost_best(self._name, best_elsewhere):
+        elif self._files.has_lost_best(self._name, best, own_files="" if has_moved else pattern):
             # With another `dirpath`, the callback ignores the scores.
             return state | {"dirpath": None, "best_model_path": ""}
         return state | {"dirpath": self._callback.dirpath}

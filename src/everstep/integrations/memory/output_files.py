@@ -5,6 +5,7 @@ finds the files that its first execution has written.
 """
 
 import contextlib
+import glob
 import os
 
 import fsspec  # type: ignore[import-untyped]
@@ -36,17 +37,24 @@ class OutputFiles:
         """Return where a path from the checkpoint is now."""
         return os.path.join(self._earlier_cwd, path) if path and "://" not in path else path
 
-    def has_lost_best(self, owner: str, path: str) -> bool:
+    def has_lost_best(self, owner: str, path: str, *, own_files: str = "") -> bool:
         """Return whether the best checkpoint of the last job is missing, and warn if it is.
 
-        All ranks call this together, while they load the checkpoint. `path` is "" if there is no
-        best checkpoint outside of this job's folder.
+        All ranks call this together, while they load the checkpoint. `path` is "" if there is none.
+        If it lies in this job's folder, `own_files` is a pattern for the checkpoints there.
         """
         if owner not in self._has_best:
-            self._has_best[owner] = self._session.any_rank(not path or _may_exist(path))
+            is_there = not path or _may_exist(path) or self._may_be_replaced(own_files)
+            self._has_best[owner] = self._session.any_rank(is_there)
             if not self._has_best[owner]:
                 self._session.agent.warn(_BEST_IS_MISSING.format(path))
         return not self._has_best[owner]
+
+    def _may_be_replaced(self, own_files: str) -> bool:
+        """Return whether a later step, which is now repeated, may have written a better checkpoint."""
+        if not own_files or self._session.choice.history.rollback_generation:
+            return False
+        return "://" in own_files or any(glob.iglob(own_files))
 
     def note_new(self, owner: str, step: int, path: str) -> None:
         """Note that `owner` is about to create this file."""
