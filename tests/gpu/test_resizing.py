@@ -6,8 +6,7 @@ from tests.gpu import EMULATED
 from tests.integrations.memory.jobs import Jobs as TrainerJobs
 from tests.integrations.memory.jobs import serve
 from tests.integrations.memory.resizing_jobs import assert_each_sample_once, assert_undisturbed, run
-from tests.memory.resizing.jobs import Jobs
-from tests.memory.resizing.test_next_job import DECLARED
+from tests.memory.resizing.jobs import DECLARED, Jobs
 
 pytestmark = EMULATED
 

@@ -18,8 +18,8 @@ from everstep.storage.names import folder_name
 from everstep.storage.pruning import Pruner
 from everstep.storage.s3 import PIECE_BYTES
 from tests.memory.jobs import spans
+from tests.memory.stored_jobs import HALT, script
 from tests.memory.stored_states import at, steps, store
-from tests.memory.test_directory import HALT, script
 from tests.memory.tiny_jobs import DEADLINE_S, folders
 from tests.support import proc, s3_server
 from tests.support.waiting import wait_until

@@ -6,7 +6,7 @@ import pytest
 
 import everstep as es
 from tests.memory.jobs import spans
-from tests.memory.test_directory import failed_at, script
+from tests.memory.stored_jobs import failed_at, script
 from tests.memory.tiny_jobs import folders
 
 # The worker's calls to the directory fail until the file "outage" is removed.

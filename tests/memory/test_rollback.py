@@ -9,8 +9,8 @@ from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import DirectoryClaim, Phase
 from everstep.storage.rollback import CONFIRM_S, StaleRequests
 from tests.memory.jobs import spans
+from tests.memory.stored_jobs import failed_at, script
 from tests.memory.stored_states import at, resumable, store
-from tests.memory.test_directory import failed_at, script
 from tests.memory.tiny_jobs import DEADLINE_S, folders, joining
 from tests.support.waiting import wait_until
 

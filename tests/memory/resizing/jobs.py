@@ -15,6 +15,13 @@ from tests.support.kit.agents import start_agent, stderr_of
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 240.0
+# This is the `per_rank` that train.py needs.
+DECLARED = {
+    "meter": "sum",
+    "progress.ids": "sum",
+    "progress.largest": "max",
+    "progress.last": "first",
+}
 
 
 class Jobs:

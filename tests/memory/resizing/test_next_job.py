@@ -3,7 +3,7 @@
 import pytest
 
 import everstep as es
-from tests.memory.resizing.jobs import DEADLINE_S
+from tests.memory.resizing.jobs import DEADLINE_S, DECLARED
 from tests.memory.resizing.train import SAMPLES
 from tests.releases.memory_directories import unpack
 from tests.support import s3_server
@@ -11,12 +11,6 @@ from tests.support.kit.agents import script, start_agent, stderr_of
 
 soak = pytest.mark.soak
 EVEN = (6, 48, 60, 6)
-DECLARED = {
-    "meter": "sum",
-    "progress.ids": "sum",
-    "progress.largest": "max",
-    "progress.last": "first",
-}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""A job with a range of nodes shrinks and grows from memory, or keeps its size."""
+"""A job with a range of nodes shrinks and grows from memory, or keeps its size.
+
+This tests what docs/guides/resize.md describes.
+"""
 
 import random
 import signal
@@ -8,7 +11,7 @@ import pytest
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from tests.memory.resizing.test_next_job import DECLARED
+from tests.memory.resizing.jobs import DECLARED
 from tests.support.kit.agents import stderr_of
 
 

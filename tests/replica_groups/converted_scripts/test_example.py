@@ -41,7 +41,8 @@ def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(
 
 UNUSED = (
     "everstep.replica_groups.engine.evaluation",
-    "everstep.replica_groups.engine.saving",
+    "everstep.replica_groups.engine.saving.emergency_saver",
+    "everstep.replica_groups.engine.saving.step_listener",
     "everstep.inprocess",
     "everstep.replica_groups.engine.joining.catching_up",
     "everstep.replica_groups.engine.step.catch_up_hooks",

@@ -173,7 +173,7 @@ def registered(settings: JobSettings, url: str, *, is_hosted_here: bool) -> Iter
 
 
 def _log_how_to_watch(settings: JobSettings, url: str) -> None:
-    if settings.endpoints.is_alone:
+    if settings.endpoints.is_alone and settings.token_file is None:
         # Commands find a job on their own machine without an address.
         job = None if settings.job_id == "default" else settings.job_id
         log.info("to see this job's status, run: %s", everstep_command("status", job=job))
