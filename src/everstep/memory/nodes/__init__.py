@@ -7,5 +7,6 @@ Read the files in this order:
     peers.py         the connections between ranks
     transfer.py      sends a part over one
     buffers.py       the files themselves
+    mapped_parts.py  stands in for them at a resize from a mounted directory
     pinning.py       lets a GPU write to them directly
 """

@@ -23,6 +23,7 @@ from everstep.core.memory.messages import NodeInfo
 from everstep.core.memory.parts import PartId, replicated_node
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
+from everstep.memory.nodes.mapped_parts import MappedParts
 from everstep.memory.nodes.transfer import RemotePart, receive_part, send_part, send_ranges
 from everstep.net.call import Call, complete, wait_for
 from everstep.net.fork_guard import guard
@@ -67,6 +68,7 @@ class Peers:
         self._node = node
         self.rank = rank
         self.world_size = world_size
+        self.mapped_parts = MappedParts(agent)
         # `connect` sets these. The nodes are numbered in the order of their ranks.
         self.ranks_by_node = [[rank]]
         self.node = 0
@@ -180,9 +182,7 @@ class Peers:
     def open(self, part: PartId, rank: int) -> Iterator[memoryview | RemotePart]:
         """Yield a part that the node of `rank` holds, without copying it."""
         if rank in self.local_ranks:
-            with self._agent.open(part) as file:
-                data = file.map()
-            yield data
+            yield self.mapped_parts.get(part)
         else:
             with self._call(self._peers[rank].address, _READ) as sock:
                 yield RemotePart(sock, part)
@@ -190,6 +190,7 @@ class Peers:
     def close(self) -> None:
         """Disconnect. The next reduction then raises on the neighboring ranks."""
         self._is_closed = True
+        self.mapped_parts.clear()
         for sock in filter(None, (self._parent, *self._children)):
             # This ends the connection even if a forked child has inherited it.
             with sock, contextlib.suppress(OSError):
@@ -233,9 +234,11 @@ class Peers:
                 if about == _CHILD:
                     self._arrivals.put(sock)
                 else:
-                    send = send_ranges if about == _READ else send_part
                     try:
-                        _start_thread(functools.partial(send, agent=self._agent), sock)
+                        if about == _READ:
+                            _start_thread(send_ranges, sock, self.mapped_parts)
+                        else:
+                            _start_thread(send_part, sock, self._agent)
                     except RuntimeError:
                         # The process has too many threads. Only this one fetch fails.
                         sock.close()
@@ -243,9 +246,9 @@ class Peers:
         gate.close()
 
 
-def _start_thread(function: Callable[[T], None], argument: T) -> None:
+def _start_thread(function: Callable[..., None], *arguments: object) -> None:
     name = "everstep-memory-peers"
-    threading.Thread(target=function, args=(argument,), name=name, daemon=True).start()
+    threading.Thread(target=function, args=arguments, name=name, daemon=True).start()
 
 
 def _read(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> T:

@@ -20,6 +20,7 @@ from everstep.core.memory.messages import Keep
 from everstep.core.memory.parts import Contents, PartId
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer, checksum
+from everstep.memory.nodes.mapped_parts import MappedParts
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.memory_file import free_memory_bytes
 
@@ -54,13 +55,12 @@ def send_part(sock: socket.socket, agent: AgentClient) -> None:
                     offset += sent
 
 
-def send_ranges(sock: socket.socket, agent: AgentClient) -> None:
+def send_ranges(sock: socket.socket, parts: MappedParts) -> None:
     """Serve a RemotePart. Each range comes with its checksum."""
     # The receiver closes the connection when it needs no more, and reports any failure.
     with sock, contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        with agent.open(_read(sock, PartId)) as file:
-            data = file.map()
+        data = parts.get(_read(sock, PartId))
         sock.sendall(frame(len(data)))
         while True:
             start, stop = _read(sock, tuple[int, int])
