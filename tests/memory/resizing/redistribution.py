@@ -39,6 +39,15 @@ BATCH_SIZES = [
     [(1, 3, 15), (1, 6, 1), (1, 6, None)],
     [(1, 1, 1), (1, 8, 2), (1, 5, None)],
 ]
+# The first number is that of the loader's workers.
+SINGLE_RANKS = [
+    (0, [(2, 3, 4), (1, 4, 2), (1, 4, 1), (2, 2, None)]),
+    (0, [(2, 2, 0), (1, 4, 3), (1, 4, None)]),
+    (0, [(1, 4, 3), (2, 3, 2), (2, 3, 1), (3, 2, None)]),
+    (0, [(1, 4, 3), (1, 4, 3), (3, 2, None)]),
+    (0, [(1, 4, 0), (2, 3, None)]),
+    (2, [(1, 4, 3), (2, 3, 2), (1, 2, None)]),
+]
 
 
 def distributed(ranks, rank, size, kind=DataLoader, sampler=DistributedSampler, **options):
@@ -57,11 +66,11 @@ def torchdata(ranks, rank, size, has_state=False, **options):
     return distributed(ranks, rank, size, StatefulDataLoader, sampler, **options)
 
 
-def prepared(ranks, rank, size, workers=0, **options):
+def prepared(ranks, rank, size, workers=0, is_seeded=True, **options):
     from accelerate.data_loader import prepare_data_loader
 
     size *= ranks if options.get("split_batches") else 1
-    generator = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1) if is_seeded else None
     loader = DataLoader(DATA, size, shuffle=True, generator=generator, num_workers=workers)
     return prepare_data_loader(loader, num_processes=ranks, process_index=rank, **options)
 
@@ -205,12 +214,14 @@ def check_sampler_with_state():
         rank(4, at_start, is_resized=True)
 
 
-def check_one_rank_of_accelerate():
-    from accelerate.data_loader import prepare_data_loader
-
-    loader = prepare_data_loader(shuffled(1, 0, 4), num_processes=1, process_index=0)
-    assert "use_seedable_sampler" in Rank(loader).tracker.reader.why_not_resizable()
-    assert not Rank(prepared(1, 0, 4)).tracker.reader.why_not_resizable()
+def check_unseeded_shuffle(workers, jobs):
+    """accelerate shuffles in another way on one rank than on several."""
+    make = functools.partial(prepared, workers=workers, is_seeded=False)
+    assert not Rank(make(1, 0, 4)).tracker.reader.why_not_resizable()
+    by_job, third = run(make, jobs)
+    assert sorted(itertools.chain(*by_job)) == DATA, by_job
+    if jobs[0][0] > 1:
+        assert third == run(make, [(*jobs[0][:2], None)])[1], "the next epoch has another order"
 
 
 def check_trainers_count():
@@ -257,6 +268,7 @@ if __name__ == "__main__":
         for jobs in histories:
             print_failure(check, make, jobs, name=name)
     of_torch = (check_refusals, check_sampler_with_state, check_0_8)
-    of_libraries = (check_own_state, check_one_rank_of_accelerate, check_trainers_count)
+    of_libraries = [check_own_state, check_trainers_count]
+    of_libraries += (functools.partial(check_unseeded_shuffle, *it) for it in SINGLE_RANKS)
     for function in of_torch if sys.argv[1] in TORCH else of_libraries:
         print_failure(function)

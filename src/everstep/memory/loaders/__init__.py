@@ -21,6 +21,7 @@ These serve them:
     batching.py          the position in samples, and the batches that follow it
     conversion.py        converts a bookmark to another batch size or number of ranks
     torchdata_rest.py    gives those batches to a StatefulDataLoader
+    unseeded_shuffle.py  keeps accelerate's order if a job goes to or from a single rank
     context.py           what the readers of one checkpointer share
     range_reader.py      the reader for `memory.steps()`
     parts.py             the generators and epoch counters of a loader's sampler and dataset

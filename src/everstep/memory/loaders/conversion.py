@@ -10,7 +10,7 @@ import msgspec
 from everstep.core.memory.messages import LogOnce
 from everstep.memory.loaders.batching import batches_left
 from everstep.memory.loaders.context import HELP, Context
-from everstep.memory.loaders.reader_bookmark import Batching, Order, OrderKind, ReaderBookmark
+from everstep.memory.loaders.reader_bookmark import Batching, Order, ReaderBookmark
 
 REWIND = f'To begin that epoch again instead, pass seek="rewind" ({HELP})'
 _NO_ORDER = (
@@ -25,10 +25,6 @@ NOT_OF_JOB = (
 NOT_COUNTED = (
     "the trainer counts batches, while this loader has its position only in its state. Change the "
     "batch size after an epoch"
-)
-NOT_SEEDED = (
-    "accelerate shuffles in another way on one rank than on several. Give the loader a seeded "
-    "`generator`, or pass use_seedable_sampler=True"
 )
 _NO_BATCH_SIZE = (
     "release 0.8 has not saved the loader's batch size. Run the job on its earlier number of ranks "
@@ -51,11 +47,6 @@ def why_not_convertible(old: Batching | None, new: Batching, *, is_resized: bool
         return NOT_OF_JOB
     if old.order is None or new.order is None:
         return _NO_ORDER
-    if is_resized and {old.order.kind, new.order.kind} == {
-        OrderKind.RANDOM,
-        OrderKind.OWN_GENERATOR,
-    }:
-        return NOT_SEEDED
     if old.order != new.order:
         return f"the loader's order was {_text_of(old.order)}, and is {_text_of(new.order)}"
     return ""

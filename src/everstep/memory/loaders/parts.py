@@ -44,10 +44,17 @@ class Parts:
         ]
         # A script that resumes by itself may wrap the sampler, which must not change the names.
         named = {f"sampler{depth}": it for depth, it in enumerate(reversed(samplers))}
-        self._own_generators = generators_in(**named, loader=loader)
+        self._samplers = named
+        self.find_generators()
         self.initial_generators = get_states(self._own_generators)
-        named["dataset"] = dataset
-        self._with_epoch = {name: it for name, it in named.items() if hasattr(it, "set_epoch")}
+        with_dataset = named | {"dataset": dataset}
+        self._with_epoch = {
+            name: it for name, it in with_dataset.items() if hasattr(it, "set_epoch")
+        }
+
+    def find_generators(self) -> None:
+        """Look for the loader's own generators. Call this again after adding one."""
+        self._own_generators = generators_in(**self._samplers, loader=self._loader)
 
     def get(self) -> Inputs:
         epochs = {name: getattr(it, "epoch", None) for name, it in self._with_epoch.items()}
