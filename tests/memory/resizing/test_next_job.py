@@ -77,14 +77,40 @@ def test_each_refusal_says_what_to_add_and_then_the_ranks_values_are_combined(tr
     [
         pytest.param({"meters_from": 0}, 2, "different values in meter.total", id="meter"),
         pytest.param({"loop": "stream"}, 1, 'pass seek="none"', id="stream", marks=soak),
-        pytest.param({"kind": "fsdp1"}, 2, "model is sharded by FSDP1", id="fsdp1", marks=soak),
-        pytest.param({"kind": "experts"}, 4, "as experts", id="experts", marks=soak),
     ],
 )
 def test_a_new_training_that_could_not_be_resized_fails_at_once(training, options, ranks, text):
     jobs = training(**options)
     assert text in jobs.refusal(ranks)
     assert len(jobs.steps()) < 6
+
+
+@pytest.mark.parametrize(
+    ("kind", "ranks", "text"),
+    [
+        ("stages", 2, "different parameters, such as model.0.bias"),
+        pytest.param("fsdp1", 2, "model is sharded by FSDP1", marks=soak),
+        pytest.param("experts", 4, "as experts", marks=soak),
+        pytest.param("plain experts", 4, "such as model.expert", marks=soak),
+    ],
+)
+def test_a_model_that_cannot_be_resized_is_refused_before_any_step(training, kind, ranks, text):
+    jobs = training(kind=kind)
+    assert text in jobs.refusal(ranks)
+    assert not jobs.steps()
+
+
+def test_a_resize_passes_over_a_damaged_checkpoint(training):
+    jobs = training(kind="fsdp2").run(2, stop=2).run(2, stop=6)
+    (part,) = jobs.folder.glob(f"stored/step-{max(jobs.steps())}-*/rank-1.*")
+    data = bytearray(part.read_bytes())
+    data[5000] ^= 1
+    part.write_bytes(data)
+    jobs.run(1)
+
+    assert f"{part.name} has a wrong checksum" in jobs.log()
+    assert jobs.repeated_steps()[-1] > 0
+    jobs.assert_undisturbed()
 
 
 @soak

@@ -113,6 +113,20 @@ def test_a_job_whose_ranks_have_come_to_differ_does_not_grow(training, lighthous
 
 
 @pytest.mark.soak
+def test_a_loss_right_after_the_ranks_have_come_to_differ_is_awaited(training, lighthouse):
+    jobs = training(meters_from=8, holds=[11])
+    first, second = (jobs.add_node(lighthouse, "1:2") for _ in range(2))
+    jobs.until_held(11, 2, first)
+    jobs.power_off(second)
+    jobs.release(11)
+    jobs.until(lambda: "waiting for" in stderr_of(first).partition("keeps its size")[2], first)
+    jobs.wait(first, jobs.add_node(lighthouse, "1:2"))
+
+    assert jobs.sizes() == [2]
+    jobs.assert_undisturbed()
+
+
+@pytest.mark.soak
 def test_thirty_losses_and_returns_change_no_result(training, lighthouse):
     """Some come while the ranks are still loading. Two such losses may need the directory."""
     chance = random.Random(0)

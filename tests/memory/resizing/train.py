@@ -117,6 +117,9 @@ def parallelize(net, kind, device):
     """Return the model, and how many ranks read the same batches."""
     if kind in ("ddp", "zero"):
         return nn.parallel.DistributedDataParallel(net), 1
+    if kind == "stages":
+        del net[dist.get_rank()]
+        return net, 1
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
     from torch.distributed.tensor import parallel
 
@@ -130,11 +133,13 @@ def parallelize(net, kind, device):
     if kind == "tp":
         styles = {"0": parallel.ColwiseParallel(), "2": parallel.RowwiseParallel()}
         parallel.parallelize_module(net, mesh["b"], styles)
-    if kind == "experts":
-        net.register_buffer("expert", torch.full((4,), float(dist.get_rank() // 2)))
-        net.expert = dist.tensor.DTensor.from_local(net.expert, mesh["b"], [dist.tensor.Shard(0)])
     for part in (*net[::2], net):
         fully_shard(part, mesh=mesh["a"] if kind == "tp" else mesh)
+    expert = torch.full((4,), float(dist.get_rank() // 2), device=device)
+    if kind == "experts":
+        expert = dist.tensor.DTensor.from_local(expert, mesh["b"], [dist.tensor.Shard(0)])
+    if kind in ("experts", "plain experts"):
+        net.expert = nn.Parameter(expert)
     return net, 2 if kind == "tp" else 1
 
 
