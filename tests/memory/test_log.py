@@ -3,6 +3,7 @@
 import re
 import shutil
 import signal
+import textwrap
 
 import pytest
 
@@ -12,6 +13,7 @@ from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.memory.jobs import DEADLINE_S
 from tests.memory.tiny_jobs import joining, order
+from tests.support.kit.agents import ROOT
 
 STOPPED_AFTER_5 = """
     t = Tiny(directory="kept", every_steps=1000)
@@ -127,3 +129,24 @@ def test_a_script_that_cannot_exit_is_not_said_to_hang_and_its_thread_is_named(j
 
     said = "after the script's end: rank 0 cannot exit because of the non-daemon thread 'uploader' "
     assert f"{said}at script0.py:10." in run.log
+
+
+def test_the_guides_progress_bar_begins_at_the_resumed_step_and_ends_at_the_last(job):
+    pytest.importorskip("tqdm")
+    guide = (ROOT / "docs/guides/memory-checkpoints.md").read_text()
+    (loop,) = (it for it in re.findall(r"```python\n(.*?)```", guide, re.DOTALL) if "tqdm(" in it)
+    setup = """
+        from tqdm import tqdm
+        t, progress, stop = Tiny(), {"steps": 0}, 20
+        memory = t.memory = es.MemoryCheckpointer({**t.objects, "bar": progress}, directory="kept")
+        def train(step):
+            t.train()
+            if step == 4: t.halt()
+    """
+    source = textwrap.dedent(setup) + loop
+    first = job(source).until_halted()
+    first.agent.kill(signal.SIGTERM)
+    first.wait(92)
+
+    bars = re.findall(r"(\d+)%\|.*?\| (\d+)/20 ", job(source).wait().log)
+    assert (bars[0], bars[-1]) == (("25", "5"), ("100", "20"))
