@@ -95,7 +95,7 @@ test-oldest-trainers: $(TRAINERS)/.installed ## the trainers' tests, with the ol
 	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
 	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer}
 	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m "" -o faulthandler_timeout=1800 tests/integrations/memory \
-	  -k "at_the_end or (huggingface and (ddp or from_disk or own_state or (stream and not per_rank)))"
+	  -k "at_the_end or resumes_within_a_step or (huggingface and (ddp or from_disk or own_state or (stream and not per_rank)))"
 
 # Its release needs a newer torch than the other tests have, and that exists only as a CUDA build.
 test-torchtitan: ## the tests of torchtitan 0.4; 6 GB

@@ -39,6 +39,7 @@ def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep
 
     said = everstep("rollback", 4, "--folder", kept)
     assert "it sets step 8 aside, and deletes none\nto undo this, run `everstep rollback 8" in said
+    assert "the job's next start resumes from it" in everstep("checkpoints", kept)
     assert job(script("if step == 6: die()", stop=8)).wait(1).steps == spans((5, 7))
     assert folders(kept) == ["step-4", "step-6", "step-8-final set aside"]
 

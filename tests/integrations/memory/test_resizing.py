@@ -3,6 +3,7 @@
 By default an epoch has 6 steps of 12 samples, and a batch has 2 on each rank.
 """
 
+import importlib.metadata
 import importlib.util
 import itertools
 import signal
@@ -126,6 +127,16 @@ def test_after_a_doubled_batch_the_trainers_schedule_continues_from_the_same_fra
     rates = [lines[0]["rate"] / 0.003 * 20 for lines in steps_of(jobs)][4:]
     assert all(0.99 < before - after <= 2.01 for before, after in itertools.pairwise(rates)), rates
     assert 0 < rates[-1] <= 2.01
+
+
+def test_a_trainer_that_resumes_within_a_step_trains_on_the_epochs_last_batches_or_warns(jobs):
+    plan = {"loop": "trainer", "resizable": False, "size": 6}
+    logs = run(jobs, {"accumulation": 1, "stop": 2}, {"accumulation": 5}, **plan)
+
+    is_old = importlib.metadata.version("transformers").startswith("4.")
+    assert ("has made no step with this epoch's last batches" in logs[1]) == is_old
+    if not is_old:
+        assert_each_sample_once(jobs)
 
 
 def test_lightning_refuses_another_batch_size_of_a_stream_unless_it_may_rewind(jobs):

@@ -21,6 +21,7 @@ DECLARED = {
     "progress.ids": "sum",
     "progress.largest": "max",
     "progress.last": "first",
+    "progress.losses": "sum",
 }
 
 

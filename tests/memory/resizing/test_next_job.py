@@ -52,8 +52,8 @@ def test_half_the_batch_continues_at_the_same_sample(training):
 def test_each_refusal_says_what_to_add_and_then_the_ranks_values_are_combined(training):
     jobs = training(meters_from=0).run(2, stop=4, resizable=False)
     assert "resizable=True" in jobs.refusal(1, resizable=False)
-    names = "meter.count, meter.total, progress.ids, progress.largest, progress.last"
-    assert f"the ranks have different values in {names.partition(', ')[2]}" in jobs.refusal(1)
+    names = "meter.total, progress.ids, progress.largest, progress.last, progress.losses"
+    assert f"the ranks have different values in {names}. If" in jobs.refusal(1)
     jobs.run(3, per_rank=DECLARED).assert_undisturbed()
 
     results = jobs.results()

@@ -233,6 +233,7 @@ class Training:
             progress["ids"] = progress.get("ids", []) + ids
             progress["largest"] = max(progress.get("largest", 0.0), losses.max().item())
             progress["last"] = float(ids[-1])
+            progress["losses"] = [*progress.get("losses", []), losses.detach().mean()]
             self.norm(inputs)
 
     def step(self, epoch):
@@ -243,7 +244,7 @@ class Training:
         line = {"step": step, "epoch": epoch, "ranks": dist.get_world_size(), "ids": self.seen}
         line |= {"replica": self.replica, "noise": torch.rand((), device=self.device).item()}
         with self.log.open("a") as log:
-            print(json.dumps(line | {"progress": self.progress}), file=log)
+            print(json.dumps(line | {"progress": self.progress}, default=float), file=log)
         self.seen = []
         if step == self.options.stop and self.rank == 0:
             os.kill(int(Path("agent").read_text()), signal.SIGTERM)
@@ -263,7 +264,7 @@ class Training:
         result = {"weights": weights_of(self.net), "progress": self.progress}
         result["meter"] = [meter.name, meter.total.item(), meter.count]
         result["norm"] = int(self.norm.num_batches_tracked)
-        Path(f"result-{self.rank}").write_text(json.dumps(result))
+        Path(f"result-{self.rank}").write_text(json.dumps(result, default=float))
         dist.barrier()
 
 

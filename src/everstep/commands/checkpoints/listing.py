@@ -28,6 +28,9 @@ _COLUMNS = ("step", "age", "size", "ranks", "state", "objects", "folder")
 _RIGHT_ALIGNED = ("step", "age", "size", "ranks")
 # The table names this many objects. The JSON has all.
 _OBJECTS_SHOWN_MAX = 4
+_CHOSEN = (
+    "after `everstep rollback`, the job's next start resumes from it, and sets later ones aside"
+)
 
 _Whole = TypeVar("_Whole")
 
@@ -41,7 +44,7 @@ class Summary(msgspec.Struct, kw_only=True):
     checkpointer: str
     stage: str = ""
     state: State
-    # Why it is damaged or set aside, if that is known.
+    # Why it is damaged or set aside, if that is known, or that a rollback has chosen it.
     reason: str = ""
     saved_at: float | None = None  # seconds since the epoch
     bytes: int
@@ -109,6 +112,8 @@ def _of_memory(location: str, verifying: Progress | None) -> list[Summary]:
         for whole, summary in zip(found, _each(_summarize_memory, found, verifying), strict=True):
             summary.stage = stage
             summary.is_kept = listing.is_kept(whole.checkpoint)
+            if whole.checkpoint == listing.rollback:
+                summary.reason = summary.reason or _CHOSEN
             summaries.append(summary)
     return summaries
 

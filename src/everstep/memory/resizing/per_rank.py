@@ -37,12 +37,12 @@ class Rules:
     def __init__(self, by_name: Mapping[str, Rule], buffers: Collection[str] = ()) -> None:
         """`buffers` get the values of rank 0, whichever wrappers the checkpoint's modules had."""
         self.by_name = dict.fromkeys(buffers, Rule.FIRST) | dict(by_name)
-        self._containers = {it for name in self.by_name for it in _containers_of(name)}
+        self._containers = {it for name in self.by_name for it in containers_of(name)}
         self._buffers = set(map(unwrapped_name, buffers))
-        self._with_buffers = {it for name in self._buffers for it in _containers_of(name)}
+        self._with_buffers = {it for name in self._buffers for it in containers_of(name)}
 
     def applying_to(self, name: str) -> Rule | None:
-        names = (name, *_containers_of(name))
+        names = (name, *containers_of(name))
         default = Rule.FIRST if self._buffers and unwrapped_name(name) in self._buffers else None
         return next((self.by_name[it] for it in names if it in self.by_name), default)
 
@@ -52,7 +52,7 @@ class Rules:
     def combining(self, owners: Collection[str]) -> list[str]:
         """Return the objects that have a value which is combined from several ranks."""
         names = [name for name, rule in self.by_name.items() if rule is not Rule.FIRST]
-        named = {*names, *(it for name in names for it in _containers_of(name))}
+        named = {*names, *(it for name in names for it in containers_of(name))}
         return [owner for owner in owners if trees.name_of((owner,)) in named]
 
 
@@ -75,7 +75,7 @@ def buffers_of_rank_0(objects: Objects) -> list[str]:
 
 def pack_first_values(state: Mapping[str, Any], rules: Rules, differing: Collection[str]) -> bytes:
     """Return the values of the former rank 0 that the other ranks take in place of their own."""
-    needed = {*differing, *(it for name in differing for it in _containers_of(name))}
+    needed = {*differing, *(it for name in differing for it in containers_of(name))}
     values = {}
 
     def collect(value: Any, path: trees.Path) -> None:
@@ -161,7 +161,7 @@ class Combination:
         return value
 
 
-def _containers_of(name: str) -> list[str]:
+def containers_of(name: str) -> list[str]:
     """For "a.b.c", return "a.b" and "a"."""
     keys = name.split(".")
     return [".".join(keys[:end]) for end in range(len(keys) - 1, 0, -1)]
@@ -182,13 +182,13 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float | complex | numpy.number) and not isinstance(value, bool)
 
 
-def _is_collection(value: object) -> bool:
+def is_collection(value: object) -> bool:
     """Return whether the ranks' items are joined. Those of a tuple are combined one by one."""
     return isinstance(value, list | set) or hasattr(value, "maxlen")
 
 
 def _zero(value: Any) -> Any:
-    if _is_collection(value):
+    if is_collection(value):
         return sequence_like(value, [])
     if type(value) is tuple:
         return tuple(map(_zero, value))
@@ -209,7 +209,7 @@ def _combine(rule: Rule, one: Any, other: Any) -> Any:
         return _extreme(rule, one, other)(one, other)
     if type(one) is not type(other):
         return one
-    if _is_collection(one):
+    if is_collection(one):
         return sequence_like(one, [*one, *other])
     if type(one) is tuple:
         return tuple(_combine(rule, *pair) for pair in zip(one, other, strict=True))
@@ -238,7 +238,7 @@ def _in_place_of(old: Any, new: Any) -> Any:
     if members is None or not olds:
         return new
     # The further items of a list go to the device of its first.
-    like = olds.get(0) if _is_collection(old) else None
+    like = olds.get(0) if is_collection(old) else None
     for key, member in members.items():
         members[key] = _in_place_of(olds[key], member) if key in olds else _beside(like, member)
     return trees.with_members(new, members)
