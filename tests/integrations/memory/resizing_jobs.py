@@ -16,10 +16,10 @@ def run(jobs, *changes, **plan):
     return [jobs.run(code=92 if "stop" in it else 0, **it) for it in plans]
 
 
-def steps_of(jobs):
+def steps_of(jobs, name="job"):
     """Return the ranks' lines of each execution of a step."""
     lines = collections.defaultdict(list)
-    for file in jobs.folder.glob("job/steps-*"):
+    for file in jobs.folder.glob(f"{name}/steps-*"):
         for line in map(json.loads, file.read_text().splitlines()):
             lines[line["step"]].append(line)
     return [lines[step] for step in sorted(lines)]

@@ -151,6 +151,7 @@ class Training:
 
         class Module(lightning.LightningModule):
             def training_step(self, batch):
+                self.rate = self.optimizers().param_groups[0]["lr"]
                 ids = batch["ids"].double()
                 every_epoch = {"on_step": False, "on_epoch": True, "sync_dist": True}
                 self.log("largest", ids.max(), reduce_fx="max", **every_epoch)
@@ -161,12 +162,14 @@ class Training:
 
             def on_train_batch_end(self, outputs, batch, index):
                 if (index + 1) % self.trainer.accumulate_grad_batches == 0:
-                    training.after_step(self.global_step, self.current_epoch, 0.0)
+                    training.after_step(self.global_step, self.current_epoch, self.rate)
 
             def configure_optimizers(self):
                 optimizer = training.optimizer()
                 steps = 99 if training.get("is_stream") else self.trainer.estimated_stepping_batches
                 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda it: 1 - it / steps)
+                if training.get("has_one_cycle"):
+                    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, steps)
                 return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
         module = Module()
@@ -176,7 +179,6 @@ class Training:
         trainer = lightning.Trainer(
             accelerator="cpu",
             devices=dist.get_world_size(),
-            strategy="ddp",
             max_epochs=EPOCHS,
             accumulate_grad_batches=self.accumulation,
             callbacks=[MemoryCheckpointCallback(seek=self.get("seek", "auto"), **self.options)],

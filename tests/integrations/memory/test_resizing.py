@@ -14,6 +14,7 @@ import torch
 import everstep as es
 from tests.integrations.memory.jobs import DEADLINE_S
 from tests.integrations.memory.resizing_jobs import (
+    SAMPLES,
     assert_each_sample_once,
     assert_undisturbed,
     run,
@@ -127,6 +128,27 @@ def test_after_a_doubled_batch_the_trainers_schedule_continues_from_the_same_fra
     rates = [lines[0]["rate"] / 0.003 * 20 for lines in steps_of(jobs)][4:]
     assert all(0.99 < before - after <= 2.01 for before, after in itertools.pairwise(rates)), rates
     assert 0 < rates[-1] <= 2.01
+
+
+@pytest.mark.parametrize("has_one_cycle", [False, True])
+def test_lightnings_schedule_follows_the_samples_through_other_global_batches(jobs, has_one_cycle):
+    """Lightning's default strategy has no DistributedSampler on one rank."""
+    plan = {"loop": "lightning", "size": 6, "accumulation": 1, "has_one_cycle": has_one_cycle}
+    sizes = [{"ranks": 1, "stop": 4}, {"ranks": 2, "stop": 8}, {"ranks": 1}]
+    if has_one_cycle:
+        sizes = [{"ranks": 2, "stop": 2}, {"size": 3, "stop": 6}, {"size": 3}]
+    logs = run(jobs, *sizes, **plan)
+    assert "continues from the same fraction" in logs[1]
+    assert_each_sample_once(jobs)
+
+    jobs.run("plain", ranks=sizes[0]["ranks"], **plan)
+    expected = [lines[0]["rate"] for lines in steps_of(jobs, "plain")]
+    samples = 0
+    for lines in steps_of(jobs):
+        # A position within a batch counts as the start of that batch.
+        step = samples * len(expected) // (2 * SAMPLES)
+        assert lines[0]["rate"] in expected[max(step - 1, 0) : step + 1]
+        samples += sum(len(it["ids"]) for it in lines)
 
 
 def test_a_trainer_that_resumes_within_a_step_trains_on_the_epochs_last_batches_or_warns(jobs):

@@ -8,11 +8,17 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+
+from everstep.core.memory.messages import LogOnce
+from everstep.integrations.lightning.memory_schedule import Schedule, SchedulePace
+from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.memory.accumulation import StepSize
 from everstep.integrations.memory.loader import Pass, untracked
 from everstep.integrations.memory.steps import PREFIX, TrainerSteps
 from everstep.memory.loaders.batching import batching_of
 from everstep.memory.loaders.conversion import REWIND
+from everstep.memory.loaders.reader_bookmark import OrderKind
 from everstep.memory.options import Rule
 
 # `_Metrics` in memory.py keeps the logged values under these keys, by how they are reduced.
@@ -32,6 +38,10 @@ _REDUCTIONS = {
     "dim_zero_min": Rule.MIN,
 }
 
+_SAME_ORDER = (
+    "the training loader gets Lightning's DistributedSampler on a single device too, so that the "
+    "number of ranks can change"
+)
 _SEVERAL_LOADERS = (
     "several training loaders can continue only with as many batches as before. Keep their batch "
     "sizes, or after a resize derive them from the world size. "
@@ -68,8 +78,10 @@ def kind_of(metric: Any) -> str:
 class BatchConversion:
     """Follows one call of `fit`."""
 
-    def __init__(self, trainer: Any, steps: TrainerSteps, saved: StepSize | None) -> None:
-        """`saved` is None without a checkpoint, and for one of release 0.8."""
+    def __init__(
+        self, trainer: Any, steps: TrainerSteps, saved: StepSize | None, schedule: Schedule | None
+    ) -> None:
+        """The last two are None without a checkpoint, and for one of release 0.8."""
         self._trainer = trainer
         self._steps = steps
         self._saved = saved
@@ -79,6 +91,22 @@ class BatchConversion:
         # The number of this job's batches that come before the checkpoint, if that has changed.
         self.index: int | None = None
         self._is_creating_optimizers = False
+        self.pace = SchedulePace(trainer, steps.memory.agent, schedule)
+        self._keeps_order = trainer.world_size == 1 and _keeps_order(steps)
+
+    def with_same_order(self, loader: Any, shuffle: bool) -> Any:
+        """Give a single device's training loader the sampler that Lightning gives it on several."""
+        trainer = self._trainer
+        is_wanted = self._keeps_order and trainer._accelerator_connector.use_distributed_sampler
+        if not is_wanted or not isinstance(loader, DataLoader) or loader.batch_size is None:
+            return loader
+        if type(loader.sampler) not in (RandomSampler, SequentialSampler):
+            return loader
+        self._steps.memory.agent.tell(LogOnce(_SAME_ORDER))
+        sampler = import_lightning("trainer.connectors.data_connector")._get_distributed_sampler(
+            loader, shuffle, trainer.overfit_batches, num_replicas=1, rank=0
+        )
+        return import_lightning("utilities.data")._update_dataloader(loader, sampler)
 
     @contextlib.contextmanager
     def creating_optimizers(self) -> Iterator[None]:
@@ -86,7 +114,10 @@ class BatchConversion:
         self._is_creating_optimizers = True
         try:
             self.note_loaders()
-            yield
+            with contextlib.ExitStack() as stack:
+                if self._saved is not None and self._steps_schedulers():
+                    stack.enter_context(self.pace.estimating(lambda: self._coming_size().samples))
+                yield
         finally:
             self._is_creating_optimizers = False
 
@@ -96,10 +127,14 @@ class BatchConversion:
         if not self._is_creating_optimizers or self._saved is None or loaders is None:
             return
         if self._is_accumulation_free():
-            batching = batching_of(untracked(loaders.flattened[0]), may_have_order=True)
-            size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
             # The resume replaces this with the saved value, and `note_read` then decides.
-            self._trainer.accumulate_grad_batches = size.continuing(self._saved).accumulation
+            self._trainer.accumulate_grad_batches = self._coming_size().accumulation
+
+    def _coming_size(self) -> StepSize:
+        loader = self._trainer.fit_loop._combined_loader.flattened[0]
+        batching = batching_of(untracked(loader), may_have_order=True)
+        size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
+        return size.continuing(self._saved)
 
     def convert(self, passes: Sequence[Pass]) -> None:
         """Find the index, or raise. Call this before the passes seek to the checkpoint."""
@@ -140,6 +175,7 @@ class BatchConversion:
             if self._saved.accumulation != size.accumulation:
                 trainer.accumulate_grad_batches = size.accumulation
         self.size = size
+        self.pace.note_size(size.samples, size.accumulation)
         if self.index is not None:
             current = trainer.fit_loop.epoch_loop.batch_progress.current
             current.ready = current.started = current.processed = current.completed = self.index
@@ -153,3 +189,18 @@ class BatchConversion:
             and not trainer.strategy.handles_gradient_accumulation
             and "GradientAccumulationScheduler" not in names
         )
+
+    def _steps_schedulers(self) -> bool:
+        """Return whether Lightning steps the schedulers itself, at a constant accumulation."""
+        own_hook = type(self._trainer.lightning_module).lr_scheduler_step
+        is_default = own_hook is import_lightning().LightningModule.lr_scheduler_step
+        return is_default and self._is_accumulation_free()
+
+
+def _keeps_order(steps: TrainerSteps) -> bool:
+    """Return whether the data is to have the same order on any number of ranks."""
+    if steps.target is None or not steps.target.passes:
+        return steps.memory.options.is_resizable
+    # An epoch that has begun must continue in its order.
+    batchings = (it.bookmark.batching for it in steps.target.passes)
+    return all(it and it.order and it.order.kind is OrderKind.DISTRIBUTED for it in batchings)

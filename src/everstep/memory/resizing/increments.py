@@ -16,9 +16,9 @@ STEPS_MEASURED = 4
 _SAMPLES = ""
 
 _BATCH = (
-    "the global batch has changed from {:,} to {:,} samples. The learning rate and the schedules "
-    "continue as they were saved, so the result differs from that of an undisturbed run. To prevent "
-    "that, derive the batch size or the accumulation from the world size"
+    "the global batch has changed from {:,} to {:,} samples, so the result differs from that of an "
+    "undisturbed run. Check the learning rate, and any schedule, since an epoch has another number "
+    "of steps. To prevent that, derive the batch size or the accumulation from the world size"
 )
 _COUNTER = (
     "{} grew by {:,} in each step, and grows by {:,} now, so what the script derives from it may be "
@@ -107,7 +107,7 @@ class Increments:
     def _schedulers(self) -> dict[str, int]:
         counts = {}
         for name, it in self._objects.by_name.items():
-            if hasattr(type(it), "step"):
+            if hasattr(type(it), "step") and self._rules.applying_to(name) is None:
                 # accelerate wraps the scheduler.
                 count = getattr(getattr(it, "scheduler", it), "last_epoch", None)
                 if type(count) is int:
