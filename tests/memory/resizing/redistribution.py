@@ -224,6 +224,13 @@ def check_unseeded_shuffle(workers, jobs):
         assert third == run(make, [(*jobs[0][:2], None)])[1], "the next epoch has another order"
 
 
+def check_unseeded_shuffle_after_another_batch_size():
+    first = Rank(prepared(1, 0, 4, is_seeded=False))
+    first.read(3)
+    second = Rank(prepared(1, 0, 2, is_seeded=False), first.position())
+    assert "use_seedable_sampler" in second.tracker.reader.why_not_resizable()
+
+
 def check_trainers_count():
     from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -268,7 +275,11 @@ if __name__ == "__main__":
         for jobs in histories:
             print_failure(check, make, jobs, name=name)
     of_torch = (check_refusals, check_sampler_with_state, check_0_8)
-    of_libraries = [check_own_state, check_trainers_count]
+    of_libraries = [
+        check_own_state,
+        check_trainers_count,
+        check_unseeded_shuffle_after_another_batch_size,
+    ]
     of_libraries += (functools.partial(check_unseeded_shuffle, *it) for it in SINGLE_RANKS)
     for function in of_torch if sys.argv[1] in TORCH else of_libraries:
         print_failure(function)

@@ -1,5 +1,7 @@
 """The next job resumes from the directory with other ranks or batches. An epoch has 8 steps."""
 
+import textwrap
+
 import pytest
 
 import everstep as es
@@ -100,6 +102,28 @@ def test_a_model_that_cannot_be_resized_is_refused_before_any_step(training, kin
     assert not jobs.steps()
 
 
+@soak
+def test_an_average_that_differs_only_before_its_first_update_is_not_refused(spawn, tmp_path):
+    source = """
+        import torch, torch.distributed as dist, everstep as es
+        dist.init_process_group("gloo")
+        torch.manual_seed(dist.get_rank())
+        net = torch.nn.Linear(4, 1)
+        average = torch.optim.swa_utils.AveragedModel(net)
+        model = torch.nn.parallel.DistributedDataParallel(net)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        objects = {"model": model, "optimizer": optimizer, "average": average}
+        for _ in es.MemoryCheckpointer(objects, directory="resume", resizable=True).steps(4):
+            model(torch.randn(2, 4)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            average.update_parameters(net)
+    """
+    arguments = ("--standalone", "--no-standby", "--nproc-per-node=2")
+    agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, textwrap.dedent(source)))
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
+
+
 def test_a_resize_passes_over_a_damaged_checkpoint(training):
     jobs = training(kind="fsdp2").run(2, stop=2).run(2, stop=6)
     (part,) = jobs.folder.glob(f"stored/step-{max(jobs.steps())}-*/rank-1.*")
@@ -153,6 +177,11 @@ def test_a_scheduler_that_counts_batches_is_refused_before_any_save(training):
 def test_a_wrong_argument_is_explained(options, text):
     with pytest.raises(es.ConfigError, match=text):
         es.MemoryCheckpointer({"progress": {}}, **options)
+
+
+@soak
+def test_a_job_is_resized_from_a_url_of_the_local_disk(training, tmp_path):
+    training(directory=f"local://{tmp_path}/stored").run(1, stop=4).run(2).assert_undisturbed()
 
 
 @soak
