@@ -1,6 +1,6 @@
 """Times a resume on another number of ranks, and the planning of one in a very large job.
 
-    python bench/memory/resize.py [--mib 1024] [--rounds 3] [--json]
+    python bench/memory/resize.py [--mib 1024] [--rounds 7] [--json]
     python bench/memory/resize.py --plan [--ranks 8000] [--json]
 
 The first form stores a sharded state with three ranks and with two. Two ranks then load it in
@@ -218,7 +218,7 @@ def time_plans(args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--plan", action="store_true")
     parser.add_argument("--ranks", type=int, default=8000)
     parser.add_argument("--json", action="store_true")
