@@ -28,7 +28,13 @@ def test_kills_change_nothing_and_torchtitan_can_still_resume_from_its_own_check
 def test_the_next_job_continues_after_a_stop_without_checkpoints_of_torchtitan(jobs):
     jobs.assert_stop_changes_nothing(saves=False)
 
-    log = jobs.run(saves=False, directory="resume", steps=16, counts=1)
+    log = jobs.run(saves=False, directory="resume", steps=16, increment=1)
     assert "training changes Failing.count, which" in log
     assert jobs.starts()[-1] == 12
     assert jobs.results()[0]["state"]["step"] == 16
+
+    finished = {"saves": False, "directory": "resume", "steps": 16}
+    results = jobs.results()
+    assert "this training has finished" in jobs.run(code=90, **finished)
+    assert "no step is left" in jobs.run(adapter={"allow_finished": True}, **finished)
+    assert jobs.results() == results

@@ -41,7 +41,7 @@ class Failing(Trainer):
 
     def train_step(self, batches):
         super().train_step(batches)
-        self.count += self.attempt.get("counts", 0)
+        self.count += self.attempt.get("increment", 0)
         self.attempt.within_step(getattr(self, "engine", self).state_dict()["step"] - 1)
 
     def train(self):
