@@ -45,6 +45,12 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # another would keep that one from running.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
+# The first progress bar of any library would start a thread that outlives the tests.
+with contextlib.suppress(ImportError):
+    import tqdm
+
+    tqdm.tqdm.monitor_interval = 0
+
 # Collection and the simulator make millions of objects, and hardly any reference cycles.
 gc.set_threshold(20_000)
 

@@ -17,7 +17,6 @@ from everstep.state.packing import pack, unpack
 pytestmark = pytest.mark.extra
 datasets = pytest.importorskip("datasets")
 transformers = pytest.importorskip("transformers")
-pytest.importorskip("tqdm").tqdm.monitor_interval = 0  # else it leaves a thread behind
 
 FILES = 8
 ROWS = 40

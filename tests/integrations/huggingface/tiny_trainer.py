@@ -18,8 +18,6 @@ def tokens(size: int) -> list[dict[str, torch.Tensor]]:
 
 def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
     hugging_face = importlib.import_module("transformers")
-    # or a thread of its own outlives the test
-    importlib.import_module("tqdm").tqdm.monitor_interval = 0
     torch.manual_seed(0)
     sizes = hugging_face.GPT2Config(
         vocab_size=32,

@@ -27,11 +27,8 @@ def weights_of_fsdp(checkpoints):
 
 
 def weights_of_zero3(checkpoints):
-    import tqdm
     from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
-    # Its progress bars would leave a thread behind.
-    tqdm.tqdm.monitor_interval = 0
     return get_fp32_state_dict_from_zero_checkpoint(str(checkpoints), f"global_step{STEPS}")
 
 

@@ -11,8 +11,6 @@ import everstep as es
 from tests.support.kit.groups import run_groups
 from tests.support.kit.loop import make_step, wrap
 
-tqdm.monitor_interval = 0  # else it leaves a thread behind
-
 
 def run_until(folder, count, stops_after=None):
     seen = []
