@@ -109,10 +109,11 @@ def test_a_preempted_job_repeats_no_step(undisturbed, slurm):
 
 
 def test_a_chain_of_more_jobs_than_the_training_needs_changes_no_weight(undisturbed, slurm):
-    # Each job has a budget of 12 of the 30 epochs, as if it stopped before its time limit.
+    # Each job has a budget of 12 of the 30 epochs, as if it stopped before its time limit. A restart
+    # must not renew the budget, since Gloo sometimes aborts a worker while Python exits.
     changes = {
         'args.output / "resume",\n': "    every_steps=20, allow_finished=True,\n",
-        "    scheduler.step()\n": "    if (epochs := globals().get('epochs', 0) + 1) == 12:\n        break\n",
+        "    scheduler.step()\n": "    if epoch + 1 == int(os.environ['EPOCH_LIMIT']):\n        break\n",
     }
     source = EXAMPLE.read_text()
     for line, added in changes.items():
@@ -121,16 +122,17 @@ def test_a_chain_of_more_jobs_than_the_training_needs_changes_no_weight(undistur
     (slurm.home / "chained.py").write_text(source)
     (slurm.home / "hurry").touch()
     jobs = []
-    for _ in range(5):
+    for limit in (12, 24, 36, 48, 60):
         previous = jobs[-1] if jobs else None
         words = (str(RUN_SLOWLY), "chained.py", EPOCHS)
-        jobs.append(start(slurm, *words, nodes=2, SPARES=0, after=previous))
+        jobs.append(start(slurm, *words, nodes=2, SPARES=0, EPOCH_LIMIT=limit, after=previous))
 
     for job in jobs:
         job.expect_state("COMPLETED", DEADLINE_S)
         assert job.ask("Restarts") == "0"
 
-    assert [bool(steps_in(job.log)) for job in jobs] == [True, True, True, False, False]
+    logs = [job.log for job in jobs]
+    assert [bool(steps_in(log)) for log in logs] == [True, True, True, False, False], "".join(logs)
     # The last job has written this file again, from the stored checkpoint.
     assert_same_weights(slurm.home, undisturbed)
 
