@@ -73,4 +73,6 @@ if rank == 0:
     torch.save(weights, unfinished)
     unfinished.replace(args.output / "model.pt")
 
+# Gloo can abort a rank that exits while it is still freeing a collective's tensors.
+dist.barrier()
 dist.destroy_process_group()

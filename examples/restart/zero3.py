@@ -61,4 +61,6 @@ for step in range(engine.global_steps + 1, args.steps + 1):
         if rank == 0:
             print(f"step {step}: loss {loss.item():.6f}")
 
+# Gloo can abort a rank that exits while it is still freeing a collective's tensors.
+dist.barrier()
 dist.destroy_process_group()
