@@ -40,6 +40,11 @@ def serve(address, name):
 
 
 def run_for(worker, train):
+    import torch
+
+    # After a fork, torch replaces its thread pool at the next use, and aborts if two threads do that
+    # at once.
+    torch.set_num_threads(torch.get_num_threads())
     os.setpgrp()
     message, outputs, *_ = socket.recv_fds(worker, 1 << 20, 2)
     plan, environment = json.loads(message)
