@@ -74,5 +74,7 @@ if rank == 0:
     unfinished.replace(args.output / "model.pt")
 
 # Gloo can abort a rank that exits while it is still freeing a collective's tensors.
-dist.barrier()
+# NCCL gets no barrier, since that could time out while rank 0 saves a large model.
+if backend == "gloo":
+    dist.barrier()
 dist.destroy_process_group()
