@@ -42,9 +42,8 @@ class Night:
 
     def ask(self, state=None, **ask):
         summary = WELL | self._job | {"at": self.at} | (state or {})
-        return self.alarms.answer(
-            Ask(**{"receiver": "chat", "knows_checkpoints": True} | ask), summary
-        )
+        known = {"knows_checkpoints": True, "knows_memory_checkpoints": True}
+        return self.alarms.answer(Ask(**{"receiver": "chat"} | known | ask), summary)
 
     def passes(self, seconds, *, goodput=1.0, speed=1.0, goodput_min=GOODPUT_MIN, **state):
         """Return the alarms of that time. Two agents ask."""
@@ -76,6 +75,21 @@ def test_checkpoints_that_fail_are_told_every_hour_but_not_to_an_agent_that_cann
     assert night.ask(failing, knows_checkpoints=False).alarms == ()
     assert causes(night.passes(1.5 * HOUR_S, **failing)) == [AlarmCause.CHECKPOINTS_FAIL] * 2
     assert night.passes(2 * HOUR_S) == []
+
+
+def test_a_new_kind_of_warning_about_in_memory_checkpoints_is_told_at_once_and_each_kind_hourly():
+    night = Night()
+    warnings = []
+
+    def told_after(warning, seconds):
+        warnings.append(warning)
+        return causes(night.passes(seconds, memory={"warnings": warnings}))
+
+    once = [AlarmCause.MEMORY_CHECKPOINTS]
+    assert told_after("the script's arguments differ from the stored job's: --lr", 1800) == once
+    assert told_after("step 900 is not stored in /runs/a: No space left on device", 10) == once
+    assert told_after("step 1,000 is not stored in /runs/a: No space left on device", 3000) == []
+    assert causes(night.passes(3 * HOUR_S, memory={"warnings": warnings})) == once
 
 
 def test_a_group_that_is_no_longer_restarted_is_told_once_and_the_next_one_when_the_hour_is_over():

@@ -12,6 +12,7 @@ All other alarms are derived from the job's summary (summary.py).
 import collections
 import enum
 import functools
+import re
 import statistics
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -149,6 +150,11 @@ class _Occurrence(NamedTuple):
     group: str = ""
     text: str = ""
 
+    @property
+    def kind(self) -> str:
+        """The text without the words that have a digit, such as steps and times."""
+        return " ".join(word for word in self.text.split() if not re.search(r"\d", word))
+
 
 class _LastAsk(NamedTuple):
     at: float
@@ -159,7 +165,8 @@ class _Receiver:
     """The alarms that were handed out for one receiver, and the agents that poll for it."""
 
     def __init__(self) -> None:
-        self.last_sent_at: dict[AlarmCause, float] = {}
+        # When each cause was last handed out, for each kind of occurrence.
+        self.last_sent_at: dict[tuple[AlarmCause, str], float] = BoundedDict(_OCCURRENCES_MAX)
         self.reported: BoundedSet[_Occurrence] = BoundedSet(_OCCURRENCES_MAX)
         self.askers: dict[str, _LastAsk] = BoundedDict(ASKERS_MAX)
 
@@ -194,11 +201,14 @@ class Alarms:
             # Skip an alarm about one-time events if this receiver has been told of them all.
             if occurrences and not unreported:
                 continue
-            # Each cause is reported at most once an hour. ENDED is exempt: it gets no later chance.
-            is_too_soon = at < receiver.last_sent_at.get(alarm.cause, -HOUR_S) + HOUR_S
+            # Each kind is reported at most once an hour, so a mild warning does not hold back a
+            # serious one of the same cause. ENDED is exempt: it gets no later chance.
+            keys = [(alarm.cause, kind) for kind in [each.kind for each in unreported] or [""]]
+            is_too_soon = all(at < receiver.last_sent_at.get(it, -HOUR_S) + HOUR_S for it in keys)
             if is_too_soon and alarm.cause is not AlarmCause.ENDED:
                 continue
-            receiver.last_sent_at[alarm.cause] = at
+            for key in keys:
+                receiver.last_sent_at[key] = at
             for occurrence in unreported:
                 receiver.reported.add(occurrence)
             alarms.append(alarm)
