@@ -129,6 +129,23 @@ def test_a_file_system_that_fsspec_only_streams_to_works_too(tmp_path):
 # ---- reading
 
 
+@pytest.mark.parametrize(("call", "result"), [("names", set()), ("read", b"new"), ("size", 3)])
+def test_a_name_that_another_node_creates_during_the_call_is_no_error(
+    tmp_path, monkeypatch, call, result
+):
+    storage = Directory(str(tmp_path), retry_s=0).storage
+    listdir = os.listdir
+
+    def create_and_list(path):
+        if path == str(tmp_path) and not listdir(path):
+            new = tmp_path / "new"
+            new.mkdir() if call == "names" else new.write_bytes(b"new")
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", create_and_list)
+    assert getattr(storage, call)("new") == result
+
+
 @pytest.mark.parametrize(
     ("change", "error", "message"),
     [

@@ -586,11 +586,12 @@ class Storage:
 
     def _limit_s(self, error: Exception) -> float:
         """Return for how long a call is retried after its first error, if it has tries left."""
-        if not self._fails_fast:
-            return math.inf
-        # A mounted file system may be about to come back, or may remember a name as missing.
+        # Another node may just have created a missing name. A mounted file system may also be
+        # about to come back, or may remember the name as missing.
         may_appear = self.is_local and isinstance(error, FileNotFoundError)
-        return PERMANENT_RETRY_S if _is_permanent(error) and not may_appear else self.retry_s
+        if may_appear or not self._fails_fast:
+            return math.inf
+        return PERMANENT_RETRY_S if _is_permanent(error) else self.retry_s
 
     @property
     def _is_s3(self) -> bool:
