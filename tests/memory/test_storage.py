@@ -129,21 +129,27 @@ def test_a_file_system_that_fsspec_only_streams_to_works_too(tmp_path):
 # ---- reading
 
 
-@pytest.mark.parametrize(("call", "result"), [("names", set()), ("read", b"new"), ("size", 3)])
-def test_a_name_that_another_node_creates_during_the_call_is_no_error(
-    tmp_path, monkeypatch, call, result
-):
-    storage = Directory(str(tmp_path), retry_s=0).storage
-    listdir = os.listdir
+def test_a_name_that_another_node_creates_during_the_call_is_no_error(spawn, tmp_path):
+    source = """if True:
+        import sys
+        from pathlib import Path
+        from everstep.storage.directory import Directory
 
-    def create_and_list(path):
-        if path == str(tmp_path) and not listdir(path):
-            new = tmp_path / "new"
-            new.mkdir() if call == "names" else new.write_bytes(b"new")
-        return listdir(path)
+        def create_before_the_listing(event, arguments):
+            if event == "os.listdir" and arguments[0] == str(root) and not new.exists():
+                new.mkdir() if new.name == "folder" else new.write_bytes(b"new")
 
-    monkeypatch.setattr(os, "listdir", create_and_list)
-    assert getattr(storage, call)("new") == result
+        root = Path(sys.argv[1])
+        storage = Directory(str(root), retry_s=0).storage
+        sys.addaudithook(create_before_the_listing)
+        for call, name in [(storage.names, "folder"), (storage.read, "a"), (storage.size, "b")]:
+            new = root / name
+            print(call(name), new.exists())
+    """
+    process = spawn(["-c", source, str(tmp_path)])
+
+    assert process.wait(60) == 0, process.output()
+    assert process.stdout_path.read_text().splitlines() == ["set() True", "b'new' True", "3 True"]
 
 
 @pytest.mark.parametrize(
