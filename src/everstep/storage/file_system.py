@@ -119,7 +119,7 @@ class Storage:
 
         Without `makes_root` a missing folder is an error, since it may only be unmounted. With
         `fails_fast`, the time of the tries counts toward `retry_s`, and a permanent error is raised
-        almost at once.
+        almost at once. A name that is missing on a mounted file system always gets all tries.
         """
         self.retry_s = retry_s
         self.url = str(url).rstrip("/") or str(url)
