@@ -33,7 +33,7 @@ API = {
         ),
         "Optimizer": "step optimizer",
         "StepResult": "",
-        "train.manager.AllReduce": "wait",
+        "replica_groups.manager.AllReduce": "wait",
         "DiLoCo": "step",
         "LocalSGD": "",
     },
@@ -130,7 +130,7 @@ OTHER_EXCEPTIONS = (
 # Everstep creates these objects itself, so the page omits their constructors.
 NOT_CONSTRUCTED = (
     "StepResult",
-    "train.manager.AllReduce",
+    "replica_groups.manager.AllReduce",
     "Attempt",
     "Subscription",
     "JobEvent",
@@ -180,7 +180,7 @@ def resolve(name: str) -> Any:
 
 def heading(name: str) -> str:
     # "manager.AllReduce" would have the same anchor as the method "Manager.allreduce".
-    return ".".join(name.removeprefix("train.manager.").split(".")[-2:])
+    return ".".join(name.removeprefix("replica_groups.manager.").split(".")[-2:])
 
 
 def _qualified(name: str) -> str:

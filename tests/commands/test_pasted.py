@@ -9,7 +9,8 @@ import pytest
 
 import everstep as es
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link.operate import Subscription, ask, job_report, job_status
+from everstep.link.api.subscription import Subscription
+from everstep.link.operate import ask, job_report, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
 from tests.support.kit.agents import script, start_agent, stderr_of

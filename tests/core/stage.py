@@ -70,8 +70,6 @@ class Actor:
 class Stage:
     """`run` performs one command and returns what was written down."""
 
-    tells_pauses = False
-
     def __init__(self) -> None:
         self.now = 0.0
         self.actors: dict[str, Actor] = {}
@@ -144,7 +142,6 @@ class Stage:
                 store=name,
                 expected_replicas=self._expected,
                 proactive_recovery=proactive_recovery,
-                tells_pauses=self.tells_pauses,
                 workers=self._workers_of(f"{name}/{self._starts}"),
             )
             self.actors[name] = Actor(name, Replica(config))

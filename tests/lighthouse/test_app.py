@@ -18,7 +18,9 @@ from everstep.core.messages import Drain, Goodbye, Notice, Refused, Switch, Wait
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.operate import Subscription, job_status, lighthouse_status
+from everstep.lighthouse.own_port import tls_context
+from everstep.link.api.subscription import Subscription
+from everstep.link.operate import job_status, lighthouse_status
 from everstep.link.subscribe import target
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
@@ -236,7 +238,9 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return cert, key
 
 
-@pytest.mark.parametrize("editor", SAVED)
+@pytest.mark.parametrize(
+    "editor", ["crlf", "byte-order-mark", "trailing-blanks", "no-final-newline"]
+)
 def test_pem_files_are_read_whoever_saved_them(
     certificate: tuple[Path, Path], tmp_path: Path, editor: str
 ) -> None:
@@ -245,6 +249,17 @@ def test_pem_files_are_read_whoever_saved_them(
         copy.write_bytes(SAVED[editor](original.read_text()))
     with lighthouse(tls_cert=cert, tls_key=key) as running:
         assert lighthouse_status(target(lighthouse=running.url, tls_ca=cert))["jobs"] == {}
+
+
+def test_a_pem_file_in_utf_16_is_refused_with_its_name(
+    certificate: tuple[Path, Path], tmp_path: Path
+) -> None:
+    cert, key = tmp_path / "utf-16.pem", certificate[1]
+    cert.write_bytes(certificate[0].read_text().encode("utf-16"))
+    with pytest.raises(ConfigError, match=r"utf-16\.pem .* in ASCII"):
+        tls_context(LighthouseSettings(tls_cert=cert, tls_key=key))
+    with pytest.raises(ConfigError, match=r"utf-16\.pem .* in ASCII"):
+        lighthouse_status(target(lighthouse="https://127.0.0.1:1", tls_ca=cert))
 
 
 def test_a_link_over_tls_wants_a_trusted_certificate(certificate: tuple[Path, Path]) -> None:

@@ -21,7 +21,7 @@ from everstep.core.types import Cause
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.event_stream import EventStreams
-from everstep.link.operate import Subscription
+from everstep.link.api.subscription import Subscription
 from everstep.link.websocket.auth import http_key
 from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member

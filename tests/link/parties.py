@@ -13,6 +13,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from everstep import __version__
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import LinkDown, LinkUp, ReadyToJoin, ReplicaEvent
@@ -173,13 +174,11 @@ class Party:
         *,
         job_id: str = "job",
         token: bytes | None = None,
-        version: int | None = None,
+        release: str = __version__,
         connect_timeout_s: float = DEADLINE_S,
         **target: Any,
     ) -> None:
-        credentials = auth.Credentials(job_id=job_id, token=token)
-        if version is not None:
-            credentials = auth.Credentials(job_id=job_id, token=token, version=version)
+        credentials = auth.Credentials(job_id=job_id, token=token, release=release)
         self.events = Events()
         self.client = LinkClient(
             LinkTarget(

@@ -100,3 +100,9 @@ def test_a_state_that_another_client_saved_is_said_and_skipped(
     client.load_state_dict({"current_timeouts": {"heartbeat": {"subsequent": 30.0}}})
     assert client.hb_timeouts.subsequent is None
     assert "recalculated" in caplog.text
+
+
+def test_timeouts_are_calculated_from_the_maximum_that_the_script_finds() -> None:
+    client = RankMonitorClient(lambda own: [7.0] * len(own), safety_factor=2.0, beats=Beats())
+    assert client.calculate_and_set_hb_timeouts()
+    assert client.hb_timeouts.subsequent == 14.0

@@ -93,7 +93,12 @@ def test_the_package_the_lighthouse_and_the_command_need_no_torch_at_all(
     (tmp_path / "torch" / "__init__.py").write_text(
         "raise AssertionError('somebody imported torch')\n"
     )
-    units = ["everstep", "everstep.lighthouse.app", "everstep.cli", "everstep.torch_version"]
+    units = [
+        "everstep",
+        "everstep.lighthouse.app",
+        "everstep.cli",
+        "everstep.settings.torch_version",
+    ]
     assert import_beside(spawn, tmp_path, *units) == [*[f"{unit} works" for unit in units], "end"]
 
 

@@ -9,7 +9,7 @@ from everstep.errors import ConfigError
 from everstep.settings import spelling
 from everstep.settings.config import LighthouseSettings, job_token, manager_settings
 from everstep.settings.rendezvous_conf import rendezvous_conf
-from tests.support.editors import SAVED, WRAPPED
+from tests.support.editors import OTHER_ENCODINGS, SAVED, WRAPPED
 
 TOKEN = "c2VjcmV0IG9mIGEgam9i+/=="
 
@@ -67,18 +67,33 @@ def test_a_token_file_has_the_same_token_whoever_saved_it(tmp_path: Path, editor
     assert job_token(token_file=path, environ={}) == TOKEN.encode()
 
 
+def test_a_token_of_several_lines_is_the_same_with_windows_line_ends(tmp_path: Path) -> None:
+    path = token_file(tmp_path, SAVED["crlf"](f"{TOKEN}\n{TOKEN}\n"))
+    assert job_token(token_file=path, environ={}) == f"{TOKEN}\n{TOKEN}".encode()
+
+
 @pytest.mark.parametrize("wrapped", [*WRAPPED, "\"'{}'\""])
-def test_a_token_loses_what_is_around_it(tmp_path: Path, wrapped: str) -> None:
-    text = wrapped.format(TOKEN)
-    assert job_token(environ={"EVERSTEP_TOKEN": text}) == TOKEN.encode()
-    assert job_token(token_file=token_file(tmp_path, text.encode()), environ={}) == TOKEN.encode()
+def test_a_token_in_a_variable_loses_what_is_around_it(wrapped: str) -> None:
+    assert job_token(environ={"EVERSTEP_TOKEN": wrapped.format(TOKEN)}) == TOKEN.encode()
 
 
 @pytest.mark.parametrize(
-    "content", [bytes(range(128, 160)), b"\xff\xfe\x01\x00" + bytes(8), b'"secret"', b'it\'s "odd"']
+    ("content", "cause"),
+    [
+        *((TOKEN.encode(it), "not plain UTF-8 text") for it in OTHER_ENCODINGS),
+        (bytes(range(128, 160)), "not plain UTF-8 text"),
+        (f"\u200b{TOKEN}".encode(), "not plain UTF-8 text"),
+        (f'"{TOKEN}"\n'.encode(), "quotes around the token"),
+        (f"\u201c{TOKEN}\u201d".encode(), "quotes around the token"),
+    ],
 )
-def test_a_token_that_is_no_plain_text_stays_as_it_is(tmp_path: Path, content: bytes) -> None:
-    assert job_token(token_file=token_file(tmp_path, content), environ={}) == content
+def test_a_token_file_is_refused_rather_than_read_as_a_different_token(
+    tmp_path: Path, content: bytes, cause: str
+) -> None:
+    path = token_file(tmp_path, content)
+    with pytest.raises(ConfigError, match=f"token file {path} .*{cause}") as raised:
+        job_token(token_file=path, environ={})
+    assert TOKEN not in str(raised.value)
 
 
 @pytest.mark.parametrize("wrapped", WRAPPED)

@@ -1,1 +1,1 @@
-"""Names of other libraries and of earlier releases, so that programs written for them run here."""
+"""torchft's names, and the module paths that stored pickles name."""

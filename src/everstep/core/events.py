@@ -106,10 +106,6 @@ class EventKind(str, enum.Enum):
     # wait for.
     RANK_HUNG = "rank-hung"
 
-    # Only a lighthouse of release 0.1.0 sends these two. Programs may still ask for them.
-    GROUP_HELD = "group-held"
-    GROUP_LEFT_OUT = "group-left-out"
-
 
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One entry of a job's event log. A field that does not apply to the event keeps its default.

@@ -14,7 +14,6 @@ from urllib.parse import parse_qsl
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError
-from everstep.link.websocket import pem_files
 from everstep.settings import addresses, spelling
 
 # The timeout of a request to one member of the etcd cluster. After it the next member is asked.
@@ -168,11 +167,11 @@ def _host_and_port(text: str) -> tuple[str, int] | None:
 
 def _tls(options: dict[str, str]) -> ssl.SSLContext:
     try:
-        context = pem_files.trusting(options.get("ca"))
+        context = ssl.create_default_context(cafile=options.get("ca"))
         if "cert" in options:
-            pem_files.load_certificate(context, options["cert"], options.get("key"))
+            context.load_cert_chain(options["cert"], options.get("key"))
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
-            f"--state: cannot load the PEM files {', '.join(options.values())}: {error}"
+            f"--state: cannot load {', '.join(options.values())} as PEM files in ASCII: {error}"
         ) from error
     return context

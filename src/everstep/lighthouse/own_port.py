@@ -8,7 +8,6 @@ import socket
 import ssl
 
 from everstep.errors import ConfigError
-from everstep.link.websocket import pem_files
 from everstep.settings.config import LighthouseSettings
 
 
@@ -53,10 +52,10 @@ def tls_context(settings: LighthouseSettings) -> ssl.SSLContext | None:
         return None
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        pem_files.load_certificate(context, settings.tls_cert, settings.tls_key)
+        context.load_cert_chain(settings.tls_cert, settings.tls_key)
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are not a valid "
-            f"pair of PEM files: {error}"
+            f"pair of PEM files in ASCII: {error}"
         ) from error
     return context

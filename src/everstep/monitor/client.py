@@ -82,8 +82,7 @@ class RankMonitorClient:
 
     A rank calculates its timeouts from its own intervals, unless you pass the callback `maximum`.
     It receives this rank's longest intervals, and must return their element-wise maximum over all
-    ranks, for example by an all-reduce. `maximum_timeout_s` has no effect, because the client never
-    waits for other ranks. `beats` is for internal use.
+    ranks, for example by an all-reduce. `beats` is for internal use.
     """
 
     def __init__(
@@ -92,9 +91,7 @@ class RankMonitorClient:
         *,
         safety_factor: float | None = None,
         beats: Beats | None = None,
-        maximum_timeout_s: float = 60.0,
     ) -> None:
-        del maximum_timeout_s
         self._maximum = maximum
         self._safety_factor = safety_factor
         # `_beats` records heartbeats and sections for the agent. `here` is this process's recorder.

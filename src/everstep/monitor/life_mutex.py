@@ -6,8 +6,8 @@ thread ends: before it frees the process's memory, and so before sockets close o
 forked child does not inherit the lock.
 
 A release does not prove that the worker has died. It also comes with an exec, or if the main thread
-ends alone. And a program (`--no-python`), or a worker of release 0.3.0, never takes the lock. So
-the mutex only tells the agent when to look (launcher/workers/death_watch.py).
+ends alone. And a program (`--no-python`) never takes the lock. So the mutex only tells the agent
+when to look (launcher/workers/death_watch.py).
 """
 
 import contextlib

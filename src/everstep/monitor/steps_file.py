@@ -58,7 +58,7 @@ def read_progress(path: Path) -> Progress | None:
 
 
 def read_note(path: Path) -> ScriptNote:
-    """Return the note beside this steps file. A worker of release 0.4 writes none."""
+    """Return the note beside this steps file, or an empty one if the worker has written none."""
     try:
         return msgspec.json.decode(Path(f"{path}.note").read_bytes(), type=ScriptNote)
     except (OSError, msgspec.DecodeError):

@@ -430,7 +430,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def _reduce(self, tensor: Tensor, op: str, name: str) -> "AllReduce | Work":
         """Start the all-reduce behind an operation. `name` is that of torch's function."""
         if objection := self._objection_to(name):
-            # An optimizer that only reduces a norm is safe, and has worked in release 0.3.0.
+            # An optimizer that only reduces a norm is safe.
             if name not in ("all_reduce", "barrier"):
                 raise ConfigError(objection)
             if not self._has_warned:

@@ -7,7 +7,6 @@ import xxhash
 
 from everstep.replica_groups import formats
 from everstep.replica_groups.manager import Manager, engine_of
-from everstep.settings.releases import say_outdated
 from everstep.state.generators import (
     current_generators,
     get_generator_state,
@@ -30,10 +29,7 @@ class RngState:
 
     def __init__(self, manager: Manager | None = None) -> None:
         self._engine = None if manager is None else engine_of(manager, "RngState")
-        if manager is None:
-            remedy = "es.RngState(manager) registers itself, and each group draws its own numbers"
-            say_outdated("es.RngState()", remedy)
-        else:
+        if manager is not None:
             manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:

@@ -33,7 +33,6 @@ from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
-from everstep.settings.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import (
     LIGHTHOUSE_ERROR,
@@ -45,8 +44,6 @@ from everstep.settings.worker_environment import (
 
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
-# The default of `LighthouseSettings.crash_loop_limit`, a setting that has no effect.
-CRASH_LOOP_LIMIT = 8
 
 # If a script passes none of these, its process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
@@ -59,9 +56,9 @@ class JoinMode(enum.Enum):
     RUN_ALONG = "run_along"
     # The members pause until the group has the whole state.
     WAIT = "wait"
-    # Nobody has chosen. The members pause, since the script may be written for release 0.2.0, in
-    # which every committed step counts on every group. This becomes RUN_ALONG as soon as the
-    # script is known to be newer (`JoinChoice.prefer_catch_up`).
+    # Nobody has chosen. The members pause, since the script may assume that every committed step
+    # counts on every group. This becomes RUN_ALONG as soon as the script's loop is known not to
+    # (`JoinChoice.prefer_catch_up`).
     UNCHOSEN = ""
 
 
@@ -74,8 +71,6 @@ class GroupSettings:
     # The TCPStore in which the leader publishes its address, usually torchrun's. With None the
     # leader uses the store of the script's own process group.
     store: tuple[str, int] | None = None
-    # Whether the leader starts the server of `store` itself.
-    hosts_store: bool = False
     # The namespace of the store key under which the leader's address is published.
     namespace: str = ""
 
@@ -149,13 +144,6 @@ class ManagerSettings:
                 f"{self.replica_groups}: no step would ever commit; lower min_replicas or raise "
                 "NUM_REPLICA_GROUPS"
             )
-        if self.group.hosts_store and self.group.store is not None:
-            host, _ = self.group.store
-            if self.token is None and not is_loopback(host):
-                raise ConfigError(
-                    f"EVERSTEP_GROUP_LEADER opens the group to the network at {host}, and there "
-                    "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
-                )
 
     @property
     def groups_max(self) -> int:
@@ -197,7 +185,6 @@ class LighthouseSettings:
       once.
     - `events_kept_max`: how many events of each job are kept for late subscribers.
     - `own_user_reads`: this user's processes on this machine may read over HTTP without the token.
-    - `crash_loop_limit` has no effect. It is accepted for compatibility.
     - `notify`, `notify_goodput`: as `--notify` and `--notify-goodput` of `everstep lighthouse`.
     """
 
@@ -222,13 +209,10 @@ class LighthouseSettings:
     events_kept_max: int = 4096
     own_user_reads: bool = False
     shown_token_file: str = ""
-    crash_loop_limit: int = CRASH_LOOP_LIMIT
     notify: Receiver | None = None
     notify_goodput: float = 0.8
 
     def __post_init__(self) -> None:
-        if self.crash_loop_limit != CRASH_LOOP_LIMIT:
-            say_outdated("crash_loop_limit", NO_CRASH_LOOPS)
         self._normalize()
         check_count("port", self.port, 0, addresses.PORT_MAX)
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
@@ -379,7 +363,6 @@ def join_mode(join: str | None) -> JoinMode:
     if join is None:
         join = spelling.unquoted(os.environ.get("EVERSTEP_JOIN", "")) or None
     if join is None:
-        # Release 0.2.0 had no automatic groups.
         return JoinMode.RUN_ALONG if grouping() is Grouping.AUTOMATIC else JoinMode.UNCHOSEN
     if join not in ("run_along", "wait"):
         raise ConfigError(f"{name}={join!r} is unknown; use 'run_along' or 'wait'")
@@ -421,16 +404,10 @@ def own_group(
             addresses.HOST.parse(env["MASTER_ADDR"], "MASTER_ADDR"),
             count_in(env, "MASTER_PORT"),
         )
-    if leader := spelling.variable(env, "EVERSTEP_GROUP_LEADER"):
-        host, port = addresses.ADDRESS.parse(leader, "EVERSTEP_GROUP_LEADER")
-        if not port:
-            raise ConfigError(f"EVERSTEP_GROUP_LEADER={leader} has no port: give HOST:PORT")
-        store = host, port
     return GroupSettings(
         rank=rank,
         size=size,
         store=store,
-        hosts_store=bool(leader),
         # All ranks must compute the same namespace, so it cannot include torchrun's restart count.
         # Each node's agent counts only its own failures, and the counts would differ.
         namespace=env.get("TORCHELASTIC_RUN_ID", ""),
@@ -453,13 +430,8 @@ def job_token(
     path = token_path(token_file, env)
     if path is not None:
         return read_token_file(path)
-    text = spelling.variable(env, "EVERSTEP_TOKEN").strip()
-    if not text:
-        return None
-    # `fsencode` restores the exact bytes that were set, even if they are not valid UTF-8.
-    found = token_in(os.fsencode(text))
-    check_token("EVERSTEP_TOKEN", found)
-    return found
+    text = spelling.unquoted(env.get("EVERSTEP_TOKEN", ""))
+    return token_in(os.fsencode(text), "EVERSTEP_TOKEN") if text else None
 
 
 def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Path | None:

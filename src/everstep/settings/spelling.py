@@ -8,7 +8,6 @@ strip these, but NAME keeps quotes, and VERBATIM keeps everything. An ambiguous 
 with an error that says what to write instead. Addresses are read in addresses.py.
 """
 
-import codecs
 import dataclasses
 import logging
 import math
@@ -157,20 +156,6 @@ def variable_or_torchfts(environ: Mapping[str, str], ours: str) -> str:
 def path(text: str) -> str:
     """Return a path with `~` expanded. Blanks and quotes stay only if a file has that very name."""
     return os.path.expanduser(text if os.path.lexists(text) else unquoted(text))
-
-
-def decoded(content: bytes) -> str:
-    """Decode UTF-8, UTF-16 or UTF-32. Raises UnicodeDecodeError for anything else."""
-    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return content.decode("utf-32")
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16")
-    # UTF-16 without a byte-order mark is recognized by a zero byte in each of its first characters.
-    if re.match(rb"([^\0]\0){4}", content):
-        return content.decode("utf-16-le")
-    if re.match(rb"(\0[^\0]){4}", content):
-        return content.decode("utf-16-be")
-    return content.decode("utf-8-sig")
 
 
 def choice(*choices: str) -> Kind[str]:

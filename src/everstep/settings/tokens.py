@@ -13,9 +13,10 @@ from everstep.settings import spelling
 
 TOKEN_BYTES_MIN = 8
 TOKEN_BYTES_MAX = 4096
-# At most this much of a token file is read. That is twice the size of the longest token in UTF-32,
-# which has four bytes for each character.
+# At most this much of a token file is read, which leaves room for the blanks around a token.
 TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
+
+_HOW_TO_MAKE_ONE = "(umask 077; head -c 32 /dev/urandom | base64 > token)"
 
 
 def check_token(name: str, token: bytes | None) -> None:
@@ -23,16 +24,15 @@ def check_token(name: str, token: bytes | None) -> None:
     if token is not None and not TOKEN_BYTES_MIN <= len(token) <= TOKEN_BYTES_MAX:
         raise ConfigError(
             f"{name} has {len(token)} bytes; a job token has {TOKEN_BYTES_MIN} to "
-            f"{TOKEN_BYTES_MAX}. Make one with: (umask 077; head -c 32 /dev/urandom | base64 > "
-            "token)"
+            f"{TOKEN_BYTES_MAX}. Make one with: {_HOW_TO_MAKE_ONE}"
         )
 
 
 def read_token_file(path: Path) -> bytes:
     """Return the token in the file.
 
-    Raises ConfigError if the file is unreadable, is accessible to other users, or holds a token of
-    the wrong length.
+    Raises ConfigError if the file is unreadable, is accessible to other users, or holds no valid
+    token.
     """
     try:
         with path.open("rb") as file:
@@ -43,25 +43,24 @@ def read_token_file(path: Path) -> bytes:
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         remedy = shell_command("chmod", "600", path.absolute())
         raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: {remedy}")
-    token = token_in(content)
-    check_token(f"token file {path}", token)
-    return token
+    return token_in(content, f"token file {path}")
 
 
-def token_in(content: bytes) -> bytes:
-    """Return the token without the quotes, blanks or byte-order mark that tools put around it.
-
-    A binary token is not decoded, and is only stripped of surrounding whitespace.
-    """
+def token_in(content: bytes, name: str) -> bytes:
+    """Return the token in this UTF-8 text. Raises ConfigError, with `name`, if there is none."""
+    not_text = (
+        f"{name} is not plain UTF-8 text. Save it as UTF-8, or give the whole job a new token: "
+        f"{_HOW_TO_MAKE_ONE}"
+    )
     try:
-        text = spelling.unquoted(spelling.decoded(content)).replace("\r\n", "\n")
+        text = content.decode("utf-8-sig").replace("\r\n", "\n").strip()
     except UnicodeDecodeError:
-        return content.strip()
-    is_text = "".join(text.split()).isprintable()
-    # Earlier releases count the quotes as part of the token, so `"secret"` is a valid token of 8
-    # bytes there. Without its quotes it would be too short. So such a token keeps them.
-    is_too_short = 0 < len(text.encode()) < TOKEN_BYTES_MIN
-    needs_its_quotes = is_too_short and content.startswith((b'"', b"'"))
-    if is_text and not needs_its_quotes:
-        return text.encode()
-    return content.strip()
+        # The error is not chained, since it holds the token.
+        raise ConfigError(not_text) from None
+    if not "".join(text.split()).isprintable():
+        raise ConfigError(not_text)
+    # It is not known whether the job's other processes count the quotes as part of the token.
+    if spelling.unquoted(text) != text:
+        raise ConfigError(f"{name} has quotes around the token: remove them")
+    check_token(name, text.encode())
+    return text.encode()

@@ -15,8 +15,6 @@ from tests.core.status.statuses import died, job, joined, member, seen
 class Job(AgentStage):
     """The groups a and b have made one step."""
 
-    tells_pauses = True
-
     def __init__(self):
         super().__init__()
         self.tracker = GroupTracker()

@@ -125,7 +125,6 @@ def test_null_in_quotes_or_among_the_scripts_arguments_is_a_word(tmp_path: Path)
         ("--rank ${local_rank} a#b *", ["--rank", "${local_rank}", "a#b", "*"]),
         ("|\n  --lr 1 \\\n  --tag '# 1'  # it's fine\n  -v", ["--lr", "1", "--tag", "# 1", "-v"]),
         (">\n  --lr 1 \\\n  --epochs 2", ["--lr", "1", "--epochs", "2"]),
-        # Release 0.2 split one text at its commas.
         ("--lr,3e-4", ["--lr", "3e-4"]),
         ("--name,night run", ["--name", "night run"]),
     ],
@@ -140,7 +139,7 @@ def test_the_scripts_arguments_in_one_text_are_split_as_a_shell_would(
     ("text", "advice"),
     [
         ("health-check: nvidia-smi\xa0-L", "it has a no-break space"),
-        ("rdzv-conf:\n\tranks: previous", "indent with spaces"),
+        ("rdzv-conf:\n\tranks: previous", r"job\.yaml is not valid YAML: .*'\\t' .* in line 2"),
         ("training-script-args: --name it's", "a quote is not closed"),
         ("ft-rank-section-timeouts: {step: 1,5}", "write a fraction as 1.5"),
         ("ft-rank-section-timeouts: {step: '1:30'}", "write 1m30s or 1h30m"),
@@ -180,11 +179,30 @@ def test_the_variable_of_the_shutdown_timeout_is_a_time_and_may_be_zero() -> Non
         assert found.shutdown_timeout_s == seconds
 
 
-def test_the_no_break_spaces_of_a_web_page_are_blanks(tmp_path: Path) -> None:
-    pasted = from_file(tmp_path, HANGS.replace(" ", "\xa0"), "--ft-cfg-path")
-    assert pasted.ft_rank_section_timeouts == {"Step": 90, "save": None}
-    pasted = from_file(tmp_path, "training-script-args: --lr 3e-4".replace(" ", "\xa0"))
-    assert pasted.script_args == ("--lr", "3e-4")
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "ft-rank-section-timeouts:\n\xa0\xa0max-restarts: 5",
+        "training-script-args:\n  -\xa0--lr",
+        "nnodes: 2\nlog-dir: \xa0logs",
+    ],
+)
+def test_a_no_break_space_that_would_change_the_structure_is_refused(tmp_path, lines):
+    with pytest.raises(ConfigError, match="found a no-break space in line 2"):
+        from_file(tmp_path, lines)
+
+
+def test_a_file_in_utf_16_is_read_with_a_byte_order_mark_and_refused_without(tmp_path):
+    assert from_file(tmp_path, "nnodes: 2\r\n".encode("utf-16")).nnodes == (2, 2)
+    for encoding in ("utf-16-le", "utf-16-be", "utf-32"):
+        with pytest.raises(ConfigError, match="invalid characters in line 1: save it as UTF-8"):
+            from_file(tmp_path, "nnodes: 2\n".encode(encoding))
+
+
+@pytest.mark.parametrize("before", ["", "nnodes: ]"])
+def test_a_file_of_200_000_brackets_is_refused(tmp_path, before):
+    with pytest.raises(ConfigError, match="is not valid YAML"):
+        from_file(tmp_path, before + "[" * 200_000)
 
 
 def capitals(text: str) -> bytes:

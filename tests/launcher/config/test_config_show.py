@@ -5,7 +5,9 @@ import os
 
 import pytest
 
+import everstep as es
 from everstep.errors import ConfigError
+from everstep.launcher.config import command_line
 from everstep.launcher.config_show import show
 
 
@@ -37,7 +39,7 @@ AUTO = f"--replica-groups auto {ON_FOUR_NODES}"
         ("--replica-groups auto --nproc-per-node 3", {}, {"num_replica_groups": 3}),
         ("--restart-on-hang --failover", {}, {"max_restarts": 3, "failover": False}),
         ("--workers-stop-timeout 7", {}, {"shutdown_timeout": 7, "term_timeout": 7}),
-        ("--no-python", {}, {"no_standby": True, "no_template": True, "rdzv_id": None}),
+        ("--no-python", {}, {"no_standby": True, "rdzv_id": None}),
         ("--run-path -m", {}, {"module": False}),
         ("--nnodes 2 --node-rank 0", {}, {"master_port": 29500}),
         ("--nproc-per-node cpu", {}, {"nproc_per_node": str(len(os.sched_getaffinity(0)))}),
@@ -79,3 +81,20 @@ def test_more_groups_than_can_train_together_are_refused(options):
     show([*options.format(4096).split(), "train.py"], {})
     with pytest.raises(ConfigError, match="4,097 replica groups, but at most 4,096"):
         show([*options.format(4097).split(), "train.py"], {})
+
+
+def test_the_settings_are_shown_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+    show(["--json", "--nnodes", "1:4", "--preload", "a,b", "s.py", "--json"], {})
+    shown = json.loads(capsys.readouterr().out)
+    expected = {"nnodes": "1:4", "preload": ["a", "b"], "max_restarts": 0}
+    assert shown.items() >= (expected | {"training_script_args": ["--json"]}).items()
+    show(["--origin", "--json"], {"PET_MAX_RESTARTS": "3"})
+    shown = json.loads(capsys.readouterr().out)
+    assert shown["max_restarts"] == {"value": 3, "origin": "PET_MAX_RESTARTS"}
+
+
+def test_one_option_is_explained_under_any_of_its_names() -> None:
+    assert "Default: 5" in " ".join(command_line.explanation("safety_factor").split())
+    assert "PET_MAX_RESTARTS" in command_line.explanation("--max-restarts")
+    with pytest.raises(es.ConfigError, match="max_restarts"):
+        command_line.explanation("max_restart")

@@ -4,12 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.messages import PROTOCOL_VERSION, Refused
+from everstep import __version__
+from everstep.core.messages import Refused
+from everstep.core.mixed_releases import PREVIOUS_RELEASE
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import LighthouseRefused
 from everstep.link.websocket import auth
 from tests.link.parties import TOKEN, Party, serving
-from tests.support.waiting import wait_until
 
 OTHER = b"some other token"
 
@@ -50,26 +51,18 @@ def test_a_refusal_never_contains_the_token() -> None:
     assert OTHER.decode() not in repr(auth.Credentials(job_id="job", token=OTHER))
 
 
-@pytest.mark.parametrize("other", [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1])
-def test_a_client_of_the_release_before_or_after_is_served(other: int) -> None:
-    with serving() as running, Party(running.url, version=other) as party:
+@pytest.mark.parametrize("release", [__version__, PREVIOUS_RELEASE, f"{PREVIOUS_RELEASE}.7"])
+def test_a_client_of_this_release_or_the_one_before_is_served(release: str) -> None:
+    with serving() as running, Party(running.url, release=release) as party:
         party.events.expect("open")
 
 
-@pytest.mark.parametrize("other", [PROTOCOL_VERSION - 2, PROTOCOL_VERSION + 2])
-def test_a_client_that_is_two_releases_away_waits_and_is_told_both_versions(
-    other: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    asked = auth.make_challenge(None)
-    credentials = auth.Credentials(job_id="job", version=other)
-    reply = auth.check_answer(None, asked, auth.make_answer(asked, credentials))
-    assert isinstance(reply, Refused)
-    assert reply.code is RefusalCode.BAD_VERSION
-    assert f"version {PROTOCOL_VERSION}, the client version {other}" in reply.detail
-    with serving() as running, Party(running.url, version=other) as party:
-        wait_until(lambda: reply.detail in caplog.text)
-        # It would raise the refusal if it had stopped trying.
-        assert not party.client.wait_open(0.1)
+@pytest.mark.parametrize("release", ["0.8.0", "99.0.0"])
+def test_a_client_of_any_other_release_is_refused_at_once_with_both_versions(release: str) -> None:
+    with serving() as running, Party(running.url, release=release) as party:
+        error = party.events.expect("failed").value
+    assert error.code is RefusalCode.BAD_VERSION
+    assert f"runs Everstep {__version__}, and this process runs {release}." in str(error)
 
 
 def test_a_job_that_the_listener_refuses_is_told_its_reason() -> None:

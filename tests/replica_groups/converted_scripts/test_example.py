@@ -46,7 +46,7 @@ UNUSED = (
     "everstep.inprocess",
     "everstep.replica_groups.engine.joining.catching_up",
     "everstep.replica_groups.engine.step.catch_up_hooks",
-    "everstep.replica_groups.compat.guessed_loop",
+    "everstep.replica_groups.engine.loop.guessed_loop",
 )
 WITHOUT_FEATURES = f"""
 import os, runpy, signal, sys, time

@@ -31,7 +31,7 @@ HALT_AFTER_S = 3.0
 # A duplicate that is not heard for this long is forgotten: the operator may have ended it by hand.
 FORGET_AFTER_S = 15.0
 # A cluster's agents need a few polls to leave it. If it still trains after this time, it withdraws
-# the decision that it has accepted. A cluster of release 0.3 cannot, and the kept job warns of it.
+# the decision that it has accepted.
 YIELD_WITHIN_S = 5.0
 DUPLICATES_MAX = 16
 DECISIONS_MAX = 16

@@ -89,7 +89,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     # The addresses of lost nodes, oldest first. The leader keeps polling them, so that an agent
     # which starts there again finds the cluster.
     absent: tuple[str, ...] = ()
-    # The addresses of the living nodes, oldest first. A leader of release 0.3 lists none.
+    # The addresses of the living nodes, oldest first.
     present: tuple[str, ...] = ()
     decisions: tuple[YieldDecision, ...] = msgspec.field(default=(), name="verdicts")
 
@@ -201,8 +201,7 @@ class ClusterMessage(msgspec.Struct, frozen=True):
     """One message between two agents."""
 
     sender: Peer
-    # The id of the sender's cluster, or "" while the sender has found none. On the wire, the
-    # field keeps the name that earlier releases know.
+    # The id of the sender's cluster, or "" while the sender has found none.
     cluster: str = msgspec.field(name="council")
     # The id of the receiver, or "" for whoever listens at the address.
     to: str

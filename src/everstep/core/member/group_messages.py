@@ -151,8 +151,7 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
 
     # How many attempts the leader has begun since its process started, including this one.
     number: int
-    # The step, and the attempt at it. The field keeps its name from an earlier release, and has
-    # nothing to do with a batch of samples.
+    # The step, and the attempt at it. This has nothing to do with a batch of samples.
     batch: AttemptId
 
 

@@ -41,5 +41,3 @@ class ReplicaConfig:
     reentry_s: float = 0.0
     # The backend over which the groups reduce, "gloo" or "nccl".
     backend: str = ""
-    # The caller calls `show_pause` whenever the stopwatch has measured a pause.
-    tells_pauses: bool = False

@@ -149,7 +149,7 @@ class Restoration:
         assert self._round.id is not None
         excuse_s = EXCUSE_TIMEOUTS * self._config.heartbeat_timeout_s
         missed = NodeMissed(self._round.id, machine, excuse_s)
-        # An agent of an earlier release does not know this message.
+        # Only the nodes of replica groups keep their place through a loss of contact.
         receivers = (node for node in nodes if node.spec.is_of_replica_group)
         return [effect for node in receivers for effect in send_to(node, missed)]
 

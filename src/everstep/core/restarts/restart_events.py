@@ -232,7 +232,7 @@ class EndRequested(msgspec.Struct, frozen=True):
 class IncidentAnnounced(msgspec.Struct, frozen=True, kw_only=True):
     """The lighthouse announces a failure of `group`, on any node.
 
-    `others_train` says that the job can train without that group. Release 0.4 names no group.
+    `others_train` says that the job can train without that group.
     """
 
     group: str | None
@@ -410,8 +410,5 @@ RestartAction = (
 
 
 def closing_reason(code: int, why: str) -> str:
-    """Return the reason text for a rendezvous that is closed with an exit code.
-
-    Keep this form: agents of release 0.2.0 read the code out of it.
-    """
+    """Return the reason text for a rendezvous that is closed with an exit code."""
     return f"exit code {code}: {why}"

@@ -45,8 +45,6 @@ _SENTENCES = {
     EventKind.RANK_SUSPECTED: "{rank} may hang{why}",
     EventKind.RANK_CLEARED: "{rank} is making progress again",
     EventKind.RANK_HUNG: "{rank} hangs{why}{culprit}",
-    EventKind.GROUP_HELD: "{who} is held back{why}",
-    EventKind.GROUP_LEFT_OUT: "{who} is excluded{why}",
 }
 # For these causes, an event's `evidence` uses protocol terms, so these texts replace it.
 PLAIN_CAUSES = {

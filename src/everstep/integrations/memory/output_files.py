@@ -4,7 +4,6 @@ The script may name another output folder at each start, or change into it. And 
 finds the files that its first execution has written.
 """
 
-import contextlib
 import glob
 import os
 
@@ -58,9 +57,7 @@ class OutputFiles:
 
     def note_new(self, owner: str, step: int, path: str) -> None:
         """Note that `owner` is about to create this file."""
-        # An agent of release 0.8 does not know the message.
-        with contextlib.suppress(OSError):
-            self._session.agent.tell(NoteFile(_digest(owner, step, path)))
+        self._session.agent.tell(NoteFile(_digest(owner, step, path)))
 
     def is_from_lost_step(self, owner: str, step: int, path: str) -> bool:
         """Return whether an earlier attempt has created the file, in a step that is now repeated."""

@@ -244,10 +244,7 @@ def warn_of_script_arguments(arguments: tuple[str, ...], where: str, *, is_from_
 
 
 def _is_list_with_commas(text: str) -> bool:
-    """Return whether commas separate the arguments, as in `--lr,3e-4`.
-
-    Config files that were written for release 0.2 have this form.
-    """
+    """Return whether commas separate the arguments, as in `--lr,3e-4`."""
     if re.match(r"-[\w-]+,", text):
         return True
     is_one_plain_word = re.fullmatch(r"[^\s'\"]+", text) is not None

@@ -11,6 +11,7 @@ import dataclasses
 import email.utils
 import http.client
 import json
+import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,6 @@ from urllib.parse import quote
 
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
-from everstep.link.websocket import pem_files
 from everstep.settings import spelling
 from everstep.settings.config import count_in
 
@@ -111,7 +111,7 @@ class KubernetesNode:
             "Content-Type": "application/strategic-merge-patch+json",
         }
         path = f"/api/v1/nodes/{quote(self.name, safe='')}{subresource}"
-        tls = pem_files.trusting(str(SERVICE_ACCOUNT_DIR / "ca.crt"))
+        tls = ssl.create_default_context(cafile=SERVICE_ACCOUNT_DIR / "ca.crt")
         connection = http.client.HTTPSConnection(
             self.host, self.port, timeout=REQUEST_TIMEOUT_S, context=tls
         )

@@ -14,7 +14,7 @@ from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link.websocket import auth, codec, pem_files, torchft_lighthouse
+from everstep.link.websocket import auth, codec, torchft_lighthouse
 from everstep.settings import addresses
 
 # The timeout of one try to connect a socket. client.py adds `auth.HANDSHAKE_S` for the handshakes.
@@ -221,10 +221,10 @@ def client_tls_context(target: LinkTarget) -> ssl.SSLContext | None:
     if target.tls_ca is None:
         return None
     try:
-        return pem_files.trusting(target.tls_ca)
+        return ssl.create_default_context(cafile=target.tls_ca)
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
-            f"tls_ca {target.tls_ca} is not a readable file of PEM certificates: {error}"
+            f"tls_ca {target.tls_ca} is not a readable file of PEM certificates in ASCII: {error}"
         ) from error
 
 

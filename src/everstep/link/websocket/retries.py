@@ -32,10 +32,6 @@ class FirstLinkWait:
         # The deadline that comes next. Tries and pauses are cut short at it.
         self.next_deadline = min(self.timeout_at, time.monotonic() + WARN_AFTER_S)
 
-    def restart(self) -> None:
-        """Wait for the whole timeout again, from now on and without a warning."""
-        self.timeout_at = self.next_deadline = time.monotonic() + self._timeout_s
-
     def take_due_warning(self, now: float) -> bool:
         """Return True, once, when it is time to warn. Call this only before `timeout_at`."""
         if now < self.next_deadline:

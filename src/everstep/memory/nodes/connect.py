@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from everstep.core.memory.history import Holdings
-from everstep.core.memory.messages import VERSION, Drop, GetHoldings, GetNode, LogOnce, NodeInfo
+from everstep.core.memory.messages import Drop, GetHoldings, GetNode, LogOnce, NodeInfo
 from everstep.core.memory.parts import CheckpointId
 from everstep.errors import ConfigError, PeerLost
 from everstep.logs import announce
@@ -36,7 +36,6 @@ _NEEDS_AGENT = (
     "nothing would be written to {}, since {}. Start the script with `everstep run` and without "
     "replica groups, or pass directory=None"
 )
-_OTHER_RELEASE = "the running agent is of another release. Start `everstep run` again"
 _WAITING = (
     "waiting for all ranks to call restore() or enter the loop of their es.MemoryCheckpointer"
 )
@@ -53,19 +52,17 @@ def find_node(agent: AgentClient) -> NodeInfo | str:
     """Return what the agent says of its node, or else why this process cannot use an agent."""
     if not memory_server_address():
         if agent_folder():
-            return "the job has replica groups, or an agent of an earlier release"
+            return "the job has replica groups"
         return "the script does not run under `everstep run`"
     try:
-        node = agent.ask(GetNode(VERSION), NodeInfo)
+        return agent.ask(GetNode(), NodeInfo)
     except OSError as error:
         return f"this worker cannot reach its agent ({error})"
-    return node if node.version == VERSION else _OTHER_RELEASE
 
 
 def _warn_without_checkpoints(agent: AgentClient, why: str) -> None:
     text = f"training continues without in-memory checkpoints: {why}"
     try:
-        # The agents of all releases understand this message.
         agent.warn(text)
     except OSError:
         log.warning("%s", text)

@@ -31,7 +31,6 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
         payloads = self._cpu.configure(membership, payload)
         # NCCL cannot be interrupted while it connects. So it comes second, when the CPU group has
         # shown that all members are present.
-        membership.before_nccl(payloads)
         self._cuda.configure(membership)
         return payloads
 

@@ -1,6 +1,5 @@
 """What a member must know to build the process group of a quorum."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from everstep.core.types import QuorumId
@@ -24,8 +23,6 @@ class Membership:
     token: bytes = field(default=b"", repr=False)
     # The build waits this much longer than `timeout_s` for the other members to come.
     extra_wait_s: float = 0.0
-    # This gets all members' payloads before NCCL connects, and raises if some would not take part.
-    before_nccl: Callable[[list[bytes]], object] = field(default=lambda _: None, repr=False)
 
     def __post_init__(self) -> None:
         if not 0 <= self.rank < self.size:

@@ -61,7 +61,6 @@ def connect(
     config = ReplicaConfig(
         replica_id=settings.replica_group_id,
         nonce=secrets.token_hex(8),
-        tells_pauses=True,
         expected_replicas=settings.replica_groups,
         groups_max=settings.groups_max,
         held_number=held_number,

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.replica_groups.compat.guessed_loop.optimizer_order import (
+from everstep.replica_groups.engine.loop.guessed_loop.optimizer_order import (
     ANY_OPTIMIZER,
     BY_SCRIPT,
     ONLY_REDUCTIONS,

@@ -36,3 +36,10 @@ def test_the_position_of_one_groups_loader_is_not_for_others() -> None:
     manager = es.Manager()
     with pytest.raises(ConfigError, match=r"read it through es\.ShardedLoader"):
         manager.register("loader", DataLoader([1]))  # type: ignore[arg-type]
+
+
+def test_generators_without_a_manager_continue_with_the_numbers_of_any_group() -> None:
+    state = es.RngState(es.Manager(replica_group_id="other")).state_dict()
+    expected = torch.rand(3)
+    es.RngState().load_state_dict(state)
+    assert torch.equal(torch.rand(3), expected)

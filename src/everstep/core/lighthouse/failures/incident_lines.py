@@ -98,12 +98,7 @@ class IncidentLines:
         is_last_failure = bool(line.failed.then) and not line.failed.is_restarted
         if line.round is None or line.round in self.pauses or is_last_failure:
             return False
-        return self._is_pause_expected()
-
-    def _is_pause_expected(self) -> bool:
-        survivor = next(self._state.connected_holders(), None)
-        # Workers of release 0.3 do not report their pauses.
-        return survivor is not None and survivor.hello.tells_pauses
+        return any(self._state.connected_holders())
 
     def _send_line(self, line: Line) -> Effect:
         about_others = line.about_others
@@ -111,7 +106,7 @@ class IncidentLines:
         has_continued = line.round in self.pauses or any(self._state.connected_holders())
         if line.round is not None and has_continued:
             about_others = how_others_continued(self.pauses.get(line.round))
-            if line.round not in self.pauses and self._is_pause_expected():
+            if line.round not in self.pauses:
                 self._sent_without_pause.append(line)
         text = "; ".join(filter(None, (line.failed.what, about_others, line.failed.then)))
         return self._send(msgspec.structs.replace(line.incident, text=text))

@@ -20,7 +20,7 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Activity
 from everstep.core.types import STEPS_ENOUGH, Cause
 
-# The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.
+# The Manager's default `drain_grace_s`. It applies to a group that has not sent its own yet.
 GRACE_S = 20.0
 # The fraction of `drain_grace_s` that leavers wait. They need the rest to reach a step boundary.
 PATIENT_SHARE = 0.8

@@ -94,5 +94,4 @@ def _is_training(state: JobState) -> bool:
 
 
 def _format(releases: tuple[str, ...]) -> str:
-    """Format the releases for a message. An empty name means 0.2.0, which sends none."""
-    return " and ".join(release or "0.2.0" for release in releases) or "0.2.0"
+    return " and ".join(releases)

@@ -380,7 +380,7 @@ class Comparison:
         ]
         names = [member.replica_id for member in members]
         own.append(f"{operation} next")
-        # A further entry needs no further collective, which members of release 0.6 would not make.
+        # A further entry needs no further collective.
         if has_skipped_last_batch:
             own.append(_SKIPPED_LAST_BATCH)
         rows, what = first_difference(group, own, names)

@@ -2,4 +2,5 @@
 
 The state machine and its terms are in core/loop/. Begin with script_loop.py, which begins the steps,
 and listeners.py, which has the events. range_loop.py and batch_loop.py are the script's iterators.
+guessed_loop/ finds the iterations of a script that uses none of them.
 """

@@ -2,8 +2,8 @@
 
 Groups join at a *boundary*: the start of an iteration that follows a step, with no gradients
 accumulated. A loop has none if the script prefetches its batches, or leaves gradients over for the
-next iteration. The worker then guesses the boundaries from the script's calls, as earlier releases
-did (compat/guesses.py). A converted script's loop (`is_range`) only gets a warning.
+next iteration. The worker then guesses the boundaries from the script's calls (../guesses.py).
+A converted script's loop (`is_range`) only gets a warning.
 """
 
 from everstep.core.loop.machine import LoopMachine

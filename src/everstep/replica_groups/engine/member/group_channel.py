@@ -47,8 +47,7 @@ class Introduction(msgspec.Struct, frozen=True):
     worker: str = ""
     # This is the release of Everstep that the follower runs.
     release: str = ""
-    # "gloo" or "nccl". Releases up to 0.6 send none.
-    backend: str = ""
+    backend: str = ""  # "gloo" or "nccl"
 
 
 class _ChannelThread:

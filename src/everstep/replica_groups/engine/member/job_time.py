@@ -92,7 +92,6 @@ class JobTimes:
         """Return the totals. With `is_stopping`, the job is about to end on purpose."""
         self._add_new_time()
         *totals, is_stopped = msgspec.structs.astuple(self._time)
-        # Release 0.3 reads the totals, and ignores what follows them.
         return [*totals, True] if is_stopped or is_stopping else totals
 
     def load_state_dict(self, state: object, *, is_from_checkpoint: bool = False) -> None:

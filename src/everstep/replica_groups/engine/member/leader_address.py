@@ -17,7 +17,6 @@ from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError
 from everstep.settings.config import ManagerSettings
-from everstep.settings.releases import leaders_store
 from everstep.torch_private.script_groups import default_store
 
 # This is added to the connect timeout when the ranks wait for each other at the start, because they
@@ -69,17 +68,11 @@ class LeaderAddress:
         """The torch Store that holds the leader's entry. This is not the group peers' store."""
         group = self._settings.group
         if group.store is not None:
-            timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)
-            if group.hosts_store and group.rank == 0:
-                # With EVERSTEP_GROUP_LEADER, the leader hosts this torch Store in a launcher's
-                # place. That variable is kept only for users of release 0.1.0, so the code is in
-                # compat.
-                return leaders_store(*group.store, timeout)
             # Allow a long time to connect. The store's server may not be up yet, since its process
             # must import torch and query the DNS first.
             connect_timeout = datetime.timedelta(seconds=STARTUP_MARGIN_S)
             store = TCPStore(*group.store, timeout=connect_timeout, wait_for_workers=False)
-            store.set_timeout(timeout)
+            store.set_timeout(datetime.timedelta(seconds=STORE_TIMEOUT_S))
             return store
         if torch.distributed.is_initialized():
             return default_store()

@@ -4,7 +4,7 @@ Under torchrun, the other ranks wait that long for a main process that evaluates
 the script loads a batch, and from its forward pass to the step's end, the hang timeouts that
 Everstep has learned from recent steps apply. A timeout that the user has given to Everstep wins in
 both cases. A script that has chosen no timeout keeps the learned ones throughout, so that a hang
-costs it no more than in earlier releases.
+is noticed early.
 """
 
 import time
