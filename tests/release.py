@@ -75,7 +75,8 @@ def _long_parts(seed: int, is_full: bool) -> list[Part]:
     """Return the parts that --full extends. Their names differ, so that no sample counts for all."""
     simulator = _python("tests.soak_seeds", "--minutes")
     faults = _python(*SOAK, "tests/replica_groups/faults_by_line")
-    soak = _python(*SOAK, "--durations=15", *_ignoring(["replica_groups/faults_by_line"]))
+    have_own_parts = ["replica_groups/faults_by_line", "repository/test_bench.py"]
+    soak = _python(*SOAK, "--durations=15", *_ignoring(have_own_parts))
     memory = (sys.executable, "bench/replica_groups/soak.py", "--minutes")
     if is_full:
         return [
@@ -117,6 +118,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
         Part("oldest-trainers", _make("test-oldest-trainers")),
         Part("torchtitan", _make("test-torchtitan")),
         *_long_parts(seed, is_full),
+        Part("benchmarks", _python(*SOAK, "tests/repository/test_bench.py")),
         Part("goodput", (sys.executable, "bench/replica_groups/goodput.py")),
         Part("site", _make("site")),
         Part("dist", _make("dist")),

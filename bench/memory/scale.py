@@ -15,13 +15,14 @@ import os
 import statistics
 import tempfile
 import time
-import types
 
 import numpy.random  # noqa: F401
 import torch
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg
 
+from everstep.core.rendezvous.node_messages import RoundInfo
+from everstep.core.types import RendezvousRound
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.memory.checkpointer import MemoryCheckpointer
@@ -37,7 +38,8 @@ TIMEOUT_S = 900
 def train(server, rank, barrier, *, last_step, **options):
     """Run one attempt. Return its first step, and the CPU time at the start of each step."""
     server.note_waiting()
-    server.prepare(types.SimpleNamespace(round=0), lambda: "127.0.0.1", is_restart=False)
+    round_ = RoundInfo(RendezvousRound(0, ""), rank, dist.get_world_size(), store="")
+    server.prepare(round_, lambda: "127.0.0.1", is_restart=False)
     os.environ.update(server.variables())
     model = torch.nn.ParameterList([torch.full((ELEMENTS,), rank * 100.0)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)

@@ -16,7 +16,7 @@ NAMES = ("http", "group", "group_in_place")
 @contextmanager
 def receiver(mib: int, own: dict[str, Any]) -> Iterator["Receiver"]:
     """Of a donor with so much state; `own`: where it lands in place."""
-    from live_recovery import spawn
+    from replica_groups.live_recovery import spawn
 
     store = dist.TCPStore("localhost", 0, is_master=True, timeout=TIMEOUT, wait_for_workers=False)
     ours, theirs = spawn.Pipe()
@@ -32,7 +32,7 @@ def receiver(mib: int, own: dict[str, Any]) -> Iterator["Receiver"]:
 
 
 def donate(mib: int, store: str, pipe: Any) -> None:
-    from live_recovery import state_of
+    from replica_groups.live_recovery import state_of
     from torchft.checkpointing.http_transport import HTTPTransport
 
     torch.set_num_threads(1)

@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch._dynamo  # An optimizer would import it, and that would count as memory.
 import torch.distributed as dist
-from steady_state import LEARNING_RATE, PATIENCE_S, make_model, torch_batches
+from replica_groups.steady_state import LEARNING_RATE, PATIENCE_S, make_model, torch_batches
 
 import everstep as es
 from workers.counters import PeakMemory

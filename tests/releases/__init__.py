@@ -1,1 +1,4 @@
-"""Tests of compatibility with earlier releases, and the records of those releases."""
+"""Tests of what earlier releases have stored, of the last release's manual, and of mixed releases.
+
+record.py writes the records, and describes them.
+"""

@@ -8,17 +8,29 @@ has the weights after each step of an undisturbed job. All jobs have two ranks.
     rejected     the script has discarded its checkpoints after step 5, and failed
     incomplete   the agent was killed while it wrote step 6, and has left its claim
     damaged      a job has set the damaged step 6 aside, and was stopped after repeating it
+
+Since 0.9, histories.zip has directories that several jobs and commands have changed. They have
+`keep_every=2`. histories.json has what the release's own next job then did with each.
+
+    kept           stopped after step 6
+    pending        `kept`, after `everstep rollback 2`
+    rolled-back    `pending`, after a job with a different loss was stopped after step 5
+    undo-pending   `rolled-back`, after the undo that the rollback had printed
+    undone         `undo-pending`, after a job was stopped after step 7
+    resized        `kept`, after a job on one rank was stopped after step 7
 """
 
 import json
 import os
+import re
+import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import zipfile
+from collections.abc import Iterable
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -39,11 +51,19 @@ ENDINGS = {
     "huggingface": ("stopped", "finished"),
     "lightning": ("stopped", "finished"),
 }
-AGENT = "import runpy; runpy.run_module('everstep.cli', run_name='__main__')"
+# The jobs of a history have these variables. OTHER_TRAINING tells its two trainings apart.
+WITH_HISTORY = {"MORE_OPTIONS": json.dumps({"keep_every": 2, "resizable": True})}
+OTHER_TRAINING = {"TARGET": "-1"}
+# A claim has its machine's name, which must not get into the record.
+AGENT = """
+import runpy, socket
+socket.gethostname = lambda: "localhost"
+runpy.run_module("everstep.cli", run_name="__main__")
+"""
 AGENT_THAT_DIES = f"""
 import os, re, sys
 def die_within_a_write(event, arguments):
-    if event == "os.rename" and re.search("step-6.*rank-1", str(arguments[0])):
+    if event == "open" and re.search("step-6.*rank-1", str(arguments[0])):
         os.kill(os.getpid(), 9)
 sys.addaudithook(die_within_a_write)
 {AGENT}
@@ -62,6 +82,11 @@ def undisturbed_weights(release: str, kind: str) -> dict[int, list[float]]:
     return weights_in((HERE / release / "directories" / f"{kind}.json").read_text())
 
 
+def histories(release: str) -> dict[str, dict]:
+    """Return each history's next job: its `ranks` and `variables`, and its `lines` of weights."""
+    return json.loads((HERE / release / "directories" / "histories.json").read_text())
+
+
 def weights_in(output: str) -> dict[int, list[float]]:
     """Return the weights after each step that a job has printed."""
     lines = [json.loads(line) for line in output.splitlines() if line.startswith('{"step"')]
@@ -74,13 +99,14 @@ def run(
     *,
     code: int,
     epochs: int = EPOCHS,
+    ranks: int = 2,
     stop_at: int | None = None,
     agent: str = AGENT,
     **variables: str,
 ) -> str:
     """Run a job that must exit with this code, and return its lines about the steps."""
     folder.mkdir(exist_ok=True)
-    options = ["--standalone", "--no-standby", "--nproc-per-node=2", "--max-restarts=0"]
+    options = ["--standalone", "--no-standby", f"--nproc-per-node={ranks}", "--max-restarts=0"]
     command = [sys.executable, "-c", agent, "run", *options, str(SCRIPT), kind, str(epochs)]
     environment = os.environ | ENVIRONMENT | {"PAUSE_S": "0.5"} | variables
     lines = []
@@ -106,29 +132,70 @@ def leave_directory(folder: Path, kind: str, ending: str) -> None:
             run(folder, kind, code=1, DISCARDS_AT="5")
         case "incomplete":
             run(folder, kind, code=-signal.SIGKILL, agent=AGENT_THAT_DIES)
-            for claim in folder.glob("resume/.claim-*"):
-                claim.write_text(claim.read_text().replace(socket.gethostname(), "node-0"))
         case "damaged":
             shutil.copytree(folder.with_name("stopped"), folder)
-            (part,) = folder.glob("resume/step-6-*/rank-1.bin")
+            (part,) = folder.glob("resume/step-6-*/rank-1.*bin")
             part.write_bytes(part.read_bytes()[:-100])
             run(folder, kind, code=92, stop_at=6)
+
+
+def everstep(folder: Path, *arguments: str) -> str:
+    command = [sys.executable, "-c", AGENT, *arguments]
+    return subprocess.check_output(command, cwd=folder, text=True)
+
+
+def pack(archive_path: Path, scratch: str, names: Iterable[str]) -> None:
+    with zipfile.ZipFile(archive_path, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name in names:
+            directory = Path(scratch, name, "resume")
+            for file in sorted(filter(Path.is_file, directory.rglob("*"))):
+                assert scratch.encode() not in file.read_bytes(), file
+                archive.write(file, name / file.relative_to(directory))
 
 
 def record(folder: Path, kind: str) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         lines = run(Path(scratch, "undisturbed"), kind, code=0, PAUSE_S="0")
         (folder / f"{kind}.json").write_text(lines)
-        with zipfile.ZipFile(folder / f"{kind}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
-            for ending in ENDINGS[kind]:
-                leave_directory(Path(scratch, ending), kind, ending)
-                directory = Path(scratch, ending, "resume")
-                for file in sorted(filter(Path.is_file, directory.rglob("*"))):
-                    assert scratch.encode() not in file.read_bytes(), file
-                    archive.write(file, ending / file.relative_to(directory))
+        for ending in ENDINGS[kind]:
+            leave_directory(Path(scratch, ending), kind, ending)
+        pack(folder / f"{kind}.zip", scratch, ENDINGS[kind])
+
+
+def record_histories(folder: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        # The jobs all run in this folder, since the printed undo has its path.
+        live = Path(scratch, "live")
+        next_jobs = {}
+
+        def keep(name: str, ranks: int = 2, **variables: str) -> None:
+            shutil.copytree(live, Path(scratch, name))
+            next_jobs[name] = {"ranks": ranks, "variables": WITH_HISTORY | variables}
+
+        run(live, "ddp", code=92, stop_at=6, **WITH_HISTORY)
+        keep("kept")
+        printed = everstep(live, "rollback", "2", "--folder", "resume")
+        keep("pending")
+        run(live, "ddp", code=92, stop_at=5, **WITH_HISTORY, **OTHER_TRAINING)
+        keep("rolled-back", **OTHER_TRAINING)
+        everstep(live, *shlex.split(re.search(r"to undo this, run `everstep (.*)`", printed)[1]))
+        keep("undo-pending")
+        run(live, "ddp", code=92, stop_at=7, **WITH_HISTORY)
+        keep("undone")
+        shutil.rmtree(live)
+        shutil.copytree(Path(scratch, "kept"), live)
+        run(live, "ddp", code=92, stop_at=7, ranks=1, **WITH_HISTORY)
+        keep("resized", ranks=1)
+
+        pack(folder / "histories.zip", scratch, next_jobs)
+        for name, job in next_jobs.items():
+            variables = job["variables"] | {"PAUSE_S": "0"}
+            job["lines"] = run(Path(scratch, name), "ddp", code=0, ranks=job["ranks"], **variables)
+        (folder / "histories.json").write_text(json.dumps(next_jobs, indent=1) + "\n")
 
 
 def record_all(folder: Path) -> None:
     folder.mkdir()
+    record_histories(folder)
     for kind in ENDINGS:
         record(folder, kind)

@@ -24,6 +24,8 @@ import everstep as es
 
 STEPS_PER_EPOCH = 4
 OPTIONS: dict[str, Any] = {"directory": "resume", "every_steps": 1, "write_every_s": 0.001}
+OPTIONS |= json.loads(os.environ.get("MORE_OPTIONS", "{}"))
+TARGET = float(os.environ.get("TARGET", "1"))
 SAMPLES = torch.linspace(-1, 1, 64).view(16, 4).sin()
 
 
@@ -40,7 +42,7 @@ class Net(nn.Module):
         torch.manual_seed(1 + int(os.environ["RANK"]))
 
     def forward(self, inputs: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"loss": (self.layers(inputs) - 1).square().mean()}
+        return {"loss": (self.layers(inputs) - TARGET).square().mean()}
 
 
 def after_step(step: int, net: nn.Module) -> None:

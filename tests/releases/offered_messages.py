@@ -1,29 +1,16 @@
-"""The messages on a release's links, and whether today's can be exchanged with them.
+"""The messages on the last release's links, and whether today's can be exchanged with them.
 
-    message Hello: report nonce store? recovery?
+    message hello: report nonce store? recovery?
     array RoundInfo: round rank size store restarts?
 
-A field with `?` has a default. The fields of an array travel by their positions.
+A message is named by its tag, or else by its class. A field with `?` has a default. The fields of
+an array travel by their positions.
 """
 
 import functools
 from collections.abc import Iterator
 
 import msgspec
-
-# A record names each message by its class. That name is not sent, so a class can be renamed.
-RENAMED_CLASSES = {
-    "NodeNews": "NodeReport",
-    "MemoryNews": "MemoryReport",
-    "FullPace": "FullSpeed",
-    "Troubles": "Anomalies",
-    "VouchFor": "AskProcessState",
-    "Vouched": "ProcessState",
-    "Fence": "KillWorker",
-    "Seat": "GroupAssignment",
-    "SeatWish": "GroupRequest",
-    "Seated": "GroupAssigned",
-}
 
 
 @functools.cache
@@ -40,7 +27,7 @@ def _lines(info: object) -> Iterator[str]:
     if isinstance(info, msgspec.inspect.StructType):
         fields = " ".join(field.encode_name + "?" * (not field.required) for field in info.fields)
         kind = "array" if info.array_like else "message"
-        yield f"{kind} {info.cls.__name__}: {fields}".strip()
+        yield f"{kind} {info.tag or info.cls.__name__}: {fields}".strip()
     if isinstance(info, tuple):
         for item in info:
             yield from _lines(item)
@@ -52,8 +39,7 @@ def _lines(info: object) -> Iterator[str]:
 
 def why_broken(line: str) -> str:
     """Return why this message of a release and today's do not understand each other, or ""."""
-    kind, name = line.partition(":")[0].split()
-    heading = f"{kind} {RENAMED_CLASSES.get(name, name)}:"
+    heading = line.partition(":")[0] + ":"
     today = next((now for now in offered() if now.startswith(heading)), None)
     return "it is gone" if today is None else why_misread(line, today)
 

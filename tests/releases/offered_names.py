@@ -1,17 +1,14 @@
-"""The Python names that a release offers, as lines of text, and whether such a line still holds.
+"""The Python names that a manual shows, as lines of text, and what has changed of such a line.
 
-    name everstep:Manager.is_running
-    call everstep:Optimizer(manager, optimizer, *, name='optimizer')
-    value everstep.exit_codes:ExitCode.STUCK = 95
-
-This file also runs in the Python of an old release, so it knows Everstep by inspection alone.
+name everstep:Manager.is_running
+call everstep:Optimizer(manager, optimizer, *, name='optimizer')
+value everstep.exit_codes:ExitCode.STUCK = 95
 """
 
 import ast
 import enum
 import importlib
 import inspect
-import pkgutil
 import re
 from collections.abc import Iterator
 from types import ModuleType
@@ -19,95 +16,62 @@ from types import ModuleType
 Parameter = inspect.Parameter
 # It stands for a default that is no plain value. Only its runtime is compared.
 SOME_DEFAULT = ...
-# Programs are handed objects of these classes, and the pages speak of the objects.
-HANDED_OUT = {
-    "everstep.recovery": ("Arrival", "Fetching", "Peer", "Place", "Snapshot", "Transfer"),
-    "everstep.train.manager": ("AllReduce",),
-}
-# Pages name the classes of these modules without saying where they are.
-NAMED_BARE = (
-    "everstep.config",
-    "everstep.settings.config",
-    "everstep.errors",
-    "everstep.link.node",
-)
 
 
-def offered(pages: str) -> set[str]:
+def offered(pages: str, api_page: str) -> set[str]:
     """Return the lines of the installed release. `pages` is the text of its manual."""
+    sections = dict(part.split("\n", 1) for part in api_page.split("\n## ")[1:])
     lines: set[str] = set()
-    listed: set[int] = set()
-    for module, name in _offered_places(pages):
+    for module, name in _shown_places(pages):
+        # A class with a section on the API page shows its members there.
+        headings = (f"{module.rpartition('.')[2]}.{name}", name)
+        text = next((sections[it] for it in headings if it in sections), pages)
         thing = getattr(importlib.import_module(module), name)
-        if id(thing) in listed:
-            lines.add(f"name {module}:{name}")
-        else:
-            lines.update(_lines(f"{module}:{name}", thing))
-        listed.add(id(thing))
+        lines.update(_lines(f"{module}:{name}", thing, text))
     return lines
 
 
-def _offered_places(pages: str) -> Iterator[tuple[str, str]]:
-    """Yield module and name of all that `__all__` has and that the pages name."""
+def _shown_places(pages: str) -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of all that `__all__` has and that the pages name."""
     import everstep
 
-    for name in everstep.__all__:
-        yield "everstep", name
-        if name in everstep._HOMES:
-            yield everstep._HOMES[name], name
-
+    yield from (("everstep", name) for name in everstep.__all__)
     paths = set(re.findall(r"\beverstep(?:\.\w+)+", pages))
     for module, names in re.findall(r"from (everstep[\w.]*) import ([\w, ]+)", pages):
         paths.update(f"{module}.{name.split()[0]}" for name in names.split(",") if name.strip())
-    modules = _modules()
     for path in sorted(paths):
-        yield from _places_of(path, modules, pages)
-
-    for module, names in HANDED_OUT.items():
-        yield from ((module, name) for name in names)
-    words = set(re.findall(r"[`(]([A-Z][a-z]\w+)[`.(]", pages))
-    for module in filter(modules.__contains__, NAMED_BARE):
-        for name in sorted(words & vars(modules[module]).keys()):
-            is_here = vars(modules[module])[name].__module__ == module
-            if is_here or name == "CloseScope":
-                yield module, name
+        yield from _places_of(path, pages)
 
 
-def _places_of(path: str, modules: dict[str, ModuleType], pages: str) -> Iterator[tuple[str, str]]:
+def _places_of(path: str, pages: str) -> Iterator[tuple[str, str]]:
     """Yield the name that a dotted path leads to, or the names of the module that it is."""
-    if path in modules:
-        module = modules[path]
+    if module := _module(path):
         own = [name for name, it in vars(module).items() if getattr(it, "__module__", "") == path]
         # A module that is run has no names to offer.
         if f"-m {path}" in pages:
             yield path, "__name__"
             return
         for name in getattr(module, "__all__", own):
-            if re.search(rf"(?<![/\w]){name}\b", pages):
+            if re.search(rf"`(\w+\.)*{name}\b", pages):
                 yield path, name
         return
     home, _, name = path.rpartition(".")
-    if home in modules and hasattr(modules[home], name):
-        yield home, name
-    elif home not in modules and "." in home:
-        yield from _places_of(home, modules, pages)
+    if module := _module(home):
+        yield from [(home, name)] if hasattr(module, name) else []
+    elif "." in home:
+        yield from _places_of(home, pages)
 
 
-def _modules() -> dict[str, ModuleType]:
-    """Import every module of the package, but those whose trainer is not installed."""
-    import everstep
-
-    modules = {}
-    for found in pkgutil.walk_packages(everstep.__path__, "everstep."):
-        if not found.name.endswith("__main__"):
-            try:
-                modules[found.name] = importlib.import_module(found.name)
-            except ModuleNotFoundError:
-                continue
-    return modules
+def _module(path: str) -> ModuleType | None:
+    try:
+        return importlib.import_module(path)
+    except ModuleNotFoundError as error:
+        if not error.name.startswith("everstep"):
+            raise
+        return None
 
 
-def _lines(place: str, thing: object) -> Iterator[str]:
+def _lines(place: str, thing: object, text: str) -> Iterator[str]:
     if isinstance(thing, enum.Enum):
         yield f"value {place} = {thing.value!r}"
         return
@@ -116,7 +80,10 @@ def _lines(place: str, thing: object) -> Iterator[str]:
     yield f"name {place}" if signature is None else f"call {place}{signature}"
     if is_ours and inspect.isclass(thing):
         for name in _public_members(thing):
-            yield from _lines(f"{place}.{name}", getattr(thing, name, None))
+            member = getattr(thing, name, None)
+            is_shown = name.startswith("__") or re.search(rf"[`.]{name}[`(\n]", text)
+            if is_shown or isinstance(member, enum.Enum):
+                yield from _lines(f"{place}.{name}", member, text)
 
 
 def _public_members(cls: type) -> list[str]:
@@ -153,24 +120,22 @@ def _plain(default: object) -> object:
         return SOME_DEFAULT
 
 
-def why_broken(line: str) -> str:
-    """Return why a program that relies on this line fails today, or "" if the line holds."""
+def changed_names(line: str) -> list[str]:
+    """Return the names in this line that are gone, or that mean something else today."""
     kind, module, path, rest = re.fullmatch(r"(\w+) ([\w.]+):([\w.]+)(.*)", line).groups()
-    try:
-        thing = importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if not error.name.startswith("everstep"):
-            raise
-        return "the module is gone"
+    thing = _module(module)
+    if thing is None:
+        return [module]
     for name in path.split("."):
         if not hasattr(thing, name) and not _is_of_instances(thing, name):
-            return f"{name} is gone"
+            return [name]
         thing = getattr(thing, name, None)
     if kind == "value" and rest != f" = {thing.value!r}":
-        return f"it is {thing.value!r} now"
+        return [name]
     if kind == "call":
-        return why_calls_fail(_parse_signature(rest), _signature(thing))
-    return ""
+        signature = _signature(thing)
+        return [name] if signature is None else changed_arguments(_parse_signature(rest), signature)
+    return []
 
 
 def _is_of_instances(cls: object, name: str) -> bool:
@@ -188,30 +153,24 @@ def _parse_signature(text: str) -> inspect.Signature:
     return inspect.signature(scope["function"])
 
 
-def why_calls_fail(old: inspect.Signature, new: inspect.Signature | None) -> str:
-    """Return why a call that `old` allowed fails or means something else with `new`, or ""."""
-    if new is None:
-        return "it cannot be called"
-    kinds = {parameter.kind for parameter in new.parameters.values()}
+def changed_arguments(old: inspect.Signature, new: inspect.Signature) -> list[str]:
+    """Return the arguments that make a call of `old` fail with `new`, or mean something else."""
+    variable = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    kinds = {it.kind for it in new.parameters.values()}
     positional = [
-        parameter.name
-        for parameter in new.parameters.values()
-        if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD
+        it.name for it in new.parameters.values() if it.kind <= Parameter.POSITIONAL_OR_KEYWORD
     ]
-    for position, was in enumerate(old.parameters.values()):
+
+    def has_changed(position: int, was: Parameter) -> bool:
         now = new.parameters.get(was.name)
-        if was.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
-            if was.kind not in kinds:
-                return f"{was} is gone"
-        elif now is None:
-            if was.kind is not Parameter.KEYWORD_ONLY or Parameter.VAR_KEYWORD not in kinds:
-                return f"{was.name} is gone"
-        elif was.kind is not Parameter.KEYWORD_ONLY and positional[position:][:1] != [was.name]:
-            return f"{was.name} has moved"
-        elif was.default is not Parameter.empty and now.default != was.default:
-            return f"the default of {was.name} has changed"
-    for now in new.parameters.values():
-        is_variable = now.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-        if now.name not in old.parameters and now.default is Parameter.empty and not is_variable:
-            return f"{now.name} is new and has no default"
-    return ""
+        if was.kind in variable:
+            return was.kind not in kinds
+        if now is None:
+            return was.kind is not Parameter.KEYWORD_ONLY or Parameter.VAR_KEYWORD not in kinds
+        if was.kind is not Parameter.KEYWORD_ONLY and positional[position:][:1] != [was.name]:
+            return True
+        return was.default is not Parameter.empty and now.default != was.default
+
+    changed = [it.name for at, it in enumerate(old.parameters.values()) if has_changed(at, it)]
+    added = [it for it in new.parameters.values() if it.name not in old.parameters]
+    return changed + [it.name for it in added if it.default is it.empty and it.kind not in variable]

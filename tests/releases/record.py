@@ -1,20 +1,22 @@
-"""Records what a release offers and stores, in a folder of its name. Run it once for each release.
+"""Records what a release stores, and what its manual shows. Run it once for each release.
 
     PYTHON tests/releases/record.py CHECKOUT VERSION
 
-PYTHON has the release of CHECKOUT installed, and the trainers too where that release knows them.
-The folder gets:
+PYTHON has the release of CHECKOUT installed, and the trainers. What the release stores is added to
+the earlier records, and stays for good:
 
-    surface.txt     a line for each name, argument, option, variable, route, key, message and
-                    event of the JSON logs
-    programs/       the examples, the Python blocks of the manual that run alone, and the loops with
-                    in-memory checkpoints from tests/memory/recipes.py
-    stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
-    final/          the `everstep-final-*` of a job whose export has failed
-    directories/    what the jobs of memory_jobs.py have left in their `directory`
+    VERSION/stored/         what the jobs of stored_jobs.py left half way, and how they ended
+    VERSION/final/          the `everstep-final-*` of a job whose export has failed
+    VERSION/directories/    what the jobs of memory_jobs.py have left in their `directory`
+    pickled/VERSION.pt      the objects of pickled_objects.py
+    unwrapped/VERSION.zip   the checkpoints of unwrapping_jobs.py
 
-The objects of pickled_objects.py go to pickled/VERSION.pt, and the checkpoints of unwrapping_jobs.py
-to unwrapped/VERSION.zip.
+The record of its manual replaces that of the release before:
+
+    last_manual/surface.txt   a line for each name, argument, option, variable, route, key and event
+                              that the manual shows, and for each message on a link
+    last_manual/programs/     the examples, the Python blocks of the manual that run alone, and the
+                              loops with in-memory checkpoints from tests/memory/recipes.py
 """
 
 import dataclasses
@@ -37,28 +39,14 @@ import offered_names
 import stored_jobs
 
 HERE = Path(__file__).resolve().parent
-# Each block of these pages runs after the first block of the first page. There is one entry for
-# each layout that the manual has had, newest first. The key is a path that identifies the layout.
-PAGES_THAT_RUN = {
-    "docs/migrate": (
-        "reference/loops",
-        "reference/samplers",
-        "reference/checkpointer",
-        "migrate/from-torchft",
-    ),
-    "docs/reference": (
-        "reference/loops",
-        "reference/data",
-        "reference/checkpoints",
-        "reference/diloco",
-        "from-torchft",
-    ),
-    "docs/rules.md": ("rules", "data", "checkpoints", "validation", "migrating-from-torchft"),
-    "docs": ("training-loop", "data", "checkpoints", "diloco", "from-torchft"),
-}
+# Each block of these pages runs after the first block of the first page.
+PAGES_THAT_RUN = (
+    "reference/loops",
+    "reference/samplers",
+    "reference/checkpointer",
+    "migrate/from-torchft",
+)
 NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
-# The links of 0.1.0 are of no later release's concern.
-HAS_ITS_OWN_PROTOCOL = "0.1.0"
 # Each of its five steps adds 1 to each weight.
 EXPORT_FAILS = """
 import torch
@@ -77,15 +65,37 @@ torch.save(net.state_dict(), "missing/model.pt")
 """
 
 
-def write_surface(checkout: Path, folder: Path) -> None:
+def surface(checkout: Path) -> set[str]:
     files = [checkout / "README.md", *checkout.glob("docs/**/*.md")]
     files += [*checkout.glob("examples/**/*.md"), *checkout.glob("examples/**/*.py")]
-    pages = "\n".join(file.read_text("utf-8") for file in sorted(files))
-    lines = offered_names.offered(pages) | offered_commands.offered(pages)
-    lines |= offered_answers.offered(possible_routes(checkout)) | offered_logs.offered()
-    if folder.name != HAS_ITS_OWN_PROTOCOL:
-        lines |= offered_messages.offered()
-    (folder / "surface.txt").write_text("".join(f"{line}\n" for line in sorted(lines)))
+    pages = "\n".join(it.read_text("utf-8") for it in files if it.parent.name != "internals")
+    # The manual lists the variables that the agent sets for itself, and calls them internal.
+    pages = re.sub(r".*\| Internal\..*", "", pages)
+    answers = offered_answers.offered(possible_routes(checkout)) | offered_logs.offered()
+    return (
+        offered_names.offered(pages, (checkout / "docs/reference/api.md").read_text("utf-8"))
+        | offered_commands.offered(pages)
+        | {line for line in answers if is_shown(line, pages)}
+        | offered_messages.offered()
+    )
+
+
+def is_shown(line: str, pages: str) -> bool:
+    """Return whether the pages quote this route, key, metric or event as code."""
+    if line.startswith("log event "):
+        names = line.removeprefix("log event ").split(": ")
+    else:
+        names = [line.split()[-1].rpartition(".")[2]]
+    # A key may be quoted at the end of a path, or within an example of JSON.
+    patterns = [rf'[`". ]{re.escape(it)}[`".[?{{]' for it in names if it != "*"]
+    return all(re.search(pattern, pages) for pattern in patterns)
+
+
+def write_manual(checkout: Path, folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    (folder / "surface.txt").write_text("".join(f"{it}\n" for it in sorted(surface(checkout))))
+    write_programs(checkout, folder / "programs")
 
 
 def possible_routes(checkout: Path) -> set[str]:
@@ -102,24 +112,14 @@ def write_programs(checkout: Path, folder: Path) -> None:
     folder.mkdir()
     for example in checkout.glob("examples/**/*.py"):
         shutil.copyfile(example, folder / f"example-{example.name}.txt")
-    if (recipes := checkout / "tests/memory/recipes.py").exists():
-        shutil.copyfile(recipes, folder / "memory-recipes.py.txt")
-    is_former = (checkout / "docs/rules.md").exists()
-    names = next(pages for path, pages in PAGES_THAT_RUN.items() if (checkout / path).exists())
-    frame = python_blocks(checkout / f"docs/{names[0]}.md")[0]
-    for name in names:
-        page = checkout / f"docs/{name}.md"
-        blocks = python_blocks(page) if page.exists() else []
-        alone = [block for block in blocks if not re.search(NEEDS_MORE, block)]
+    shutil.copyfile(checkout / "tests/memory/recipes.py", folder / "memory-recipes.py.txt")
+    pages = [checkout / f"docs/{name}.md" for name in PAGES_THAT_RUN]
+    frame = python_blocks(pages[0])[0]
+    for page in pages:
+        alone = [block for block in python_blocks(page) if not re.search(NEEDS_MORE, block)]
         for number, block in enumerate(alone):
             if block != frame:
                 (folder / f"{page.stem}-{number:02}.py.txt").write_text(f"{frame}\n{block}")
-    if is_former:
-        blocks = python_blocks(checkout / "docs/recovery.md")
-        (transport,) = [block for block in blocks if "def offer" in block]
-    else:
-        transport = (checkout / "examples/shared_directory_transport.py").read_text("utf-8")
-    (folder / "transport.py.txt").write_text(transport)
 
 
 def python_blocks(page: Path) -> list[str]:
@@ -129,18 +129,14 @@ def python_blocks(page: Path) -> list[str]:
 def write_stored(folder: Path) -> None:
     """The outcome is that of a job that was never stopped."""
     folder.mkdir()
-    kinds = [
-        *stored_jobs.OWN_LOOPS,
-        *(stored_jobs.TRAINERS if stored_jobs.HAS_CHECKPOINTER else ()),
-    ]
-    for kind in kinds:
+    for kind in [*stored_jobs.OWN_LOOPS, *stored_jobs.TRAINERS]:
         run_job(kind, folder, stored_jobs.STOPPED_AT)
         with tempfile.TemporaryDirectory() as elsewhere:
             outcome = run_job(kind, Path(elsewhere), stored_jobs.ENDS_AT)
         outcome["first_step"] = stored_jobs.STOPPED_AT
         (folder / f"{kind}.json").write_text(json.dumps(outcome) + "\n")
     for file in folder.rglob(".metadata"):
-        # A Checkpointer notes no path since 0.3.0, and its index must keep its digest.
+        # A Checkpointer notes no path, and its index must keep its digest.
         if not any(file.parent.glob("everstep-*.json")):
             forget_where_it_was_written(file)
 
@@ -175,8 +171,7 @@ def main() -> None:
     checkout, folder = Path(sys.argv[1]), HERE / sys.argv[2]
     os.environ["OMP_NUM_THREADS"] = "1"
     folder.mkdir()
-    write_surface(checkout, folder)
-    write_programs(checkout, folder / "programs")
+    write_manual(checkout, HERE / "last_manual")
     write_stored(folder / "stored")
     write_final(folder / "final")
     memory_directories.record_all(folder / "directories")

@@ -21,7 +21,7 @@ from everstep.core.messages import (
 from everstep.core.status.group_ledgers import GroupLedgers
 from tests.link.parties import hello
 
-OLD, NEW = "0.3.0", "0.4.0"
+OLD, NEW = "0.9.0", "0.10.0"
 WAITS_S = 60.0
 CONFIG = JobConfig(job_id="job", record_id="lh", history="h", heartbeat_timeout_s=1000.0)
 
@@ -66,14 +66,13 @@ class Job:
         )
 
 
-@pytest.mark.parametrize(("releases", "named"), [((NEW,), NEW), ((), "0.2.0")])
-def test_a_group_of_another_release_waits_and_is_told_both(releases: tuple, named: str) -> None:
+def test_a_group_of_another_release_waits_and_is_told_both() -> None:
     job = Job()
-    member, other = job.come("a", OLD), job.come("b", *releases)
+    member, other = job.come("a", OLD), job.come("b", NEW)
     job.wait(100.0)
     assert job.sent(member, Proposal) == []
     why = job.sent(other, Waiting)[-1].reason
-    assert f"runs Everstep {named}, and the job's workers run {OLD}" in why
+    assert f"runs Everstep {NEW}, and the job's workers run {OLD}" in why
     assert job.row("b")["kept_out_for"] == why
     job.come("c", OLD)
     assert [added.id.replica_id for added in job.sent(member, Proposal)[0].members.added] == ["c"]

@@ -2,16 +2,15 @@
 
 import importlib
 import json
-import pkgutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.repository import script_imports
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
-from tests.support.source_tree import read_sources
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -54,12 +53,24 @@ def test_every_benchmark_starts(script: Path, spawn: Spawner) -> None:
     assert process.wait(DEADLINE_S) == 0, process.output()
 
 
-def test_benchmarks_and_examples_import_only_what_there_is() -> None:
+def test_benchmarks_and_examples_import_only_what_there_is(spawn: Spawner) -> None:
     """Most of them run in the soak only."""
-    for source in read_sources(ROOT, ["bench", "examples"]):
-        for use in source.imports:
-            if use.name.partition(".")[0] == "everstep":
-                assert pkgutil.resolve_name(use.name) is not None, f"{source.path}:{use.line}"
+    files = [*ROOT.glob("bench/**/*.py"), *ROOT.glob("examples/**/*.py")]
+    process = spawn([script_imports.__file__, *map(str, files)], env={"RIVAL_TIMEOUT_S": "1"})
+    assert process.wait(DEADLINE_S) == 0, process.output()
+
+
+def test_a_name_that_has_moved_within_the_benchmarks_is_found(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    (tmp_path / "figures.py").write_text("MEDIAN = 1")
+    (tmp_path / "kept.py").write_text("from figures import MEDIAN")
+    (tmp_path / "name.py").write_text("def main():\n    from figures import MEAN")
+    (tmp_path / "module.py").write_text("import steady_state")
+    process = spawn([script_imports.__file__, *map(str, sorted(tmp_path.glob("*.py")))])
+    assert process.wait(DEADLINE_S) == 1
+    failed = [line.partition(":")[0] for line in process.stdout_path.read_text().splitlines()]
+    assert failed == [str(tmp_path / "module.py"), str(tmp_path / "name.py")]
 
 
 @pytest.mark.soak
