@@ -3,6 +3,7 @@ import pytest
 from everstep.commands.status import view
 from everstep.core.events import EventKind, JobEvent
 from everstep.link import subscribe
+from tests.core.status.statuses import job, seen
 
 
 def group(name: str, **fields: object) -> dict[str, object]:
@@ -28,7 +29,9 @@ LOST = group(
     is_well=False,
     failure="ValueError: bad record, train.py:48" * 9,
 )
-SUMMARY = {
+SUMMARY = seen(job()) | {
+    "headline": "TRAINING",
+    "wall_s": 7300.0,
     "job": "default",
     "at": 7300.0,
     "state": "training",
@@ -50,7 +53,10 @@ SUMMARY = {
     "goodput": 0.987,
     "lost": {"missing groups": 0.0126, "failures and waits": 0.0004},
     "groups": [*(group(str(number)) for number in range(39)), LOST],
-    "incidents": [{"at": 7297.0, "group": "7", "text": "group 7 failed: ValueError"}] * 30,
+    "incidents": [
+        {"at": 7297.0, "group": "7", "text": "group 7 failed: ValueError", "is_ordered": False}
+    ]
+    * 30,
 }
 
 
@@ -65,8 +71,8 @@ def test_top_shows_the_unhealthy_group_and_fits_into_the_terminal(size: tuple[in
     width, height = size
     lines = view(SUMMARY, width, height)
     assert lines[0].startswith("TRAINING  39 of 40 groups  step 12,345  4.1 steps/s (usual 4.3)")
-    assert (
-        lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7% (lost 1.3% to missing groups)"
+    assert lines[1].startswith(
+        "loss 2.346  checkpoint 6 min ago  goodput 98.7% of 2 h 1 min (lost 1 min 31 s"
     )
     assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms per step")
     assert lines[4].split() == [
@@ -89,7 +95,7 @@ def test_a_scripts_text_reaches_no_terminal_with_escape_sequences_or_line_breaks
     text = "bad\x1b[2J\x9b\r\nrecord"
     summary = SUMMARY | {
         "groups": [group("0", failure=text)],
-        "incidents": [{"at": 0, "text": text}],
+        "incidents": [{"is_ordered": False, "at": 0, "text": text}],
     }
     event = JobEvent(kind=EventKind.GROUP_FAILED, evidence=text)
     lines = [*view(summary, 200, 50), subscribe.line(event)]

@@ -35,8 +35,8 @@ def claim(storage):
     """Return a function that starts the claim of a job's agent."""
     claims = []
 
-    def start(job, phase=Phase.STARTING, warn=print):
-        claims.append(DirectoryClaim(storage, job, agent=job, warn=warn))
+    def start(job, phase=Phase.STARTING):
+        claims.append(DirectoryClaim(storage, job, agent=job, warn=print))
         claims[-1].announce(phase)
         claims[-1].start()
         wait_until(lambda: claims[-1].was_made, DEADLINE_S)
@@ -77,14 +77,13 @@ def test_an_agent_that_was_found_dead_in_one_stage_is_not_awaited_in_the_next(st
 def test_a_job_that_was_taken_for_dead_warns_and_writes_again_once_the_other_is_gone(
     storage, claim, tmp_path
 ):
-    warnings = []
-    first = claim("a", Phase.RUNNING, warnings.append)
+    first = claim("a", Phase.RUNNING)
     second = claim("b", Phase.RUNNING)
     for file in tmp_path.glob(f"{CLAIMS}/a-*"):
         file.unlink()
     with pytest.raises(ClaimLost):
         first.check()
-    assert "another job has taken" in warnings[0]
+    assert "another job has taken" in first.why_lost
     with pytest.raises(ClaimLost):
         check_unclaimed(storage, "a")
     second.check()
@@ -92,6 +91,7 @@ def test_a_job_that_was_taken_for_dead_warns_and_writes_again_once_the_other_is_
     second.release()
     wait_until(lambda: "a" in read_claims(storage), DEADLINE_S)
     first.check()
+    assert not first.why_lost
 
 
 def test_a_running_job_notices_one_of_release_0_8(claim, tmp_path):

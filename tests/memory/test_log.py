@@ -79,7 +79,10 @@ def test_the_status_counts_no_failure_for_the_start_of_the_next_job(job, lightho
     (tmp_path / "halt").unlink()
     run.wait()
 
-    assert summary["memory"]["resumes"] == [{"step": 4, "repeated": 0, "follows_failure": False}]
+    (resume,) = summary["memory"]["resumes"]
+    assert (resume["step"], resume["reason"], resume["follows_failure"]) == (4, "next-job", False)
+    stored = rf"\nstored checkpoint of step 4, \d+ s ago, [\d.]+ kB, in {tmp_path}/kept/step-4-"
+    assert re.search(stored, headline(summary)), headline(summary)
     assert "repeated" not in headline(summary)
 
 

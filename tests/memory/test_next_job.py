@@ -290,7 +290,7 @@ def test_after_a_job_that_could_not_save_the_scripts_own_resume_wins_if_it_is_fu
     assert ("step-4 set aside" in folders(tmp_path / "kept")) == (first_step == 9)
 
 
-def test_a_job_notifies_at_each_missed_write_and_stores_again_when_it_can(job, tmp_path):
+def test_a_job_logs_each_missed_write_and_stores_again_when_it_can(job, tmp_path):
     notify = tmp_path / "notify"
     notify.write_text(f"#!/bin/sh\ncat >> {tmp_path}/alerts")
     notify.chmod(0o700)
@@ -300,9 +300,9 @@ def test_a_job_notifies_at_each_missed_write_and_stores_again_when_it_can(job, t
             time.sleep(0.05)"""
     run = job(script(body, stop=10**6, write_every_s=0.5), options=f"--notify {notify}")
     run.until(lambda: len(set(re.findall(r"step \d+ is not stored", run.log))) >= 3)
-    run.until(lambda: "is not stored" in (tmp_path / "alerts").read_text())
+    run.until(lambda: "are not being saved" in (tmp_path / "alerts").read_text())
     (tmp_path / "repaired").touch()
-    run.until(lambda: "wrote" in run.log.partition("could be saved again")[2])
+    run.until(lambda: "wrote" in run.log.partition("are saved again")[2])
     run.agent.kill(signal.SIGTERM)
     run.wait(92)
 

@@ -52,11 +52,15 @@ def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthou
     source = script("if step == 6: t.halt()")
     run = job(source, options=f"--max-restarts 0 {joining(lighthouse)}").until_halted()
     naming = ("--lighthouse", lighthouse.url)
-    run.until(lambda: "checkpoint of step 6" in everstep("status", *naming))
+    run.until(lambda: "memory checkpoint of step 6" in everstep("status", *naming))
 
     assert "the workers restart" in everstep("rollback", 2, *naming)
     assert run.wait().steps == spans((3, 7), (3, 12))
     assert folders(tmp_path / "kept") == ["step-12-final", "step-2", "step-6 set aside"]
+    why = everstep("why", *naming)
+    assert "an operator rolled the job back to step 2" in why
+    assert "stored checkpoint of step 12, " in why
+    assert "fail" not in why.replace(str(tmp_path), "")
 
 
 def test_a_new_history_says_what_it_sets_aside_and_can_be_undone(job, everstep, lighthouse):

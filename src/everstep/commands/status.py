@@ -50,13 +50,17 @@ Summary = Mapping[str, Any]
 def in_colour(summary: Summary) -> str:
     """Return the headline. On a terminal, its first line has the colour of the job's condition."""
     first, *rest = headline(summary).splitlines()
-    ending = summary.get("ending") or {}
+    ending = summary["ending"] or {}
     state = summary["state"]
     colour = YELLOW
     is_stalled = state in (OverallState.STALLED, OverallState.NOT_TRAINING)
+    # Workers that merely run may be anywhere in their setup.
+    is_well = state == OverallState.FINISHED or (
+        state in STEPPING_STATES and summary["has_stepped"]
+    )
     if is_stalled or ending.get("outcome") == "failed":
         colour = RED
-    elif state in (*STEPPING_STATES, OverallState.FINISHED) and not summary.get("is_degraded"):
+    elif is_well and not summary["is_degraded"]:
         colour = GREEN
     return "\n".join([f"{colour}{first}{RESET_COLOUR}" if sys.stdout.isatty() else first, *rest])
 
@@ -150,7 +154,7 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
     # commands that need it, so that advice is replaced.
     start_again = as_entries((how_to_start_again(),))
     today["groups"] = [
-        group | start_again if group.get("next_around_lighthouse") else group
+        group | start_again if group["next_around_lighthouse"] else group
         for group in summary["groups"]
     ]
     if name is None:
@@ -166,21 +170,21 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
     """Return a table with a row for each job, the newest first."""
     rows: list[tuple[str, ...]] = [JOB_COLUMNS]
-    for summary in sorted(summaries, key=lambda job: job.get("started_at") or 0, reverse=True):
-        started_at = summary.get("started_at")
+    for summary in sorted(summaries, key=lambda job: job["started_at"] or 0, reverse=True):
+        started_at = summary["started_at"]
         has_goodput = summary["goodput"] is not None
         at_most = "≤" if summary.get("is_goodput_upper_bound") else ""
         has_steps = summary["step_s_ago"] is not None
-        has_measured_time = bool(summary.get("wall_s"))
+        has_measured_time = bool(summary["wall_s"])
         rows.append(
             (
                 summary["job"],
                 day_and_time(started_at) if started_at else "",
-                summary.get("headline") or summary["state"].upper(),
+                summary["headline"],
                 f"{as_script_counts(summary, summary['step']):,}" if has_steps else "",
                 f"{at_most}{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if has_measured_time else "",
-                summary.get("script", ""),
+                summary["script"],
             )
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -12,6 +12,7 @@ Heartbeats carry a Spent and a JobTime to the lighthouse.
 """
 
 import enum
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -183,18 +184,17 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         """Return the fraction of the time up to `at` that went into steps which count."""
         return min(1.0, self.training_s / max(at - self.began_at, 1e-3))
 
-    def lost(self, at: float, final_failure_s: float = 0.0) -> dict[str, float]:
+    def lost(self, at: float, others_s: Mapping[str, float] | None = None) -> dict[str, float]:
         """Return what the rest of the time up to `at` went to, in fractions of the whole.
 
-        `final_failure_s` is what the failure that ended the job has cost. It is in no total.
+        `others_s` has the seconds that were lost to further causes, which are in no total.
         """
         wall_s = max(at - self.began_at, 1e-3)
         parts = {
             "missing groups": self.missing_s / wall_s,
             "failures and waits": self.disturbed_s / wall_s,
         }
-        if final_failure_s:
-            parts["the final failure"] = final_failure_s / wall_s
+        parts |= {cause: seconds / wall_s for cause, seconds in (others_s or {}).items() if seconds}
         return {
             **parts,
             "restarts of the whole job": max(0.0, 1 - self.goodput(at) - sum(parts.values())),

@@ -74,10 +74,10 @@ class Dashboard:
             body=self._files[name], content_type=FILES[name], charset="utf-8", headers=HEADERS
         )
 
-    def report(self, summary: Mapping[str, object], last_words: Mapping[str, str]) -> str:
+    def report(self, summary: Mapping[str, object], last_words: Mapping[str, object]) -> str:
         """Return a snapshot of one job's dashboard, as a single HTML file that needs no lighthouse.
 
-        `last_words` has the stack traces of each group's last failure.
+        `last_words` has the stack traces of the failures (`EventStreams.all_last_words`).
         """
         document = self._files["page.html"].decode()
         script = self._files["page.js"].decode()

@@ -23,7 +23,8 @@ from aiohttp import web
 
 from everstep.core.events import EventLog, JobEvent
 from everstep.core.status.group_tracker import GroupTracker
-from everstep.core.status.summary import summary
+from everstep.core.status.incidents import Reason
+from everstep.core.status.summary import INCIDENTS_MAX, summary
 
 READERS_MAX = 1000
 EVENTS_PER_WRITE_MAX = 256
@@ -91,9 +92,9 @@ class EventStreams:
         if feed is not None and feed.log is not None:
             feed.append(event)
 
-    def note_restart(self, job_id: str, group: str) -> None:
+    def note_restart(self, job_id: str, group: str, reason: Reason) -> None:
         """Note that an operator restarts a group of a served job."""
-        self._feeds[job_id].tracker.note_restart(group, time.time())
+        self._feeds[job_id].tracker.note_restart(group, time.time(), reason)
 
     def left_behind(self, job_id: str) -> set[str]:
         """Return the stuck groups that have neither come back nor been killed yet."""
@@ -124,10 +125,14 @@ class EventStreams:
             raise LookupError(f"no group {group!r} is known in job {job_id!r}")
         return record.last_words
 
-    def all_last_words(self, job_id: str) -> dict[str, str]:
-        """Return the stack traces of each group's last failure. The job must be served."""
+    def all_last_words(self, job_id: str) -> dict[str, dict[str, str]]:
+        """Return the stack traces of each group's last failure, and of the listed incidents."""
+        feed = self._feeds.get(job_id)
+        tracker = GroupTracker() if feed is None else feed.tracker
+        listed = list(tracker.incidents)[-INCIDENTS_MAX:]
         return {
-            name: record.last_words for name, record in self._feeds[job_id].tracker.groups.items()
+            "groups": {name: record.last_words for name, record in tracker.groups.items()},
+            "incidents": {str(it.number): it.last_words for it in listed},
         }
 
     def forget(self, job_id: str) -> None:

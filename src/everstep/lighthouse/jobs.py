@@ -28,10 +28,11 @@ from everstep.core.lighthouse.lighthouse import (
     StartNewHistory,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
-from everstep.core.node_reports import Order
+from everstep.core.node_reports import LastWrite, Order
 from everstep.core.status.alarms import Alarms, Answer, Ask
+from everstep.core.status.incidents import Reason
 from everstep.core.status.memory_status import about_stop
-from everstep.core.status.summary import history
+from everstep.core.status.summary import graphs
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
 from everstep.lighthouse.event_stream import EventStreams
@@ -144,7 +145,7 @@ class Jobs:
         if status is None:
             return None
         summary = self._summarize(job_id, status, rows_max)
-        return {**summary, "history": history(status), "doors": status["doors"]}
+        return {**summary, **graphs(status), "doors": status["doors"]}
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
         """Return the job's due alarms, and mark them as sent. An unknown job raises LookupError."""
@@ -153,6 +154,11 @@ class Jobs:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
         summary = self._summarize(job_id, status, ALARM_ROWS_MAX)
         return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary, time.monotonic())
+
+    def note_last_write(self, job_id: str, write: LastWrite) -> None:
+        """Take in an exiting agent's report. An unknown job raises LookupError."""
+        self._require_job(job_id)
+        self.orders(job_id).registry.record_last_write(write, time.monotonic())
 
     def _summarize(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
@@ -236,7 +242,7 @@ class Jobs:
                 return orders.kill(name, status, is_forced=is_forced)
             case "restart":
                 answer = orders.restart(name, status, is_forced=is_forced)
-                self.streams.note_restart(job_id, name)
+                self.streams.note_restart(job_id, name, Reason.RESTART)
                 return answer
             case "drain" if not members_and_absent and orders.registry.groups() == [WORLD]:
                 raise LookupError(
@@ -294,6 +300,8 @@ class Jobs:
                 return f"node {name} may rejoin"
             case "new-history" if not status["members"] and orders.discard_memory_checkpoints():
                 job.receive(StartNewHistory())
+                if status["agents"]["memory"] is not None:
+                    self.streams.note_restart(job_id, WORLD, Reason.NEW_HISTORY)
                 answer = (
                     "any in-memory checkpoints are discarded, and stored ones are set aside: workers "
                     "that use them restart, and the script resumes by itself"
@@ -321,8 +329,8 @@ class Jobs:
         """Have all groups begin again from the checkpoint, and return the answer."""
         # The orders go first, so that no agent takes the end of its workers for a failure.
         restarted = self.orders(job.job_id).restart_all()
-        for group in restarted:
-            self.streams.note_restart(job.job_id, group)
+        if restarted:
+            self.streams.note_restart(job.job_id, WORLD, Reason.ROLLBACK)
         job.receive(StartNewHistory())
         if restarted:
             return "all groups restart; this does not count toward the restart limit"

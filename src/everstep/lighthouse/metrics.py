@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from everstep.core.job_mode import JobMode
+from everstep.core.status.conditions import ConditionKind
 from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.overall_state import STEPPING_STATES
 
@@ -19,6 +20,8 @@ ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
 
 METRICS = {
     "job_info": ("gauge", "1 for a job that has not ended. The label `mode` has its mode."),
+    "degraded": ("gauge", "1 while the job is degraded, else 0."),
+    "condition": ("gauge", "1 while a condition of this `kind` is open, else 0."),
     "training_share": ("gauge", "Fraction of the job's workers that are training."),
     "lost_seconds": ("gauge", "Without replica groups, the seconds lost to restarts, by phase."),
     "groups_training": ("gauge", "Replica groups that are training."),
@@ -84,14 +87,17 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "goodput", job_labels, summary["goodput"]
     yield "failures_total", job_labels, summary["failures"]
     yield "node_failures_total", job_labels, summary["node_failures"]
-    memory = summary.get("memory") or {}
+    memory = summary["memory"] or {}
     yield "repeated_steps_total", job_labels, memory.get("repeated_steps")
     if memory.get("resumes"):
         yield "last_repeated_steps", job_labels, memory["resumes"][-1]["repeated"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     seconds = {it: job["pace"]["time"][f"{it}_s"] for it in ("training", "missing", "disturbed")}
     has_groups = JobMode(summary["mode"]).has_groups
-    if not has_groups:
+    if has_groups:
+        seconds["stalled"] = round(job["pace"]["stalls"]["past_s"], 1)
+        seconds["training"] = max(0.0, seconds["training"] - seconds["stalled"])
+    else:
         seconds["training"] = round(summary["wall_s"] - summary["lost_s"], 1)
         seconds["disturbed"] = summary["lost_s"]
     for account, value in seconds.items():
@@ -109,7 +115,13 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     share = float(summary["state"] in STEPPING_STATES and summary["has_stepped"])
     if summary["wanted"]:
         share = summary["training"] / summary["wanted"]
+    elif nodes := summary["nodes"]:
+        share *= nodes["now"] / nodes["most"]
     yield "training_share", job_labels, share
+    yield "degraded", job_labels, int(summary["is_degraded"])
+    open_kinds = {condition["kind"] for condition in summary["conditions"]}
+    for kind in ConditionKind:
+        yield "condition", job_labels | {"kind": kind.value}, int(kind.value in open_kinds)
     yield "spares", job_labels, summary["spares"]
     yield "steps_per_second", job_labels, summary["steps_per_s"]
     yield "seconds_since_step", job_labels, summary["step_s_ago"]

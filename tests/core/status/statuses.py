@@ -5,16 +5,16 @@ from typing import Any
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
+from everstep.core.status.training_stats import TrainingStats
 from everstep.core.types import Cause
 
 TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}
-STATS = {
+STATS = TrainingStats().status(0.0) | {
     "step": 7,
     "step_s_ago": 0.1,
     "steps_per_s": 4.0,
     "usual_steps_per_s": 4.0,
     "time": TIME,
-    "history": [],
 }
 
 

@@ -49,7 +49,7 @@ def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it
     stats.record_heartbeat(Heartbeat(step=3, loss=(3, float("nan"))), 4.0)
     status: Any = stats.status(4.0)
     assert status["loss"] == "nan"
-    assert [loss for _, _, loss in status["history"]] == [2.5, 2.5, 2.5, "nan"]
+    assert [loss for _, _, loss, *_ in status["losses"]] == [3.0, 2.5, "nan"]
 
 
 def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_once() -> None:

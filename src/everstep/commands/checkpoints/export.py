@@ -13,9 +13,10 @@ from typing import Any, NamedTuple, Protocol
 
 from everstep.commands.checkpoints import formats
 from everstep.commands.checkpoints.listing import existing_location
-from everstep.commands.checkpoints.progress import Progress, size_text
+from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.checkpoints.scratch import allocate_in
 from everstep.commands.declaration import print_line
+from everstep.core.status.explanation import size_text
 from everstep.errors import ConfigError, StateMismatch
 from everstep.logs import configure_logging
 from everstep.memory.export import choose_checkpoint

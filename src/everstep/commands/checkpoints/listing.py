@@ -9,10 +9,10 @@ from typing import TypeVar
 
 import msgspec
 
-from everstep.commands.checkpoints.progress import Progress, size_text
+from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.declaration import print_line
 from everstep.core.memory.parts import CheckpointKind, PartId
-from everstep.core.status.explanation import span
+from everstep.core.status.explanation import size_text, span
 from everstep.errors import ConfigError
 from everstep.memory import export as of_memory
 from everstep.replica_groups.checkpoints import export as of_replica_groups

@@ -4,21 +4,12 @@ import sys
 import threading
 import time
 
+from everstep.core.status.explanation import size_text
+
 # A terminal gets one line that is rewritten. A log gets a new line, and therefore fewer of them.
 _TERMINAL_INTERVAL_S = 0.2
 _LOG_INTERVAL_S = 10.0
 _CLEAR_LINE = "\r\x1b[K"
-
-
-def size_text(size: float) -> str:
-    """Write a number of bytes, such as `1.2 GB`."""
-    if size < 1000:
-        return f"{size:.0f} B"
-    for unit in ("kB", "MB", "GB", "TB"):  # noqa: B007
-        size /= 1000
-        if size < 999.95:
-            break
-    return f"{size:,.1f} {unit}"
 
 
 class Progress:

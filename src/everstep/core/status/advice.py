@@ -14,6 +14,9 @@ from everstep.core.commands import everstep_command, option_words, shell_command
 
 Advice = tuple[str, ...]
 
+# An agent reports "" in place of a command that cannot be printed exactly (`Launched.printable`).
+UNPRINTABLE = "the command that started it, which is too long to print or has special characters"
+
 
 def advice(*parts: str | Sequence[str]) -> Advice:
     """Concatenate strings and other Advice. This keeps their gaps, and adds none.
@@ -40,14 +43,21 @@ def as_entries(pieces: Advice) -> dict[str, object]:
     }
 
 
-def how_to_start_again(node_command: str = "") -> str:
+def how_to_start_again(node_command: str | None = None) -> str:
     """Return the advice for a failed group of a job that has ended."""
     # The rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py).
     text = (
         "the job has ended. Fix the cause, and repeat the command on each node (after a minute, "
         "if the lighthouse is still running)"
     )
-    return f"{text}. On this node: `{node_command}`" if node_command else text
+    if node_command is None:
+        return text
+    return f"{text}. On this node: {f'`{node_command}`' if node_command else UNPRINTABLE}"
+
+
+def quoted(command: Sequence[str]) -> Advice:
+    """Return the command that an agent has reported in backticks, or say why it is not shown."""
+    return advice("`", command, "`") if any(command) else (UNPRINTABLE,)
 
 
 def restart_command(job_id: str, group: str) -> Advice:

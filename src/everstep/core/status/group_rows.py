@@ -30,6 +30,7 @@ from everstep.core.status.advice import (
     advice,
     as_entries,
     how_to_start_again,
+    quoted,
     restart_command,
 )
 from everstep.core.status.event_sentences import name_groups
@@ -73,7 +74,7 @@ def after_the_end(row: Row, job: Job) -> dict[str, object]:
     """Return a group's row for a job that has ended. Its advice needs no running lighthouse."""
     if row["is_well"]:
         return dict(row)
-    command = _agent_report(job, row["name"]).get("node_command", "")
+    command = _agent_report(job, row["name"]).get("node_command")
     return {**row, **as_entries((how_to_start_again(command),))}
 
 
@@ -159,6 +160,10 @@ def _overrides_if_stalled(
     """Return what a group's row says if its script hangs or delays its join, and otherwise {}."""
     report = _agent_report(job, record.name)
     restart = restart_command(job_id, record.name) if report.get("can_restart") else None
+    in_quorum = member if record.state is GroupState.TRAINING else None
+    if in_quorum and (entries := stall_descriptions.of_member(in_quorum, job, restart, at)):
+        turns = [[round(since, 1), state.value] for since, state in record.timeline]
+        return entries | {"turns": [*turns[-TIMELINE_MAX:], [entries["since"], "stalled"]]}
     return stall_descriptions.of_group(record, member, report, restart, at)
 
 
@@ -211,7 +216,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     if record.state is not GroupState.FAILED:
         return None
     if record.name == WORLD and not _has_agent(record, job):
-        return (how_to_start_again(report.get("node_command", "")),)
+        return (how_to_start_again(report.get("node_command")),)
     # `agent_action` is the agent's text about what it does after the failure: whether or not it
     # restarts the group. The text is "" until the agent has decided.
     if record.agent_action:
@@ -225,7 +230,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
         # Only an agent's report tells the command that starts the group.
         return None
     unmanaged = "no `everstep run` manages it: if nothing else restarts it, run this"
-    return advice(unmanaged, " on its node or on another: `", report["command"], "`")
+    return advice(unmanaged, " on its node or on another: ", quoted(report["command"]))
 
 
 def _how_to_restart_manually(record: GroupRecord, job_id: str, report: Row) -> Advice:
@@ -246,9 +251,8 @@ def _how_to_restart_manually(record: GroupRecord, job_id: str, report: Row) -> A
     return advice(
         f"`everstep run` will not restart it ({record.agent_action}). Fix the cause. ",
         then,
-        ", at least a minute after the failure, run this on its node or on another: `",
-        command_pieces,
-        "`",
+        ", at least a minute after the failure, run this on its node or on another: ",
+        quoted(command_pieces),
     )
 
 

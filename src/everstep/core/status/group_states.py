@@ -18,6 +18,7 @@ from everstep.core.status.group_tracker import GroupRecord, GroupState, GroupTra
 from everstep.core.status.restarts import attempts_of
 
 DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
+_UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING, GroupState.LEFT)
 
 # This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
@@ -86,6 +87,16 @@ def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
         failed_at=lost_at,
         agent_action="",
     )
+
+
+def unfinished_if_stopped(record: GroupRecord, job: Job) -> GroupRecord:
+    """Return the record to show. The events call each group finished that is there at a stop."""
+    if record.state is not GroupState.FINISHED or not job.get("agents", {}).get("is_stopped"):
+        return record
+    earlier = list(record.timeline)[:-1]
+    was_down = bool(earlier) and earlier[-1][1] not in _UP_STATES
+    state = GroupState.FAILED if was_down and record.failure else GroupState.LEFT
+    return msgspec.structs.replace(record, state=state)
 
 
 def _state_by_agents(report: Row, by_events: GroupState) -> GroupState | None:

@@ -19,6 +19,7 @@ from everstep.core.job_mode import WORLD
 from everstep.core.messages import LEFT_WITHOUT_ERROR
 from everstep.core.pause import how_others_continued
 from everstep.core.recovery import RecoveryOutcome
+from everstep.core.status.incidents import Incident, Reason
 from everstep.core.types import NAMES_MAX, BoundedDict, Cause
 
 GROUPS_MAX = 10_000
@@ -50,6 +51,8 @@ class GroupState(str, enum.Enum):
     FAILED = "failed"
     # The group has failed, and its agent starts it again.
     RESTARTING = "restarting"
+    # Only a timeline has this: the workers restart for another reason than a failure.
+    PLANNED_RESTART = "planned restart"
     # The group leaves at the next step boundary.
     LEAVING = "leaving"
     # The group has left on purpose.
@@ -102,8 +105,15 @@ class GroupRecord(msgspec.Struct):
     is_newcomer: bool = False
     # When the last round of the group's rendezvous ended, as it does when a node is lost.
     dissolved_at: float = 0.0
-    # The group's latest rendezvous round that this lighthouse has completed.
+    # Why that round ended. This is "" once the next one is complete.
+    why_dissolved: str = ""
+    # The group's latest rendezvous round that this lighthouse has completed, when that was, and its
+    # number of nodes.
     round: str = ""
+    launched_at: float = 0.0
+    nodes: int = 0
+    # The workers of the latest failure had run for this long, unless a lost node was its cause.
+    failed_after_s: float | None = None
     restarts: int = 0
     restarts_max: int = 0
     # The agent has reported this many failures in a row, the first of them at `failing_since`.
@@ -126,55 +136,6 @@ class GroupRecord(msgspec.Struct):
             self.timeline.append((at, state))
 
 
-class Incident(msgspec.Struct):
-    """A group's failure and what followed it, or a restart that an operator has ordered."""
-
-    at: float
-    group: str
-    cause: str
-    # How the other groups continued, such as "others went on after 40 ms, 0 steps lost".
-    about_others: str = ""
-    # What the group's agent does about the failure.
-    agent_action: str = ""
-    log: str = ""  # HOST:PATH
-    # The seconds from the failure until the group trained again, or None if that is not known yet.
-    back_after_s: float | None = None
-    # This is an operator's restart, and no failure.
-    is_ordered: bool = False
-    # The failure round after which the others continued, and how long they paused.
-    round: str = ""
-    pause_s: float | None = None
-    is_node_lost: bool = False
-    # This many of the lost nodes are known by name. `cause` then tells of the first.
-    named_nodes: int = 0
-    # Without replica groups, the workers were launched again in this round (restarts.py).
-    next_round: str = ""
-
-    @property
-    def whole_cause(self) -> str:
-        """The cause, followed by the number of further lost nodes if there are any."""
-        more = self.named_nodes - 1
-        return f"{self.cause}, and {more} more" if more > 0 else self.cause
-
-    @property
-    def sentence(self) -> str:
-        """The incident in one line: the failure, how the others continued, and the latest news."""
-        if self.is_ordered:
-            whom = f"group {self.group}" if self.group else "the workers"
-            return f"an operator restarted {whom}"
-        who = f"group {self.group}" if self.group else "a worker"
-        failed = f"{who} failed: {self.whole_cause or 'cause unknown'}"
-        if self.named_nodes and not self.group:
-            # Without replica groups, the cause already says which node was lost.
-            failed = self.whole_cause
-        afterwards = self.agent_action
-        if self.back_after_s is not None:
-            afterwards = f"back after {self.back_after_s:.1f} s"
-        elif self.next_round:
-            afterwards = "the workers were restarted"
-        return "; ".join(filter(None, (failed, self.about_others, afterwards)))
-
-
 class Resumed(msgspec.Struct, frozen=True):
     """A restart of the whole job, after all its groups had died."""
 
@@ -192,6 +153,7 @@ class GroupTracker:
     def __init__(self) -> None:
         self.groups: dict[str, GroupRecord] = BoundedDict(GROUPS_MAX)
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
+        self.incident_count = 0
         # These are the incidents of the groups that are not back yet.
         self._open_incidents: dict[str, Incident] = {}
         # The times at which new groups have begun to train, while they may still replace another.
@@ -248,7 +210,10 @@ class GroupTracker:
             case EventKind.RENDEZVOUS_COMPLETED:
                 self._on_rendezvous_completed(event)
             case EventKind.RENDEZVOUS_DISSOLVED if event.group in self.groups:
-                self.groups[event.group].dissolved_at = at
+                record = self.groups[event.group]
+                record.dissolved_at = at
+                record.why_dissolved = event.evidence
+                record.nodes = record.nodes or event.member_count
             case EventKind.RENDEZVOUS_CLOSED:
                 self._on_rendezvous_closed(event)
             case EventKind.JOB_ENDED:
@@ -267,9 +232,9 @@ class GroupTracker:
                 incident.pause_s = pauses[incident.round]
                 incident.about_others = how_others_continued(incident.pause_s)
 
-    def note_restart(self, name: str, at: float) -> None:
-        """Note an operator's `everstep restart`. It is not a failure, so no event reports it."""
-        self.incidents.append(Incident(at, name, cause="", is_ordered=True))
+    def note_restart(self, name: str, at: float, reason: Reason) -> None:
+        """Note a restart that an operator has ordered. No event reports it."""
+        self._list_incident(Incident(at, name, cause="", reason=reason))
 
     def reconcile(self, states: dict[str, GroupState], at: float) -> None:
         """Set the groups' states to the lighthouse's current ones, which override the events."""
@@ -383,8 +348,15 @@ class GroupTracker:
         self.failures += 1
         self._rejoining.pop(incident.group, None)
         self._open_incidents[incident.group] = incident
-        self.incidents.append(incident)
+        self._list_incident(incident)
         return incident
+
+    def _list_incident(self, incident: Incident) -> None:
+        self.incident_count += 1
+        incident.number = self.incident_count
+        if incident.group == WORLD and WORLD in self.groups:
+            incident.ended_round = self.groups[WORLD].round
+        self.incidents.append(incident)
 
     def _on_group_failed(self, event: JobEvent) -> None:
         """Add the agent's report of a failure, which knows more than the lighthouse saw."""
@@ -411,6 +383,9 @@ class GroupTracker:
         record.log = event.log
         # In this kind of event, `stacks` holds the worker's traceback or the end of its stderr.
         record.last_words = event.stacks
+        incident.last_words = event.stacks or incident.last_words
+        is_own_failure = record.launched_at and not incident.is_node_lost
+        record.failed_after_s = incident.at - record.launched_at if is_own_failure else None
         record.host = event.node or record.host
         record.step = event.step or record.step
         # The report of a lost node comes from no agent, and has no count.
@@ -445,6 +420,7 @@ class GroupTracker:
         record.failed_at = incident.at
         record.log = ""
         record.last_words = ""
+        record.failed_after_s = None
         if event.is_restarted and (name == WORLD or record.state is GroupState.RUNNING):
             record.agent_action = event.action
             record.enter(GroupState.RESTARTING, event.at, event.evidence)
@@ -458,15 +434,35 @@ class GroupTracker:
         """Note that the group's nodes have met, and now start their workers."""
         is_replica_group = event.group != WORLD
         record = self._record_of(event.group)
+        if not is_replica_group:
+            self._note_relaunch(record, event)
         record.round = event.round
+        record.launched_at = event.at
+        record.nodes = event.member_count
+        record.why_dissolved = ""
         if record.state is not GroupState.TRAINING:
             record.enter(GroupState.STARTING if is_replica_group else GroupState.RUNNING, event.at)
-        if self.incidents and self.incidents[-1].group == event.group == WORLD:
-            self.incidents[-1].next_round = self.incidents[-1].next_round or event.round
         # In a job without replica groups, a new round after a failure restarts the whole job.
         if not is_replica_group and event.group in self._open_incidents:
             self.resumed = Resumed(event.at, step=None)
             self._note_rejoin(event.group, event.at)
+
+    def _note_relaunch(self, world: GroupRecord, event: JobEvent) -> None:
+        """Tie a new round of all workers to its incident. Add one if nothing explains the round."""
+        last = self.incidents[-1] if self.incidents else None
+        is_resized = world.nodes not in (0, event.member_count)
+        if last is None or last.group != WORLD or last.next_round:
+            if world.state is not GroupState.RUNNING or not world.why_dissolved:
+                return
+            has_grown = is_resized and event.member_count > world.nodes
+            reason = Reason.GROWTH if has_grown else Reason.REQUEST
+            last = Incident(world.dissolved_at, WORLD, world.why_dissolved, reason)
+            self._list_incident(last)
+        last.next_round = event.round
+        if is_resized:
+            last.resize = (world.nodes, event.member_count)
+        if last.is_planned:
+            world.failed_after_s = None
 
     def _on_rendezvous_closed(self, event: JobEvent) -> None:
         """Note the end of a group that is not a member. The quorum's events cover members."""

@@ -60,25 +60,26 @@ class JobAnomalies:
         }
 
 
+def about_divergence(diverged: Mapping[str, Any]) -> str:
+    """Return the text of the condition, given the summary's entry "diverged"."""
+    groups = diverged["groups"]
+    origin = f", from group{'s' if len(groups) > 1 else ''} {', '.join(groups)}" if groups else ""
+    return (
+        f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not "
+        "finite. Roll back to an earlier checkpoint (`everstep help diverged`)"
+    )
+
+
 def about_steps(summary: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each entry of `JobAnomalies.status` that is not empty."""
+    """Return a sentence for each other entry of `JobAnomalies.status` that is not empty."""
     lines = []
-    if diverged := summary.get("diverged"):
-        groups = diverged["groups"]
-        origin = (
-            f", from group{'s' if len(groups) > 1 else ''} {', '.join(groups)}" if groups else ""
-        )
-        lines.append(
-            f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not "
-            "finite. Roll back to an earlier checkpoint (`everstep help diverged`)"
-        )
-    if overrun := summary.get("schedule_overrun"):
+    if overrun := summary["schedule_overrun"]:
         lines.append(overrun)
-    if abort := summary.get("last_abort"):
+    if abort := summary["last_abort"]:
         lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
-    lines += summary.get("skipped", ())
-    if summary.get("skips", 0) > 1:
+    lines += summary["skipped"]
+    if summary["skips"] > 1:
         lines.append(f"batches were skipped {summary['skips']} times in total")
-    if summary.get("set_aside"):
+    if summary["set_aside"]:
         lines.append(f"postponed until another group rejoins: {summary['set_aside']}")
     return lines

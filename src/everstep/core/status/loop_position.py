@@ -56,19 +56,19 @@ class LoopPosition:
 
 def as_script_counts(summary: Summary, step: int) -> int:
     """Return the script's step for this step of the job."""
-    return step + int(summary.get("uncounted_steps", 0))
+    return step + int(summary["uncounted_steps"])
 
 
 def step_of_script(summary: Summary) -> str:
     """Return words such as "step 40 of 500". They say so if the script's step is not known."""
     step = summary["step"]
-    if summary.get("counts_from_restart"):
+    if summary["counts_from_restart"]:
         return f"step {step:,} since the restart"
-    is_estimated = bool(summary.get("uncounted_steps"))
-    if summary.get("resumed_epoch") and not is_estimated:
+    is_estimated = bool(summary["uncounted_steps"])
+    if summary["resumed_epoch"] and not is_estimated:
         return f"step {max(0, step - summary['resumed_epoch']):,} since the resume"
     words = f"{'about step' if is_estimated else 'step'} {as_script_counts(summary, step):,}"
-    if summary.get("last_step"):
+    if summary["last_step"]:
         words += f" of {as_script_counts(summary, summary['last_step']):,}"
     return words
 
@@ -78,7 +78,7 @@ def epoch_and_batch(summary: Summary) -> str:
 
     The epoch has the script's own number, whether its range begins at 0 or at 1.
     """
-    loop = summary.get("loop")
+    loop = summary["loop"]
     if not loop or loop["epoch"] >= loop["epochs"]:
         return ""
     later_epochs = loop["epochs"] - 1 - loop["epoch"]
@@ -91,12 +91,12 @@ def epoch_and_batch(summary: Summary) -> str:
 
 def about_counts(summary: Summary) -> list[str]:
     """Return a sentence on the two counts of steps, if they differ."""
-    if (epoch := summary.get("resumed_epoch")) and not summary["uncounted_steps"]:
+    if (epoch := summary["resumed_epoch"]) and not summary["uncounted_steps"]:
         return [
             f"the script resumed from its own checkpoint at epoch {epoch:,}, and each earlier "
             f"epoch counts as one step. So step {summary['step']:,} is not its number of updates"
         ]
-    if not summary.get("uncounted_steps"):
+    if not summary["uncounted_steps"]:
         return []
     return [
         f"the step includes about {summary['uncounted_steps']:,} from before the script resumed. "
@@ -107,7 +107,7 @@ def about_counts(summary: Summary) -> list[str]:
 
 def about_replay(summary: Summary) -> str:
     """Say that the job computes steps again, or return "" if it does not."""
-    steps = summary["loop"]["steps_to_replay"] if summary.get("loop") else 0
+    steps = summary["loop"]["steps_to_replay"] if summary["loop"] else 0
     if steps <= 0:
         return ""
     if steps == 1:

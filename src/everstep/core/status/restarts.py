@@ -10,7 +10,7 @@ restart before it took.
 """
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -18,7 +18,8 @@ import msgspec
 from everstep.core.job_mode import WORLD
 from everstep.core.status.attempts import Cost
 from everstep.core.status.explanation import exact_span
-from everstep.core.status.group_tracker import GroupRecord, GroupState, Incident
+from everstep.core.status.group_tracker import GroupRecord, GroupState
+from everstep.core.status.incidents import Incident, Reason
 
 PHASE_NAMES = {
     "detection": "detection",
@@ -30,26 +31,29 @@ PHASE_NAMES = {
 }
 # A shorter phase would be shown as "0 s".
 SHOWN_MIN_S = 0.05
+# A script that has failed before any step was seen may fail in its setup again, or may make steps
+# that Everstep cannot see. It counts as running once it has outlived its last attempt by this
+# factor and these seconds. After an attempt of over SETUP_MAX_S, it does so at once.
+OUTLIVED_FACTOR = 1.5
+OUTLIVED_S = 3.0
+SETUP_MAX_S = 600.0
 
 # Plain JSON values: one of the `jobs` in /api/v1/status, or a part of one.
 Job = Mapping[str, Any]
 
 
 def attempts_of(job: Job) -> Job | None:
-    """Return the result of `Attempts.status`, or None with replica groups or before the first step.
-
-    Agents before release 0.8 report no attempts.
-    """
+    """Return the result of `Attempts.status`, or None with replica groups or before the first step."""
     attempts: Job | None = job.get("agents", {}).get("attempts")
     # A script may step an optimizer before it asks for replica groups.
     return None if job["members"] else attempts
 
 
-def why_not_back(job: Job, world: GroupRecord) -> str:
-    """Say what restarted workers are doing. Return "" once they step, or if none ever has."""
+def why_not_back(job: Job, world: GroupRecord, at: float) -> str:
+    """Say what restarted workers are doing. Return "" once they step, or may do so unseen."""
     attempts = attempts_of(job)
     if attempts is None:
-        return ""
+        return _why_not_back_without_steps(job, world, at)
     latest = attempts["newest"][-1]
     # If the rounds differ, the latest reported attempt is not the current one.
     if world.state is GroupState.RESTARTING or world.round not in ("", latest["round"]):
@@ -62,20 +66,69 @@ def why_not_back(job: Job, world: GroupRecord) -> str:
     return f"no step since the restart {exact_span(latest['launched_s_ago'])} ago: {doing}"
 
 
-def shown_record(record: GroupRecord, job: Job, at: float) -> GroupRecord:
+def _why_not_back_without_steps(job: Job, world: GroupRecord, at: float) -> str:
+    if world.state is GroupState.RESTARTING:
+        return "the workers are being restarted"
+    failed_after_s = world.failed_after_s
+    if failed_after_s is None or failed_after_s > SETUP_MAX_S or job.get("agents", {}).get("pace"):
+        return ""
+    if at > world.launched_at + OUTLIVED_FACTOR * failed_after_s + OUTLIVED_S:
+        return ""
+    return (
+        f"no step has been seen yet, and the last attempt failed after {exact_span(failed_after_s)}"
+    )
+
+
+def nodes_of(job: Job) -> dict[str, int] | None:
+    """Return how many nodes run the workers, the most that ever have, and the most that may."""
+    agents = job.get("agents", {})
+    size = job["rendezvous"].get(WORLD, {}).get("size")
+    if not size or not agents.get("max_nodes"):
+        return None
+    return {"now": size, "most": max(size, agents["most_nodes"]), "max": agents["max_nodes"]}
+
+
+def with_reasons(memory: Job | None, incidents: Iterable[Incident]) -> Job | None:
+    """Return the agents' entry "memory", in which each resume has the reason of its incident."""
+    if memory is None:
+        return None
+    reasons = {it.next_round: it.reason.value for it in incidents}
+    resumes = []
+    for resume in memory["resumes"]:
+        reason = resume["reason"]
+        # Only the workers know these two, which may also follow a failure.
+        if reason not in (Reason.ROLLBACK, Reason.NEXT_JOB):
+            reason = reasons.get(resume["round"], reason)
+        resumes.append({**resume, "reason": reason, "follows_failure": reason == Reason.FAILURE})
+    return {**memory, "resumes": resumes}
+
+
+def shown_record(
+    record: GroupRecord, job: Job, incidents: Iterable[Incident], at: float
+) -> GroupRecord:
     """Return the record to show, in which the workers count as running only while they step."""
     attempts = attempts_of(job)
-    if attempts is None or record.name != WORLD:
+    if record.name != WORLD:
         return record
+    if attempts is None:
+        if record.state is GroupState.RUNNING and why_not_back(job, record, at):
+            return msgspec.structs.replace(record, state=GroupState.RESTARTING)
+        return record
+    # The rounds that have ended without a failure. No incident tells of a growth until it is over.
+    planned = {it.ended_round for it in incidents if it.is_planned}
+    if record.state is GroupState.RUNNING:
+        planned.add(record.round)
     shown = msgspec.structs.replace(record, timeline=collections.deque())
     is_forming = job["rendezvous"].get(WORLD, {}).get("stage") == "forming"
     is_down = record.state is GroupState.RESTARTING or (
-        record.state is GroupState.RUNNING and (is_forming or bool(why_not_back(job, record)))
+        record.state is GroupState.RUNNING and (is_forming or bool(why_not_back(job, record, at)))
     )
     for row in attempts["newest"]:
         changes = {"launched_s_ago": GroupState.STARTING, "first_step_s_ago": GroupState.RUNNING}
         is_over = is_down or row is not attempts["newest"][-1]
-        if is_over:
+        if is_over and row["round"] in planned:
+            changes |= {"ended_s_ago": GroupState.PLANNED_RESTART}
+        elif is_over:
             changes |= {"last_step_s_ago": GroupState.SILENT, "ended_s_ago": GroupState.RESTARTING}
         for key, state in changes.items():
             if row[key] is not None:
@@ -90,6 +143,9 @@ def shown_record(record: GroupRecord, job: Job, at: float) -> GroupRecord:
 
 def incident_entries(incident: Incident, job: Job, at: float) -> dict[str, object]:
     """Return the entries of an incident that say how it has ended, and what it has cost."""
+    resumes = (job.get("agents", {}).get("memory") or {}).get("resumes", ())
+    steps = (it["step"] for it in resumes if it["round"] == incident.next_round)
+    incident = msgspec.structs.replace(incident, resumed_at=next(steps, None))
     rows = (attempts_of(job) or {}).get("newest", [])
     row = next((it for it in rows if it["round"] == incident.next_round and it["cost_s"]), None)
     if row is None:

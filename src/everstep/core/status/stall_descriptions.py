@@ -75,6 +75,20 @@ def of_group(
     }
 
 
+def of_member(member: Row, job: Job, restart: Advice | None, at: float) -> dict[str, object]:
+    """Return the entries to override in the row of a member that stalls the job, or else {}."""
+    if not job["pace"]["stalls"]["current_s"] or member["activity"] == "waiting":
+        return {}
+    remedy = advice("`", restart, "` restarts it") if restart else "restart its process"
+    return {
+        "state": "stalled",
+        "since": round(at - job["pace"]["step_s_ago"], 3),
+        "is_well": False,
+        "why": f"its step takes far longer than usual{_place_clause(member, separator=', ')}",
+        **as_entries(advice("if it does not continue by itself, ", remedy)),
+    }
+
+
 def may_be_in_long_first_step(job: Job) -> bool:
     """Return whether the members make their first steps, and none waits longer than it computed.
 

@@ -2,7 +2,6 @@
 
 import collections
 import itertools
-import math
 import statistics
 from typing import NamedTuple
 
@@ -10,10 +9,13 @@ import msgspec
 
 from everstep.core.full_speed import FullSpeed
 from everstep.core.ledger import JobTime
+from everstep.core.losses import Loss
 from everstep.core.messages import Heartbeat
 from everstep.core.status.job_anomalies import JobAnomalies
 from everstep.core.status.loop_position import LoopPosition
+from everstep.core.status.loss_curve import LossCurve
 from everstep.core.status.saves import Saves
+from everstep.core.status.stall_time import STALLED_S, StallTime
 
 # The job's step is sampled this often.
 SAMPLE_S = 1.0
@@ -39,17 +41,11 @@ class _Sample(NamedTuple):
     step: int
 
 
-class _Loss(NamedTuple):
-    step: int
-    value: float
-
-
 class _Point(NamedTuple):
     """A point of the graph."""
 
     at: float
     step: int
-    loss: float | None
     # The number of groups that trained at that time.
     groups: int
 
@@ -76,7 +72,8 @@ class TrainingStats:
         self.saves = Saves()
         self.anomalies = JobAnomalies()
         self._position = LoopPosition()
-        self._loss: _Loss | None = None
+        self.losses = LossCurve()
+        self._stalls = StallTime()
         # These are the samples of the last RECENT_S.
         self._recent: collections.deque[_Sample] = collections.deque(
             maxlen=round(RECENT_S / SAMPLE_S) + 1
@@ -89,10 +86,10 @@ class TrainingStats:
     def record_heartbeat(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
+        self._stalls.record_heartbeat(beat, now)
         self.saves.record_heartbeat(beat, now)
         self._note_full_speed(beat.full_speed)
-        if beat.loss is not None:
-            self._note_loss(_Loss(*beat.loss))
+        self._note_loss(beat, now)
         if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
             self._sample(groups, now)
 
@@ -100,13 +97,13 @@ class TrainingStats:
         """Keep the time until the next step out of the current speed, since all workers restart."""
         self._recent.clear()
         self._first_step = self._step
+        self.losses.note_restart()
 
     def record_leaver_heartbeat(self, beat: Heartbeat, now: float) -> None:
         """Note the heartbeat of a group that left the quorum. It may have made the last step."""
         self._note_step(beat, now)
         self.saves.record_heartbeat(beat, now)
-        if beat.loss is not None:
-            self._note_loss(_Loss(*beat.loss))
+        self._note_loss(beat, now)
 
     def _note_step(self, beat: Heartbeat, now: float) -> None:
         # `_first_step` is negative before the first heartbeat. It stays negative if a faulty member
@@ -126,6 +123,8 @@ class TrainingStats:
         if beat.step >= self._step:
             self._position.record_progress(beat.loop, is_new_step=beat.step > self._step)
         if beat.step > self._step:
+            if now > self._stepped_at + STALLED_S and (lost_s := self._current_stall_s(now)):
+                self._stalls.note_end(lost_s, self._job_time)
             # If `_first_step` is 100, the time until step 101 includes the job's start. So the
             # durations are recorded only from step 101 on.
             if self._step > self._first_step:
@@ -143,22 +142,31 @@ class TrainingStats:
                 self._job_time = msgspec.structs.replace(
                     beat.job_time, began_at=began_at, until=until
                 )
+                self._stalls.note_totals(self._job_time)
+
+    def _current_stall_s(self, now: float) -> float:
+        if self._step == self._first_step or self._step == _NO_STEP:
+            return 0.0
+        return self._stalls.current_s(self._stepped_at, self._usual_rate(self._graph()), now)
+
+    def _graph(self) -> list[tuple[_Point, float]]:
+        """Pair each point with the steps a second since the previous point."""
+        return [(after, _rate(before, after)) for before, after in itertools.pairwise(self._points)]
 
     def _note_full_speed(self, reported: FullSpeed) -> None:
         best = self._full_speed
         if reported.steps_per_s and (reported.groups, reported.steps) > (best.groups, best.steps):
             self._full_speed = reported
 
-    def _note_loss(self, loss: _Loss) -> None:
-        if self._loss is None or loss.step >= self._loss.step:
-            self._loss = loss
+    def _note_loss(self, beat: Heartbeat, now: float) -> None:
+        if beat.loss is not None:
+            self.losses.record(Loss(*beat.loss), beat.peak_loss and Loss(*beat.peak_loss), now)
 
     def _sample(self, groups: int, now: float) -> None:
         """Record the step for the current speed, and add a point to the graph if one is due."""
         self._recent.append(_Sample(now, self._step))
         if not self._points or now >= self._points[-1].at + self._point_interval_s:
-            loss = self._loss.value if self._loss is not None else None
-            self._points.append(_Point(now, self._step, loss, groups))
+            self._points.append(_Point(now, self._step, groups))
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
                 self._point_interval_s *= 2
@@ -168,27 +176,24 @@ class TrainingStats:
 
         "steps_per_s" is the speed of the last moments. "usual_steps_per_s" is the median speed with
         all groups, for comparison. The key "history" has the graph, oldest first. Each point has
-        its age in seconds, the steps per second since the previous point, and the loss.
+        its age in seconds, and the steps per second since the previous point.
         """
-        pairs = itertools.pairwise(self._points)
-        graph = [(after, _rate(before, after)) for before, after in pairs]
+        graph = self._graph()
         saved_at = self.saves.saved_at
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
             "steps_per_s": _rounded(self._current_rate(now)),
             "usual_steps_per_s": _rounded(self._usual_rate(graph)),
-            "loss": _json_loss(self._loss.value) if self._loss is not None else None,
+            **self.losses.status(now),
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
             "saves_to": self.saves.folder,
             "save_failure": self.saves.failure(now),
             **self.anomalies.status(),
             **self._position.status(),
             "time": msgspec.structs.asdict(self._job_time),
-            "history": [
-                [round(now - point.at, 1), round(rate, 3), _json_loss(point.loss)]
-                for point, rate in graph
-            ],
+            "stalls": {"past_s": self._stalls.past_s, "current_s": self._current_stall_s(now)},
+            "history": [[round(now - point.at, 1), round(rate, 3)] for point, rate in graph],
         }
 
     @property
@@ -249,11 +254,6 @@ def _rounded(steps_per_s: float | None) -> float | None:
     if steps_per_s is None:
         return None
     return round(steps_per_s, 3 if steps_per_s >= 0.1 else 6)
-
-
-def _json_loss(loss: float | None) -> float | str | None:
-    """Return a loss that JSON can hold. NaN and infinity become text, as people must see them."""
-    return loss if loss is None or math.isfinite(loss) else str(loss)
 
 
 def _rate(before: _Sample | _Point, after: _Sample | _Point) -> float:

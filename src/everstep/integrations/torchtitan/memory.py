@@ -137,6 +137,15 @@ class _Training:
             undo.callback(wrap_methods(self._engine, self._load, "load_checkpoint"))
         undo.callback(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
         undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
+        undo.callback(wrap_methods(trainer.metrics_processor, self._log, "log"))
+
+    def _log(
+        self, original: Original, step: int, global_avg_loss: float, *args: Any, **kwargs: Any
+    ) -> Any:
+        # In a pipeline, only the last stage has the loss.
+        if getattr(self._engine or self._trainer, "pp_has_last_stage", True):
+            self._steps.memory.note_loss(float(global_avg_loss))
+        return original(step, global_avg_loss, *args, **kwargs)
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
         # With a `target`, the job resumes from our checkpoint, and skips torchtitan's own.

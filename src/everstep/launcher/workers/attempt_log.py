@@ -15,8 +15,10 @@ from collections.abc import Sequence
 
 import msgspec
 
+from everstep.core.losses import Loss
 from everstep.core.memory.history import StagePhase
 from everstep.core.node_reports import AttemptReport, NodeReport
+from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.launcher.workers.memory_server import MemoryServer
 from everstep.monitor.progress_file import RankProgress
 from everstep.monitor.step_probe import CountedSteps
@@ -29,12 +31,12 @@ ATTEMPTS_KEPT_MAX = 50
 class AttemptTimer:
     """Times one attempt on this node. Any thread may call the methods."""
 
-    def __init__(self, round_: str, memory: MemoryServer) -> None:
+    def __init__(self, round_: RoundInfo, memory: MemoryServer) -> None:
         self._memory = memory
         self._launched_at = time.monotonic()
         # The lock guards the remaining fields.
         self._lock = threading.Lock()
-        self._report = AttemptReport(round=round_)
+        self._report = AttemptReport(round=str(round_.round), nodes=round_.size)
         # One rank's progress in each training stage, by the time at which the stage began.
         self._stages: dict[float, RankProgress] = {}
         # The steps that the hook has seen after each stage's loop.
@@ -71,6 +73,9 @@ class AttemptTimer:
         """Take the ranks' progress in the latest stage. The script may train on after its loop."""
         stage = ranks[0].began_at
         self._stages[stage] = ranks[0]
+        # The script may report its loss on some ranks only.
+        if rank := next((it for it in ranks if it.has_loss), None):
+            self._change(losses=(Loss(rank.loss_step, rank.loss), Loss(rank.peak_step, rank.peak)))
         if all(rank.has_left_loop for rank in ranks):
             in_loops = max(rank.counted_until_left for rank in ranks)
             self._steps_after_loops[stage] = max(0, counted.steps - in_loops)
@@ -114,7 +119,7 @@ class AttemptLog:
         self._timers: collections.deque[AttemptTimer] = collections.deque(maxlen=ATTEMPTS_KEPT_MAX)
         self._repeat_at = 0.0
 
-    def begin(self, round_: str, memory: MemoryServer) -> AttemptTimer:
+    def begin(self, round_: RoundInfo, memory: MemoryServer) -> AttemptTimer:
         self._timers.append(AttemptTimer(round_, memory))
         self._repeat_at = 0.0
         return self._timers[-1]

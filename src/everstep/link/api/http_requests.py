@@ -45,7 +45,12 @@ def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPC
 
 
 def request(
-    connection: http.client.HTTPConnection, target: LinkTarget, method: str, path: str, scope: str
+    connection: http.client.HTTPConnection,
+    target: LinkTarget,
+    method: str,
+    path: str,
+    scope: str,
+    body: bytes | None = None,
 ) -> http.client.HTTPResponse:
     """Send one request, and return the response.
 
@@ -57,7 +62,7 @@ def request(
     headers = {}
     if token is not None:
         headers["Authorization"] = f"Bearer {auth.http_key(token, scope)}"
-    connection.request(method, path, headers=headers)
+    connection.request(method, path, body, headers)
     response = connection.getresponse()
     if response.status == http.client.UNAUTHORIZED:
         raise auth.bad_token_error(token)
@@ -81,7 +86,13 @@ def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str
 
 
 def request_in_turn(
-    target: LinkTarget, method: str, path: str, scope: str, *, may_repeat: bool = True
+    target: LinkTarget,
+    method: str,
+    path: str,
+    scope: str,
+    *,
+    may_repeat: bool = True,
+    body: bytes | None = None,
 ) -> str:
     """Try the target's lighthouses in turn, and return the text of the first that answers.
 
@@ -106,7 +117,9 @@ def request_in_turn(
             connection.sock.settimeout(full_timeout_s)
             may_have_arrived = True
             try:
-                response = request(connection, target, method, urlsplit(url).path + path, scope)
+                response = request(
+                    connection, target, method, urlsplit(url).path + path, scope, body
+                )
                 check_that_a_lighthouse_answers(response, url)
                 text = response.read().decode(errors="replace").strip()
             finally:

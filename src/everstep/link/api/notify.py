@@ -180,6 +180,7 @@ def payload(url: str, notification: Notification) -> dict[str, Any]:
     return {
         "text": f"{notification.first_line}\n{_as_code(escaped)}",
         "cause": notification.alarm.cause.value,
+        **({"is_cleared": True} if notification.alarm.is_cleared else {}),
     }
 
 

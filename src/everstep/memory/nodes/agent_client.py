@@ -9,8 +9,17 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from everstep.core.memory.messages import CheckpointerRequest, LogOnce, Open, Query, Update
+from everstep.core.memory.messages import (
+    CheckpointerRequest,
+    LogOnce,
+    Open,
+    Query,
+    Update,
+    clearing,
+    opening,
+)
 from everstep.core.memory.parts import Contents, PartId
+from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.buffers import HeldFile
 from everstep.net.local_messages import receive_with_file, send_with_file
 
@@ -35,6 +44,13 @@ class AgentClient:
     def warn(self, text: str) -> None:
         """Have the agent log this, since many scripts silence their own ranks' logging."""
         self.tell(LogOnce(text, is_warning=True))
+
+    def open_condition(self, kind: ConditionKind, text: str) -> None:
+        """Report a lasting problem. The job is degraded until the condition is cleared."""
+        self.tell(opening(kind, text))
+
+    def clear_condition(self, kind: ConditionKind) -> None:
+        self.tell(clearing(kind))
 
     def open(self, part: PartId) -> HeldFile:
         contents, descriptor = self._request(Open(part), Contents | None)

@@ -12,6 +12,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import Drop, GetHoldings, GetNode, LogOnce, NodeInfo
 from everstep.core.memory.parts import CheckpointId
+from everstep.core.status.conditions import ConditionKind
 from everstep.errors import ConfigError, PeerLost
 from everstep.logs import announce
 from everstep.memory.nodes.agent_client import AgentClient
@@ -63,7 +64,7 @@ def find_node(agent: AgentClient) -> NodeInfo | str:
 def _warn_without_checkpoints(agent: AgentClient, why: str) -> None:
     text = f"training continues without in-memory checkpoints: {why}"
     try:
-        agent.warn(text)
+        agent.open_condition(ConditionKind.SAVES_FAIL, text)
     except OSError:
         log.warning("%s", text)
 
@@ -103,7 +104,7 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
         # Drop all earlier checkpoints, or a later restart would resume from an outdated one.
         generation = agent.ask(GetHoldings(), Holdings).attempt.generation
         agent.tell(Drop(CheckpointId(generation + 1)))
-        agent.warn(f"training continues without in-memory checkpoints: {error}")
+        _warn_without_checkpoints(agent, str(error))
         return None
     except BaseException:
         # The process may continue, as under `es.restartable`.

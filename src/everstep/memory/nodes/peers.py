@@ -11,7 +11,6 @@ import functools
 import queue
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
@@ -24,6 +23,7 @@ from everstep.core.memory.parts import PartId, replicated_node
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.nodes.mapped_parts import MappedParts
+from everstep.memory.nodes.threads import start_thread
 from everstep.memory.nodes.transfer import RemotePart, receive_part, send_part, send_ranges
 from everstep.net.call import Call, complete, wait_for
 from everstep.net.fork_guard import guard
@@ -37,11 +37,12 @@ CHILDREN_MAX = 4
 TIMEOUT_S = 60
 # The largest message lists the parts of all nodes after a restart, with about 2 kB for each node.
 MESSAGE_BYTES_MAX = 256 << 20
-# The listener's thread notices `close` within this time.
+# The listener's thread waits for at most this long at a time.
 POLL_S = 1.0
 _CHILD = b"child"
 _FETCH = b"fetch"
 _READ = b"read"
+_THREAD = "everstep-memory-peers"
 
 T = TypeVar("T")
 
@@ -75,6 +76,7 @@ class Peers:
         # A random id that all ranks share after `connect`. It is part of their checkpoints' ids.
         self.nonce = secrets.token_hex(4)
         self._peers: list[_Peer] = []
+        self._listener: socket.socket | None = None
         self._parent: socket.socket | None = None
         self._children: list[socket.socket] = []
         # The connections of this rank's children in the tree, from the listener's thread.
@@ -191,6 +193,10 @@ class Peers:
         """Disconnect. The next reduction then raises on the neighboring ranks."""
         self._is_closed = True
         self.mapped_parts.clear()
+        if self._listener is not None:
+            # This wakes the listener's thread, which closes the socket.
+            with contextlib.suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)
         for sock in filter(None, (self._parent, *self._children)):
             # This ends the connection even if a forked child has inherited it.
             with sock, contextlib.suppress(OSError):
@@ -216,7 +222,8 @@ class Peers:
         is_address = is_ipv6(host) or host.replace(".", "").isdigit() or is_loopback(host)
         listener = socket.create_server((host if is_address else "", 0), family=family)
         gate = Gate(listener, self._credentials())
-        _start_thread(self._accept, gate)
+        self._listener = listener
+        start_thread(_THREAD, functools.partial(self._accept, gate), interrupt=self.close)
         return host, listener.getsockname()[1]
 
     def _accept(self, gate: Gate) -> None:
@@ -234,21 +241,16 @@ class Peers:
                 if about == _CHILD:
                     self._arrivals.put(sock)
                 else:
+                    send = functools.partial(send_part, sock, self._agent)
+                    if about == _READ:
+                        send = functools.partial(send_ranges, sock, self.mapped_parts)
                     try:
-                        if about == _READ:
-                            _start_thread(send_ranges, sock, self.mapped_parts)
-                        else:
-                            _start_thread(send_part, sock, self._agent)
+                        start_thread(_THREAD, send)
                     except RuntimeError:
                         # The process has too many threads. Only this one fetch fails.
                         sock.close()
         unguard()
         gate.close()
-
-
-def _start_thread(function: Callable[..., None], *arguments: object) -> None:
-    name = "everstep-memory-peers"
-    threading.Thread(target=function, args=arguments, name=name, daemon=True).start()
 
 
 def _read(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> T:

@@ -20,9 +20,11 @@ from everstep.core.memory.choice import Choice, ResumeAction, Situation, Stored,
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import BeginGeneration, GetHoldings, Retain
 from everstep.core.memory.parts import CheckpointId, PartId, home_of, parts_at, shared_parts
+from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer, checksum
 from everstep.memory.nodes.peers import Peers
+from everstep.memory.nodes.threads import start_thread
 from everstep.memory.nodes.transfer import UnusablePart
 from everstep.memory.options import Options
 from everstep.memory.resuming import stored
@@ -99,18 +101,20 @@ class Replicas:
         self._peers = peers
         self._checkpoint = choice.checkpoint if choice.action is ResumeAction.RESUME else None
         self._parts = parts
-        self._thread = threading.Thread(target=self._fetch, name="everstep-memory", daemon=True)
+        self._thread: threading.Thread | None = None
         self._problem = ""
 
     def start(self) -> None:
-        self._thread.start()
+        self._thread = start_thread("everstep-memory", self._fetch)
 
     def finish(self) -> None:
         """Wait for all ranks' replicas. Only then may a node drop the parts of its former ranks."""
         peers = self._peers
+        assert self._thread is not None
         self._thread.join()
         if problem := peers.all_reduce(self._problem, max):
-            self._agent.warn(f"a replica is missing until the next in-memory checkpoint: {problem}")
+            text = f"a replica is missing until the next in-memory checkpoint: {problem}"
+            self._agent.open_condition(ConditionKind.REPLICA_MISSING, text)
         elif self._checkpoint is not None and peers.local_rank == 0:
             ranks = peers.local_ranks + peers.partner_ranks
             needed = parts_at(ranks, self._checkpoint, peers.world_size)

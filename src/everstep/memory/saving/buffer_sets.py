@@ -11,6 +11,7 @@ import time
 
 from everstep.core.memory.messages import AbortCheckpoint, GetWriterState, WriterState
 from everstep.core.memory.parts import CheckpointId
+from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
 from everstep.net.memory_file import free_memory_bytes
@@ -83,7 +84,7 @@ class BufferSets:
                 self._being_written.append(self.next)
                 self.next = BufferSet()
             elif may_wait and time.monotonic() < self._delayed_since + DELAY_MAX_S:
-                self._agent.warn(_DELAYED)
+                self._agent.open_condition(ConditionKind.SAVES_SLOW, _DELAYED)
                 return False
             else:
                 self._agent.tell(AbortCheckpoint(self.next.checkpoint))

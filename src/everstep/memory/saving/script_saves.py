@@ -13,6 +13,7 @@ import threading
 import time
 import traceback
 
+from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
 
@@ -40,7 +41,7 @@ def wait_for_script_saves(agent: AgentClient, peers: Peers, training_thread: int
         pending &= _pending_saves(training_thread)
         if time.monotonic() > warn_at:
             warn_at += WARN_AFTER_S
-            agent.warn(_SLOW)
+            agent.open_condition(ConditionKind.SAVES_SLOW, _SLOW)
 
 
 def _pending_saves(training_thread: int) -> set[tuple[threading.Thread | None, int]]:

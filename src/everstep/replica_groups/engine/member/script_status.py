@@ -6,11 +6,13 @@ passes `loop` on to rejoining groups, names the setup's host from `setup_at`, te
 """
 
 import threading
+import time
 from typing import Any
 
 import msgspec
 
 from everstep.core.batches.anomalies import Anomalies
+from everstep.core.losses import Loss, RecentLosses
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat, LoopProgress
 from everstep.monitor import saves
 from everstep.monitor.script_line import script_line
@@ -33,7 +35,7 @@ class ScriptStatus:
         self._saves_to = ""
         self._is_rolled_back = False
         self._anomalies = Anomalies()
-        self._loss: tuple[int, float] | None = None
+        self._losses = RecentLosses()
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
         self._expects_save_since: float | None = None
@@ -55,7 +57,7 @@ class ScriptStatus:
         return 0 if self._loop is None else self._loop.resumed_epoch
 
     def note_loss(self, step: int, loss: float) -> None:
-        self._loss = (step, loss)
+        self._losses.note(Loss(step, loss), time.monotonic())
 
     def note_checkpoints(
         self,
@@ -98,7 +100,8 @@ class ScriptStatus:
             last_step=self._final_step,
             # A heartbeat that describes a follower has that rank's line already.
             place=beat.place or lingering_place(beat.activity, beat.activity_s),
-            loss=self._loss,
+            loss=self._losses.latest,
+            peak_loss=self._losses.peak,
             saves_to=self._saves_to,
             is_rolled_back=self._is_rolled_back,
             anomalies=self._anomalies,

@@ -1,9 +1,9 @@
 """Works out whether a job is degraded, when it will be done, or how it has ended.
 
-summary.py adds the results to the job's summary. A job is *degraded* if it makes steps, but lacks
-groups, is slow, has diverged, or fails to write checkpoints. The summary's `state` does not show
-that, because programs rely on its values. Only its `headline` does, such as "DEGRADED: 3 of 4
-groups".
+summary.py adds the results to the job's summary. A job is *degraded* if it has an open condition
+(conditions.py), or if it makes steps but is slow, or lacks groups or nodes. The summary's `state`
+does not show that, because programs rely on its values. Only its `headline` does, such as
+"DEGRADED: 3 of 4 groups".
 """
 
 from collections.abc import Collection, Mapping
@@ -11,13 +11,16 @@ from typing import Any
 
 from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
+from everstep.core.status.conditions import KINDS, Condition, ConditionKind
 from everstep.core.status.group_tracker import GroupState
+from everstep.core.status.job_anomalies import about_divergence
 from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
-# A job that lacks groups is degraded anyway. Its headline adds the speed if it is below this share.
+# A job that lacks groups or nodes is degraded anyway.
+# Its headline adds the speed if it is below this share.
 MENTIONED_SHARE = 0.9
 # `last_step` is the step after which the script's loop will end. A value this high is ignored: it
 # is a placeholder in a script that stops by epochs or by time.
@@ -27,7 +30,7 @@ LAST_STEP_MAX = 10**9
 Job = Mapping[str, Any]
 
 
-def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
+def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
     """Return the entries to add to the summary. `states` are those of the job's groups."""
     # The last step may be an estimate, which a process that is gone no longer corrects.
     members = [row for row in job["members"] if row["connected"]] or job["members"]
@@ -38,18 +41,20 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
     speed_share = None
     if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
         speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
+    conditions = open_conditions(summary)
+    problems = [KINDS[it.kind].phrase for it in conditions]
     # Before the first step, groups are missing only because they are still starting.
-    shortfalls = _shortfalls(summary, speed_share) if is_stepping and summary["step"] else []
-    headline = summary["state"].upper()
-    if ending is not None:
-        headline = ending["outcome"].upper()
-    elif summary["state"] == OverallState.FINISHED:
-        # The steps are over. But the agents have yet to say how the scripts have ended.
-        headline = "STOPPING" if agents.get("is_stopped") or _have_all_left(states) else "FINISHING"
-    elif not JobMode(summary["mode"]).has_groups and summary["state"] == OverallState.STARTING:
-        headline = "RESTARTING"
-    elif shortfalls:
-        headline = f"DEGRADED: {', '.join(shortfalls)}"
+    if is_stepping and summary["step"]:
+        problems = _shortfalls(summary, speed_share) + problems
+    word = _first_word(summary, job, states, ending)
+    headline = word
+    if problems:
+        headline = f"{'DEGRADED' if is_stepping else word}: {', '.join(problems)}"
+    nodes = summary["nodes"]
+    if is_stepping and nodes and nodes["most"] <= nodes["now"] < nodes["max"]:
+        # The job has never had more nodes, and its range may be wider than the cluster.
+        sizes = f"{nodes['now']:,} of {nodes['max']:,} nodes"
+        headline += f"; on {sizes}" if problems else f" on {sizes}"
     has_last_step = 0 < last_step < LAST_STEP_MAX and summary["step"] <= last_step
     done_in_s = None
     if has_last_step and is_stepping and summary["steps_per_s"]:
@@ -58,7 +63,11 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
         "script": agents.get("script", ""),
         "started_at": agents.get("started_at") or job["pace"]["time"]["began_at"] or None,
         "headline": headline,
-        "is_degraded": bool(shortfalls),
+        "is_degraded": bool(problems),
+        "conditions": [
+            {"kind": it.kind.value, "phrase": KINDS[it.kind].phrase, "text": it.text}
+            for it in conditions
+        ],
         "speed_share": speed_share,
         "last_step": last_step if has_last_step else None,
         "script_step": as_script_counts(summary, summary["step"]),
@@ -68,18 +77,42 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
     }
 
 
+def open_conditions(summary: Job) -> list[Condition]:
+    """Return the conditions that the agents report, and those that the members' heartbeats show."""
+    texts = dict(summary["memory"]["conditions"]) if summary["memory"] else {}
+    if summary["diverged"]:
+        texts[ConditionKind.DIVERGED.value] = about_divergence(summary["diverged"])
+    # No heartbeat reports whether the final save of a finished job has succeeded.
+    if summary["save_failure"] and summary["state"] != OverallState.FINISHED:
+        why = f"the latest checkpoint was not written: {summary['save_failure']}"
+        texts[ConditionKind.WRITES_FAIL.value] = why
+    return [Condition(kind, texts[kind.value]) for kind in ConditionKind if kind.value in texts]
+
+
+def _first_word(
+    summary: Job, job: Job, states: Collection[GroupState], ending: Mapping[str, str] | None
+) -> str:
+    if ending is not None:
+        return ending["outcome"].upper()
+    if summary["state"] == OverallState.FINISHED:
+        # The steps are over. But the agents have yet to say how the job has ended.
+        is_stopping = job.get("agents", {}).get("is_stopped") or _have_all_left(states)
+        return "STOPPING" if is_stopping else "FINISHING"
+    if not JobMode(summary["mode"]).has_groups and summary["state"] == OverallState.STARTING:
+        return "RESTARTING"
+    return str(summary["state"]).upper()
+
+
 def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
-    """Return a phrase for each way in which the job is degraded."""
-    is_training = summary["state"] == OverallState.TRAINING
-    lacks_groups = is_training and summary["training"] < summary["wanted"]
-    shortfalls = [f"{summary['training']} of {summary['wanted']} groups"] if lacks_groups else []
-    slow_below = MENTIONED_SHARE if lacks_groups else DEGRADED_SHARE
+    """Return a phrase each for missing groups, missing nodes and a low speed."""
+    shortfalls = []
+    if summary["state"] == OverallState.TRAINING and summary["training"] < summary["wanted"]:
+        shortfalls.append(f"{summary['training']} of {summary['wanted']} groups")
+    if (nodes := summary["nodes"]) and nodes["now"] < nodes["most"]:
+        shortfalls.append(f"{nodes['now']:,} of {nodes['most']:,} nodes")
+    slow_below = MENTIONED_SHARE if shortfalls else DEGRADED_SHARE
     if speed_share is not None and speed_share < slow_below:
         shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
-    if summary.get("save_failure"):
-        shortfalls.append("checkpoints are failing")
-    if summary.get("diverged"):
-        shortfalls.append("diverged")
     return shortfalls
 
 
@@ -90,6 +123,19 @@ def _have_all_left(states: Collection[GroupState]) -> bool:
 
 def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
     """Return how the job has ended, or None while a group or an agent of it may continue."""
+    ending = _ending_of_workers(summary, job, states)
+    agents = job.get("agents", {})
+    if ending is None or ending["outcome"] == "failed":
+        return ending
+    if agents.get("why_not_stored"):
+        return {"outcome": "failed", "why": agents["why_not_stored"]}
+    # A stop is reported at once, since the scheduler may kill the lighthouse during the write.
+    return None if ending["outcome"] == "finished" and summary["is_storing"] else ending
+
+
+def _ending_of_workers(
+    summary: Job, job: Job, states: Collection[GroupState]
+) -> dict[str, str] | None:
     agents = job.get("agents", {})
     if agents.get("connected") or summary["training"]:
         return None
