@@ -20,4 +20,6 @@ if __name__ == "__main__":
         result = optimizer.step()
         with torch.no_grad():
             output = net.eval()(torch.ones(1, 2))
-        torch.save({"net": net, "model": model, "result": result, "output": output}, sys.argv[1])
+        # The wrapper of release 0.1 could not be pickled.
+        wrapper = {} if es.__version__ == "0.1.0" else {"model": model}
+        torch.save({"net": net, **wrapper, "result": result, "output": output}, sys.argv[1])

@@ -38,7 +38,11 @@ def run(spawn: Spawner, folder: Path, kind: str, epochs: int, code: int) -> Spaw
 
 def set_aside_files(directory: Path) -> dict[Path, bytes]:
     files = (*directory.glob("rejected-*/*"), *directory.glob("damaged-*/*"))
-    return {file: file.read_bytes() for file in files}
+    # Since 0.9, a mark beside a folder sets it aside.
+    marked = [directory / it.name.partition(".")[2] for it in directory.glob("set-aside.*")]
+    return {
+        file: file.read_bytes() for file in (*files, *(it for m in marked for it in m.iterdir()))
+    }
 
 
 @pytest.mark.parametrize(("kind", "ending"), [it for it in DIRECTORIES if STORED_STEP[it[1]]])

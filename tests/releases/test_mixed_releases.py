@@ -1,27 +1,23 @@
-"""An agent and its workers run different releases, as after an upgrade of the installed package."""
-
-import io
-import subprocess
-import tarfile
-from pathlib import Path
+"""The two mixed pairs that an upgrade needs work, and all others are refused with both versions."""
 
 import pytest
 
 import everstep
 from tests.releases import recorded
-from tests.support.processes import Spawner
 
-pytestmark = [pytest.mark.soak, pytest.mark.cold]
-COMMITS = {"0.7.0": "1aaf1cb8", "0.8.0": "e339314b"}
-DEADLINE_S = 240.0
+pytestmark = pytest.mark.cold
+DEADLINE_S = 120.0
+BEFORE_LAST, LAST = recorded.RELEASES[-2:]
+TODAY = everstep.__version__
+TWO_GROUPS = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=1", "--no-standby")
 
-# The agent's release comes first in its own path. Its workers have only PYTHONPATH.
-AGENT = """
+# The command's release comes first in its own path. An agent's workers have only PYTHONPATH.
+COMMAND = """
 import runpy, sys
 sys.path.insert(0, sys.argv.pop(1))
 runpy.run_module("everstep.cli", run_name="__main__")
 """
-SCRIPT = """
+IN_MEMORY = """
 import os, sys, time
 import torch
 import everstep as es
@@ -39,51 +35,130 @@ for step in memory.steps(12):
         os.kill(os.getpid(), 9)
 print("weight", weight.item(), es.__version__)
 """
+# Group 1 is killed in step 5, and the job ends once that group is back.
+IN_GROUPS = """
+import os
+import torch
+import everstep as es
+
+net = torch.nn.Linear(1, 1)
+with es.Manager() as manager:
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+    for step in manager.steps(10**9):
+        if step == 5 and manager.rank == 1 and not os.path.exists("killed"):
+            open("killed", "w").close()
+            os.kill(os.getpid(), 9)
+        optimizer.zero_grad()
+        model(torch.ones(1)).square().sum().backward()
+        result = optimizer.step()
+        if result and result.participants == 2 and result.step > 6:
+            break
+print("bias", net.bias.item(), es.__version__)
+"""
 
 
-def source_of(release: str, folder: Path) -> str:
-    if release == "today":
-        return str(Path(everstep.__file__).parents[1])
-    command = ["git", "archive", COMMITS[release], "src"]
-    found = subprocess.run(command, cwd=recorded.HERE.parents[1], capture_output=True)
-    if found.returncode != 0:
-        pytest.skip("this checkout lacks the history of the repository")
-    with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
-        archive.extractall(folder / release, filter="data")
-    return str(folder / release / "src")
+@pytest.fixture
+def start(spawn, tmp_path, monkeypatch):
+    """Return a function that starts a command of one release, with workers of another."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "in_memory.py").write_text(IN_MEMORY)
+    (tmp_path / "in_groups.py").write_text(IN_GROUPS)
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("the token of this test")
+
+    def start(release, *arguments, workers=None, **options):
+        variables = {
+            "PYTHONPATH": recorded.source_of(workers or release, tmp_path),
+            "EVERSTEP_TOKEN_FILE": str(tmp_path / "token"),
+            "OMP_NUM_THREADS": "1",
+        }
+        command = ["-c", COMMAND, recorded.source_of(release, tmp_path), *arguments]
+        return spawn(command, env=variables, **options)
+
+    return start
+
+
+def lighthouse_of(release, start):
+    lighthouse = start(release, "lighthouse", "--port=0", until_teardown=True)
+    return lighthouse.expect_line("listening on", DEADLINE_S).split()[-1]
+
+
+def assert_trains_through_a_kill(job, version):
+    assert job.wait(DEADLINE_S) == 0, job.output()
+    first, second = [it for it in job.stdout_path.read_text().splitlines() if "bias" in it]
+    assert first.partition("bias")[2] == second.partition("bias")[2]
+    assert version in first
+    assert "SIGKILL" in job.output()
+    assert "release" not in job.output().replace(str(job.stdout_path.parent), "")
+
+
+def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthouse(start):
+    options = ["--lighthouse", lighthouse_of("today", start), *TWO_GROUPS]
+    assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
+
+
+@pytest.mark.soak
+def test_an_agent_of_the_last_release_hosts_the_lighthouse_for_todays_groups(start):
+    job = start(LAST, "run", *TWO_GROUPS, "in_groups.py", workers="today")
+    assert_trains_through_a_kill(job, TODAY)
 
 
 @pytest.mark.parametrize(
-    ("of_agent", "of_workers", "arguments", "resumes"),
-    [
-        ("today", "0.8.0", [], True),
-        ("0.8.0", "today", [], True),
-        ("today", "0.8.0", ["directory=kept"], True),
-        ("0.8.0", "today", ["directory=kept"], True),
-        ("today", "0.7.0", [], False),
-        ("0.7.0", "today", [], False),
-    ],
+    "arguments", [["directory=kept"], pytest.param([], marks=pytest.mark.soak)]
 )
-def test_the_job_resumes_from_memory_or_trains_without_it_and_warns(
-    of_agent: str,
-    of_workers: str,
-    arguments: list[str],
-    resumes: bool,
-    spawn: Spawner,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text(SCRIPT)
-    command = ["-c", AGENT, source_of(of_agent, tmp_path), "run", "--standalone", "--no-standby"]
-    variables = {"PYTHONPATH": source_of(of_workers, tmp_path), "OMP_NUM_THREADS": "1"}
-    job = spawn([*command, "--max-restarts", "1", "train.py", *arguments], env=variables)
+def test_an_agent_of_the_last_release_restarts_todays_workers_from_memory(start, arguments):
+    options = ["--standalone", "--no-standby", "--max-restarts=1"]
+    job = start(LAST, "run", *options, "in_memory.py", *arguments, workers="today")
 
     assert job.wait(DEADLINE_S) == 0, job.output()
-    version = everstep.__version__ if of_workers == "today" else of_workers
-    assert f"weight 12.0 {version}" in job.output()
-    assert job.stdout_path.read_text().count("step 0\n") == (1 if resumes else 2)
-    warnings = [it for it in job.output().splitlines() if "WARNING" in it and "release" in it]
-    # Workers of 0.8 cannot read what a later agent stores.
-    is_unreadable = of_workers == "0.8.0" and bool(arguments)
-    assert bool(warnings) == (is_unreadable or not resumes), job.output()
+    assert f"weight 12.0 {TODAY}" in job.output()
+    assert job.stdout_path.read_text().count("step 0\n") == 1
+    assert [it for it in job.output().splitlines() if "WARNING" in it and "release" in it] == []
+
+
+@pytest.mark.parametrize(
+    ("agent", "workers", "said"),
+    [
+        ("today", LAST, f"runs Everstep {TODAY}, and its workers run {LAST}"),
+        (BEFORE_LAST, "today", f"runs Everstep 0.8 or older, and its workers run {TODAY}"),
+    ],
+)
+def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, workers, said):
+    options = ["--standalone", "--no-standby", "--max-restarts=3"]
+    job = start(agent, "run", *options, "in_memory.py", workers=workers)
+
+    assert job.wait(DEADLINE_S) != 0
+    assert said in " ".join(job.output().split())
+    assert "restart 1" not in job.output()
+    assert "step 0" not in job.stdout_path.read_text()
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "agent", "said"),
+    [
+        (LAST, "today", f"runs Everstep 0.9 or older, and this process runs {TODAY}"),
+        ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.8 or older"),
+    ],
+)
+def test_any_other_lighthouse_refuses_an_agent(start, lighthouse, agent, said):
+    options = ["--lighthouse", lighthouse_of(lighthouse, start), "--replica-groups=2"]
+    job = start(agent, "run", *options, "in_groups.py")
+
+    assert job.wait(DEADLINE_S) == 90, job.output()
+    assert said in " ".join(job.output().split())
+
+
+@pytest.mark.soak
+def test_a_worker_of_an_older_release_is_refused_without_an_agent_too(start, spawn, tmp_path):
+    variables = {
+        "PYTHONPATH": recorded.source_of(BEFORE_LAST, tmp_path),
+        "EVERSTEP_LIGHTHOUSE": lighthouse_of("today", start),
+        "EVERSTEP_TOKEN_FILE": "token",
+        "REPLICA_GROUP_ID": "0",
+        "NUM_REPLICA_GROUPS": "1",
+    }
+    worker = spawn(["in_groups.py"], env=variables)
+
+    assert worker.wait(DEADLINE_S) != 0
+    assert f"runs Everstep {TODAY}, and this process runs {BEFORE_LAST}" in worker.output()

@@ -1,9 +1,7 @@
-"""The programs in the manual and the examples of each release run today, as they were."""
+"""The programs in the manual and the examples of the last release run today, as they were."""
 
 import json
 import runpy
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,31 +19,26 @@ from tests.support.waiting import wait_until
 
 DEADLINE_S = 240.0
 ALONE = {"EVERSTEP_LIGHTHOUSE": None, "OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
-# This is the one line that is changed: a stored dictionary may gain keys.
-EXACT_KEYS = 'assert manager.state_dict() == {"step": 101, "batches_committed": 301}'
-MORE_KEYS = 'assert manager.state_dict().items() >= {"step": 101, "batches_committed": 301}.items()'
 
 
-def blocks_of_the_manuals() -> dict[str, str]:
-    """Return each text once, with the place of one file that has it."""
-    found = {}
-    for file in sorted(recorded.HERE.glob("*/programs/*-[0-9][0-9].py.txt")):
-        text = file.read_text("utf-8").replace(EXACT_KEYS, MORE_KEYS)
-        # The manual says to change this import, and nothing else.
-        text = text.replace("from torchft", "from everstep.compat.torchft")
-        found[text] = file.relative_to(recorded.HERE).as_posix()
-    return found
+def blocks_of_the_manual() -> dict[str, str]:
+    files = sorted(recorded.LAST_MANUAL.glob("programs/*-[0-9][0-9].py.txt"))
+    # The manual says to change this import, and nothing else.
+    return {
+        file.name: file.read_text("utf-8").replace("from torchft", "from everstep.compat.torchft")
+        for file in files
+    }
 
 
-def test_every_block_of_each_manual_runs_and_the_first_example_trains(spawn: Spawner) -> None:
-    programs = blocks_of_the_manuals()
-    assert len(programs) > 30
-    for release in recorded.RELEASES:
-        example = recorded.program(release, "example-train_ddp")
-        run = "import runpy, sys; sys.argv[1:] = ['--steps', '20']\n"
-        programs[f"{run}runpy.run_path({str(example)!r}, run_name='__main__')"] = release
+def test_every_block_of_the_manual_runs_and_the_first_example_trains(spawn: Spawner) -> None:
+    programs = blocks_of_the_manual()
+    assert len(programs) > 10
+    programs["example"] = (
+        "import runpy, sys; sys.argv[1:] = ['--steps', '20']\n"
+        f"runpy.run_path({str(recorded.program('example-train_ddp'))!r}, run_name='__main__')"
+    )
     runner = spawn(["-c", RUN_SNIPPETS], env=ALONE)
-    for text, name in programs.items():
+    for name, text in programs.items():
         runner.send(json.dumps([name, text]))
         assert json.loads(runner.expect_line(f'["{name}"', DEADLINE_S)) == [name, "ok"]
     assert runner.process.stdin is not None
@@ -53,10 +46,9 @@ def test_every_block_of_each_manual_runs_and_the_first_example_trains(spawn: Spa
     assert runner.wait() == 0
 
 
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_transport_in_each_manual_carries_the_state(release: str, tmp_path: Path) -> None:
+def test_the_transport_in_the_manual_carries_the_state(tmp_path: Path) -> None:
     program: dict[str, type] = {}
-    exec(recorded.program(release, "transport").read_text("utf-8"), program)
+    exec(recorded.program("example-shared_directory_transport").read_text("utf-8"), program)
 
     def first_weights(group: int) -> torch.Tensor:
         net = torch.nn.Linear(4, 1)
@@ -78,15 +70,10 @@ def test_the_transport_in_each_manual_carries_the_state(release: str, tmp_path: 
 
 # ---- in-memory checkpoints
 
-WITH_MEMORY = [it for it in recorded.RELEASES if recorded.program(it, "memory-recipes").exists()]
-
 
 @pytest.mark.parametrize("are_all", [False, pytest.param(True, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("release", WITH_MEMORY)
-def test_the_loops_of_each_release_resume_from_memory(
-    release: str, are_all: bool, spawn: Spawner, tmp_path: Path
-) -> None:
-    program = str(recorded.program(release, "memory-recipes"))
+def test_the_loops_resume_from_memory(are_all: bool, spawn: Spawner, tmp_path: Path) -> None:
+    program = str(recorded.program("memory-recipes"))
     names = [*runpy.run_path(program)["RECIPES"]] if are_all else ["given_loader", "only_steps"]
     arguments = ["--no-standby", recipes.__file__, "[13]", *names]
     job = start_agent(spawn, tmp_path, *arguments, RECORDED_RECIPES=program, OMP_NUM_THREADS="1")
@@ -99,12 +86,9 @@ def test_the_loops_of_each_release_resume_from_memory(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", WITH_MEMORY)
-def test_the_example_of_in_memory_checkpoints_of_each_release_trains(
-    release: str, spawn: Spawner, tmp_path: Path
-) -> None:
+def test_the_example_of_in_memory_checkpoints_trains(spawn: Spawner, tmp_path: Path) -> None:
     saved = tmp_path / "checkpoint.pt"
-    script = [str(recorded.program(release, "example-in_memory")), f"--checkpoint={saved}"]
+    script = [str(recorded.program("example-in_memory")), f"--checkpoint={saved}"]
     arguments = ["--nproc-per-node=2", "--max-restarts=3", *script, "--epochs=2"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     assert job.wait(DEADLINE_S) == 0, job.output()
@@ -120,11 +104,8 @@ def group(spawn: Spawner, address: str, number: int, groups: int, *arguments: ob
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_command_of_each_readme_trains_two_groups(
-    release: str, spawn: Spawner, tmp_path: Path
-) -> None:
-    example = str(recorded.program(release, "example-train_ddp"))
+def test_the_command_of_the_readme_trains_two_groups(spawn: Spawner, tmp_path: Path) -> None:
+    example = str(recorded.program("example-train_ddp"))
     arguments = ["--replica-groups", "2", "--max-restarts", "10", example, "--steps", "200"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     job.expect_line("participants 2", DEADLINE_S)
@@ -135,11 +116,11 @@ def test_the_command_of_each_readme_trains_two_groups(
 @pytest.mark.parametrize(
     "options", ["", "--replica-groups auto", "--replica-groups auto --job-ranks"]
 )
-def test_the_converted_example_of_the_fourth_release_trains_with_each_of_its_commands(
+def test_the_converted_example_trains_with_each_of_its_commands(
     options: str, spawn: Spawner, tmp_path: Path
 ) -> None:
     saved = tmp_path / "checkpoint.pt"
-    script = [str(recorded.program("0.4.0", "example-ported")), f"--checkpoint={saved}"]
+    script = [str(recorded.program("example-ported")), f"--checkpoint={saved}"]
     arguments = [*options.split(), "--nproc-per-node=2", *script, "--epochs=2"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     assert job.wait(DEADLINE_S) == 0, job.output()
@@ -147,11 +128,8 @@ def test_the_converted_example_of_the_fourth_release_trains_with_each_of_its_com
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_a_group_joins_later_in_each_example_of_a_live_recovery(
-    release: str, spawn: Spawner
-) -> None:
-    example = recorded.program(release, "example-train_ddp_lcr")
+def test_a_group_joins_later_in_the_example_of_a_live_recovery(spawn: Spawner) -> None:
+    example = recorded.program("example-train_ddp_lcr")
     with es.Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         first = group(spawn, lighthouse.address, 0, 1, example, "--steps-together", 20)
         wait_until(lambda: "1 groups" in first.stderr_path.read_text(), DEADLINE_S)
@@ -160,9 +138,8 @@ def test_a_group_joins_later_in_each_example_of_a_live_recovery(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_survivor_finishes_in_each_example_of_a_failure(release: str, spawn: Spawner) -> None:
-    example = recorded.program(release, "example-train_ddp_proactive")
+def test_the_survivor_finishes_in_the_example_of_a_failure(spawn: Spawner) -> None:
+    example = recorded.program("example-train_ddp_proactive")
     with es.Lighthouse.in_thread(
         LighthouseSettings(port=0, join_timeout_s=DEADLINE_S)
     ) as lighthouse:
@@ -177,11 +154,10 @@ def test_the_survivor_finishes_in_each_example_of_a_failure(release: str, spawn:
     ("name", "arguments"),
     [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", ["20"])],
 )
-def test_the_other_examples_of_the_second_release_train(
-    name: str, arguments: list[str], tmp_path: Path
+def test_the_other_examples_train(
+    name: str, arguments: list[str], spawn: Spawner, tmp_path: Path
 ) -> None:
-    ranks = "2" if name == "fsdp" else "1"
-    run = ["-m", "everstep.cli", "run", "--replica-groups", "2", "--nproc-per-node", ranks]
-    command = [sys.executable, *run, recorded.program("0.2.0", f"example-{name}"), *arguments]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-4000:]
+    options = ["--replica-groups=2", f"--nproc-per-node={2 if name == 'fsdp' else 1}"]
+    script = str(recorded.program(f"example-{name}"))
+    job = start_agent(spawn, tmp_path, *options, script, *arguments, as_typed=True, **ALONE)
+    assert job.wait(DEADLINE_S) == 0, job.output()

@@ -1,6 +1,5 @@
-"""All that a release has offered is still there. New things may come; they are recorded later."""
+"""What the last release's manual shows is still there, or the changelog has its upgrade step."""
 
-import hashlib
 import inspect
 import re
 from collections.abc import Callable
@@ -8,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 import everstep
+from everstep.core.mixed_releases import is_own, is_previous
 from tests.releases import (
     offered_answers,
     offered_commands,
@@ -16,128 +16,126 @@ from tests.releases import (
     offered_names,
     recorded,
 )
-from tests.releases.not_kept import NOT_KEPT
 
-# A record is never edited: whoever must drop a line says why in not_kept.py.
-DIGESTS = {
-    "0.1.0": "e516ce6468c3d6b9",
-    "0.2.0": "48815516247269d2",
-    "0.3.0": "4387caae757e34d1",
-    "0.4.0": "ef012a685d9243ce",
-    "0.5.0": "97ccc6e9af6ff28c",
-    "0.6.0": "b74523d61df86e75",
-    "0.7.0": "598175a576db614b",
-    "0.8.0": "18674673fa563031",
-}
+CHANGELOG = (recorded.HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
+SECTIONS = {part.split()[0]: part for part in CHANGELOG.split("\n## ")[1:]}
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 
 
 def lines_of(*kinds: str) -> list[str]:
-    every = {line for release in recorded.RELEASES for line in recorded.surface(release)}
-    return sorted(line for line in every if line.partition(" ")[0] in kinds)
+    return [line for line in recorded.surface() if line.partition(" ")[0] in kinds]
 
 
-def broken(lines: list[str], why_broken: Callable[[str], str]) -> list[str]:
+def unlisted(
+    lines: list[str], changed_names: Callable[[str], list[str]], section: str | None = None
+) -> list[str]:
+    """Return the changes whose names this release's "Before you upgrade" does not quote as code."""
     assert lines
-    kept = [line for line in lines if not line.startswith(tuple(NOT_KEPT))]
-    return [f"{line}: {why}" for line in kept if (why := why_broken(line))]
+    section = next(iter(SECTIONS.values())) if section is None else section
+    steps = section.partition("### Before you upgrade")[2].partition("\n### ")[0]
+    quoted = " ".join(re.findall(r"`([^`]+)`", steps))
+    return [
+        f"{name} in {line}"
+        for line in lines
+        for name in changed_names(line)
+        if not re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", quoted)
+    ]
+
+
+def missing_from(today: set[str]) -> Callable[[str], list[str]]:
+    def last_name(line: str) -> str:
+        return (
+            line.removeprefix("log event ").split(": ")[-1] if "log " in line else line.split()[-1]
+        )
+
+    return lambda line: [] if line in today else [last_name(line).rpartition(".")[2]]
 
 
 def test_every_name_is_at_its_path_and_takes_its_arguments() -> None:
     lines = [line for line in lines_of("name", "call", "value") if not re.search(OF_TRAINERS, line)]
-    assert broken(lines, offered_names.why_broken) == []
+    assert unlisted(lines, offered_names.changed_names) == []
 
 
 @pytest.mark.extra
 def test_every_name_for_a_trainer_is_at_its_path_and_takes_its_arguments() -> None:
     lines = [line for line in lines_of("name", "call", "value") if re.search(OF_TRAINERS, line)]
-    assert broken(lines, offered_names.why_broken) == []
+    assert unlisted(lines, offered_names.changed_names) == []
 
 
 def test_every_command_option_default_and_variable_is_there() -> None:
     lines = lines_of("command", "option", "default", "variable", "rdzv-conf")
-    assert broken(lines, offered_commands.why_broken) == []
-
-
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_commands_of_a_release_are_recorded(release: str) -> None:
-    assert "command status --job" in recorded.surface(release)
+    assert "command status --job" in lines
+    assert unlisted(lines, offered_commands.changed_names) == []
 
 
 def test_every_route_answers_and_every_key_is_in_its_answer() -> None:
     today = offered_answers.offered({line.split()[2] for line in lines_of("route")})
-    lines = lines_of("route", "key", "metric")
-    assert broken(lines, lambda line: "" if line in today else "it is gone") == []
+    assert unlisted(lines_of("route", "key", "metric"), missing_from(today)) == []
 
 
 def test_every_event_and_key_of_the_json_logs_is_still_logged() -> None:
-    today = offered_logs.offered()
-    assert broken(lines_of("log", "log:"), lambda line: "" if line in today else "it is gone") == []
+    assert unlisted(lines_of("log", "log:"), missing_from(offered_logs.offered())) == []
 
 
-def test_a_field_that_a_message_has_gained_has_a_default() -> None:
-    assert broken(lines_of("message", "array"), offered_messages.why_broken) == []
-
-
-def test_each_exception_is_for_a_line_that_is_recorded_and_broken() -> None:
-    lines = lines_of("name", "call", "variable")
-    for start in NOT_KEPT:
-        check = offered_commands if start.startswith("variable") else offered_names
-        assert any(check.why_broken(line) for line in lines if line.startswith(start)), start
-
-
-@pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_record_of_a_release_is_as_it_was_written(release: str) -> None:
-    digest = hashlib.sha256()
-    for file in recorded.files_of(release):
-        digest.update(file.relative_to(recorded.HERE).as_posix().encode() + file.read_bytes())
-        assert not re.search(rb"/(tmp|home|root|work)/", file.read_bytes()), file
-    assert digest.hexdigest()[:16] == DIGESTS[release]
+def test_the_last_release_and_this_one_can_read_each_others_messages() -> None:
+    lines = lines_of("message", "array")
+    assert lines
+    assert [f"{it}: {why}" for it in lines if (why := offered_messages.why_broken(it))] == []
 
 
 def test_each_release_has_a_record_and_a_section_in_the_changelog() -> None:
-    text = (recorded.HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
-    sections = {part.split()[0] for part in text.split("\n## ")[1:]}
     upcoming = everstep.__version__.partition(".dev")[0]
-    assert sections == {*DIGESTS, upcoming}
-    assert sorted(DIGESTS) == recorded.RELEASES
-    assert ".dev" in everstep.__version__ or upcoming in DIGESTS, "record this release"
+    assert set(SECTIONS) == {*recorded.RELEASES, upcoming}
+    assert next(iter(SECTIONS)) == upcoming
+    assert is_previous([it for it in recorded.RELEASES if not is_own(it)][-1])
 
 
 # ---- the checks can fail
 
 
 @pytest.mark.parametrize(
-    "line",
+    ("section", "is_listed"),
     [
-        "name everstep:Never",
-        "name everstep.never:Manager",
-        "call everstep:Manager.never(self)",
-        "call everstep:Manager(*, never=None)",
-        "call everstep:Manager(*, min_replicas=2)",
-        "call everstep:Optimizer(manager)",
-        "call everstep:Optimizer(optimizer, manager)",
-        "value everstep.exit_codes:ExitCode.STUCK = 91",
+        ("### Before you upgrade\n- Remove `es.Manager(never=)`.\n### New", True),
+        ("### Before you upgrade\n- It is never needed. Remove `never_again`.\n### New", False),
+        ("### Before you upgrade\n- Nothing.\n### New\n- Remove `never`.", False),
     ],
 )
-def test_a_name_that_has_changed_is_found(line: str) -> None:
-    assert offered_names.why_broken(line)
+def test_a_change_passes_only_with_its_upgrade_step(section: str, is_listed: bool) -> None:
+    line = "call everstep:Manager(*, never=None)"
+    assert (unlisted([line], offered_names.changed_names, section) == []) == is_listed
 
 
 @pytest.mark.parametrize(
-    "line",
+    ("line", "names"),
     [
-        "command never",
-        "command status --never",
-        "command config show --never",
-        "option --never",
-        "default max_restarts = 7",
-        "variable EVERSTEP_NEVER",
-        "rdzv-conf never",
+        ("name everstep:Never", ["Never"]),
+        ("name everstep.never:Manager", ["everstep.never"]),
+        ("call everstep:Manager.never(self)", ["never"]),
+        ("call everstep:Manager(*, never=None, min_replicas=2)", ["never", "min_replicas"]),
+        ("call everstep:Optimizer(manager)", ["optimizer"]),
+        ("call everstep:Optimizer(optimizer, manager)", ["optimizer", "manager"]),
+        ("value everstep.exit_codes:ExitCode.STUCK = 91", ["STUCK"]),
     ],
 )
-def test_an_option_that_has_changed_is_found(line: str) -> None:
-    assert offered_commands.why_broken(line)
+def test_a_name_that_has_changed_is_found(line: str, names: list[str]) -> None:
+    assert offered_names.changed_names(line) == names
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("command never", "never"),
+        ("command status --never", "--never"),
+        ("command config show --never", "--never"),
+        ("option --never", "--never"),
+        ("default max_restarts = 7", "--max-restarts"),
+        ("variable EVERSTEP_NEVER", "EVERSTEP_NEVER"),
+        ("rdzv-conf never", "never"),
+    ],
+)
+def test_an_option_that_has_changed_is_found(line: str, name: str) -> None:
+    assert offered_commands.changed_names(line) == [name]
 
 
 @pytest.mark.parametrize(
@@ -159,4 +157,4 @@ def test_a_message_may_gain_fields_with_defaults_alone(
 def test_a_function_may_gain_arguments_with_defaults() -> None:
     old = inspect.signature(lambda a, *, b=1: None)
     new = inspect.signature(lambda a, c=None, *, b=1, d="auto": None)
-    assert offered_names.why_calls_fail(old, new) == ""
+    assert offered_names.changed_arguments(old, new) == []

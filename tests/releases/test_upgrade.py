@@ -1,38 +1,25 @@
 """Real jobs are upgraded. The earlier releases come from the repository's history."""
 
-import io
 import re
 import shutil
 import signal
-import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
 
+import everstep
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
-COMMITS = {
-    "0.1.0": "78a73c2",
-    "0.2.0": "fa0a5b4",
-    "0.3.0": "a7400edd",
-    "0.4.0": "44c1b1cb",
-    "0.5.0": "fe9bb451",
-    "0.6.0": "1f748c5f",
-    "0.7.0": "1aaf1cb8",
-    "0.8.0": "e339314b",
-}
 DEADLINE_S = 240.0
 
 # The command line of 0.1.0 needs packages that are no longer installed.
 LIGHTHOUSE = """
 import sys
 from pathlib import Path
-from everstep.config import LighthouseSettings
-from everstep.lighthouse.app import serve
+from everstep.lighthouse.app import LighthouseSettings, serve
 settings = LighthouseSettings(port=0, state_dir=Path(sys.argv[1]), heartbeat_timeout_s=20.0)
 serve(settings, lambda ready: print(ready.address))
 """
@@ -41,7 +28,6 @@ WORKER = """
 import os, sys
 import torch
 import everstep as es
-es.__version__ = os.environ.get("PRETENDS_TO_BE", es.__version__)
 
 torch.manual_seed(0)
 net, path = torch.nn.Linear(4, 1), sys.argv[1]
@@ -122,17 +108,7 @@ class Cluster:
 
     def _of(self, release: str) -> dict[str, str]:
         """Return the environment in which `import everstep` finds this release; "": today's."""
-        if not release:
-            return {}
-        folder = self._folder / release
-        if not folder.exists():
-            command = ["git", "archive", COMMITS[release], "src"]
-            found = subprocess.run(command, cwd=recorded.HERE.parents[1], capture_output=True)
-            if found.returncode != 0:
-                pytest.skip("this checkout has not the history of the repository")
-            with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
-                archive.extractall(folder, filter="data")
-        return {"PYTHONPATH": str(folder / "src")}
+        return {"PYTHONPATH": recorded.source_of(release, self._folder)} if release else {}
 
     def lighthouse(self, release: str = "") -> Spawned:
         arguments = ["-c", LIGHTHOUSE, str(self._folder / "state")]
@@ -144,11 +120,11 @@ class Cluster:
         command = ["-m", "everstep.cli", "run", *map(str, arguments)]
         return self._spawn(command, env=self._of(release) | {"OMP_NUM_THREADS": "1"})
 
-    def worker(self, group: int, groups: int, release: str = "", **more: str) -> Spawned:
+    def worker(self, group: int, groups: int, release: str = "") -> Spawned:
         env = {"EVERSTEP_LIGHTHOUSE": self.address, "OMP_NUM_THREADS": "1"}
         env |= {"REPLICA_GROUP_ID": str(group), "NUM_REPLICA_GROUPS": str(groups)}
         arguments = ["-c", WORKER, str(self._folder / "checkpoint.pt")]
-        return self._spawn(arguments, env=env | self._of(release) | more, until_teardown=True)
+        return self._spawn(arguments, env=env | self._of(release), until_teardown=True)
 
 
 def is_told(process: Spawned, text: str) -> None:
@@ -163,7 +139,7 @@ def trains_on(worker: Spawned) -> None:
     worker.expect_line(f"step {max(steps_of(worker)) + 20} groups 1", DEADLINE_S)
 
 
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", recorded.RELEASES)
 def test_a_job_of_a_release_is_stopped_and_resumes_today_with_its_journal_and_checkpoint(
     release: str, spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -221,52 +197,18 @@ def test_all_groups_resume_from_a_checkpoint_that_the_third_release_could_write_
     assert "the job resumes at step 1" in job.output()
 
 
-def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(
+def test_a_worker_of_today_waits_beside_a_job_of_the_last_release_that_trains_on(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     cluster = Cluster(spawn, tmp_path)
     cluster.lighthouse()
-    member = cluster.worker(0, 1)
-    member.expect_line("step 1 ", DEADLINE_S)
-    newer = cluster.worker(1, 1, PRETENDS_TO_BE="9.9.9")
-    is_told(newer, "this group runs Everstep 9.9.9")
-    why = spawn(["-m", "everstep.cli", "why", "1", "--lighthouse", cluster.address])
-    why.expect_line("9.9.9")
-    assert why.wait() == 0
-    trains_on(member)
-    assert newer.is_alive()
-    assert steps_of(newer) == []
-
-
-@pytest.mark.parametrize(
-    ("of_lighthouse", "of_job", "why"),
-    [
-        ("0.1.0", "0.1.0", "the lighthouse speaks protocol version"),
-        ("0.2.0", "0.2.0", "the lighthouse speaks protocol version 4"),
-        ("", "0.2.0", "the job's workers run 0.2.0"),
-        ("0.3.0", "0.3.0", "the job's workers run 0.3.0"),
-        ("", "0.3.0", "the job's workers run 0.3.0"),
-        ("0.4.0", "0.4.0", "the job's workers run 0.4.0"),
-        ("", "0.4.0", "the job's workers run 0.4.0"),
-        ("0.5.0", "0.5.0", "the job's workers run 0.5.0"),
-        ("", "0.5.0", "the job's workers run 0.5.0"),
-        ("0.6.0", "0.6.0", "the job's workers run 0.6.0"),
-        ("", "0.6.0", "the job's workers run 0.6.0"),
-        ("0.7.0", "0.7.0", "the job's workers run 0.7.0"),
-        ("", "0.7.0", "the job's workers run 0.7.0"),
-        ("0.8.0", "0.8.0", "the job's workers run 0.8.0"),
-        ("", "0.8.0", "the job's workers run 0.8.0"),
-    ],
-)
-def test_a_worker_of_today_waits_beside_the_job_of_a_release(
-    of_lighthouse: str, of_job: str, why: str, spawn: Spawner, tmp_path: Path
-) -> None:
-    cluster = Cluster(spawn, tmp_path)
-    cluster.lighthouse(of_lighthouse)
-    member = cluster.worker(0, 1, of_job)
+    member = cluster.worker(0, 1, recorded.RELEASES[-1])
     member.expect_line("step 1 ", DEADLINE_S)
     newer = cluster.worker(1, 1)
-    is_told(newer, why)
+    is_told(newer, f"the job's workers run {recorded.RELEASES[-1]}")
+    why = spawn(["-m", "everstep.cli", "why", "1", "--lighthouse", cluster.address])
+    why.expect_line(f"this group runs Everstep {everstep.__version__}")
+    assert why.wait() == 0
     trains_on(member)
     assert newer.is_alive()
     assert steps_of(newer) == []

@@ -1,10 +1,9 @@
-"""Keeps the meaning that an abbreviated option had in an earlier release.
+"""Says which option some ambiguous abbreviations mean.
 
-argparse takes any beginning of a flag that fits only one option. So a new option takes
-abbreviations away from older ones: beside `--restart-on-hang`, `--restart` would no longer mean
-`--restart-policy`. The tables here give such abbreviations back. Each has an option's flag, and the
-shortest abbreviation that is kept for it. tests/releases/test_abbreviations.py finds what they
-lack.
+argparse takes any beginning of a flag that fits only one option. `--restart` fits two, and the
+tables here make it mean `--restart-policy`. Each entry has an option's flag, and the shortest
+abbreviation that means it. The tables are frozen: a new option gets no entry, and may make an
+abbreviation ambiguous.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The API reference is complete. It defines what later releases must keep."""
+"""The API reference is complete. It defines what the next release must keep."""
 
 import importlib
 import inspect
@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 import everstep
-from tests.releases import recorded
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
@@ -122,10 +121,3 @@ def test_every_name_that_the_manual_or_an_example_imports_is_documented(manual: 
     }
     assert ("everstep.integrations.huggingface", "prepare") in imported
     assert {it for it in imported if not has_name(*it)} == set()
-
-
-def test_every_function_and_class_of_the_latest_release_is_documented() -> None:
-    surface = "\n".join(recorded.surface(recorded.RELEASES[-1]))
-    names = set(re.findall(r"^(?:name|call) ([\w.]+):([A-Za-z]\w+)", surface, flags=re.MULTILINE))
-    assert ("everstep.recovery", "Snapshot") in names
-    assert {it for it in names if not has_name(*it)} == set()

@@ -185,10 +185,11 @@ def test_the_variable_of_the_shutdown_timeout_is_a_time_and_may_be_zero() -> Non
         "ft-rank-section-timeouts:\n\xa0\xa0max-restarts: 5",
         "training-script-args:\n  -\xa0--lr",
         "nnodes: 2\nlog-dir: \xa0logs",
+        "\nnnodes:\xa02\nlog-dir: logs",
     ],
 )
 def test_a_no_break_space_that_would_change_the_structure_is_refused(tmp_path, lines):
-    with pytest.raises(ConfigError, match="found a no-break space in line 2"):
+    with pytest.raises(ConfigError, match="Line 2 has a no-break space"):
         from_file(tmp_path, lines)
 
 

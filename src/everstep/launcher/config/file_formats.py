@@ -44,7 +44,7 @@ def read_yaml(path: str, where: str) -> object:
             if node.style:
                 return value
             if _MISPLACED_NO_BREAK_SPACE.search(value):
-                problem = "expected a plain space, but found a no-break space"
+                problem = "expected a space"
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
             return Unquoted(value)
 
@@ -78,7 +78,7 @@ def read_yaml(path: str, where: str) -> object:
         reason = ", ".join(
             f"{text} in line {mark.line + 1}" if mark else text for text, mark in parts if text
         )
-        raise ConfigError(f"{where} is not valid YAML: {reason}") from None
+        raise ConfigError(f"{where} is not valid YAML: {reason}{_unseen(content)}") from None
     except (RecursionError, ValueError) as error:
         raise ConfigError(f"{where} is not valid YAML: {error}") from None
 
@@ -96,7 +96,7 @@ def read_toml(path: str, where: str) -> object:
     except UnicodeDecodeError as error:
         raise _not_utf_8(where, error.object, error.start) from error
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{where} is not valid TOML: {error}") from error
+        raise ConfigError(f"{where} is not valid TOML: {error}{_unseen(content)}") from error
 
 
 def _as_text(value: object) -> object:
@@ -121,6 +121,13 @@ def _read_bytes(path: str, where: str) -> bytes:
             f"{where} has more than {FILE_BYTES_MAX >> 20} MiB; is it the right file?"
         )
     return content
+
+
+def _unseen(content: bytes) -> str:
+    """Return a sentence on the first no-break space of a refused file, since no editor shows one."""
+    before, found, _ = content.partition("\xa0".encode())
+    line = before.count(b"\n") + 1
+    return f". Line {line} has a no-break space: type a plain one" if found else ""
 
 
 def _not_utf_8(where: str, content: bytes, position: int) -> ConfigError:
