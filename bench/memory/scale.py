@@ -79,7 +79,7 @@ def node(rank, nodes, folder, port, barrier, results):
             server = new_server()
             assert train(server, rank, barrier, last_step=2, directory=folder)[0] == first_step
             server.begin_exit(has_job_finished=False)
-            assert server.close(is_interrupted=bool)
+            assert server.close(is_interrupted=bool, while_waiting=bool)
         results[rank] = (cpu_s[LAST_STEP] - cpu_s[FIRST_TIMED]) / (LAST_STEP - FIRST_TIMED)
     except BaseException:
         barrier.abort()

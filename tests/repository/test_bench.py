@@ -88,7 +88,7 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 
 @pytest.mark.soak
 def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run) -> None:
-    options = ("--size=6", "--ranks=1", "--views=on", "--blocks=5", "--kills=1")
+    options = ("--size=6", "--ranks=1", "--views=on", "--blocks=11", "--kills=1")
     found = run("bench/replica_groups/converted.py", *options)
     (row,) = found["rows"]
     assert row["plain"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
