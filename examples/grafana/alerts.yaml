@@ -9,6 +9,10 @@ groups:
         expr: everstep_group_up{group!=""} == 0
         for: 15m
         annotations: {summary: "Group {{ $labels.group }} of job {{ $labels.job_id }} is not training: everstep why {{ $labels.group }} --job {{ $labels.job_id }}"}
+      - alert: EverstepConditionIsOpen
+        expr: everstep_condition == 1
+        for: 5m
+        annotations: {summary: "Job {{ $labels.job_id }} has the problem {{ $labels.kind }}: everstep why --job {{ $labels.job_id }}"}
       - alert: EverstepCheckpointIsOld
         expr: everstep_seconds_since_checkpoint > 7200
         annotations: {summary: "Job {{ $labels.job_id }} has written no checkpoint for 2 hours: everstep why --job {{ $labels.job_id }}"}

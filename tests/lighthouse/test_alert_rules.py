@@ -41,6 +41,7 @@ PROBLEMS = [
         )
         for it in (GROWS, "1 stale")
     ),
+    ("everstep_condition", f"1+0x{MINUTES}", "ConditionIsOpen", set(JobMode)),
     ("up", ZERO, "LighthouseIsDown", set(JobMode)),
 ]
 

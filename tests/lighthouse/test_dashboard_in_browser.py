@@ -4,6 +4,7 @@ import asyncio
 import base64
 import os
 import re
+import shutil
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,13 +17,16 @@ from everstep.core.rendezvous.node_messages import ExcludeNode, NodeSpec
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_report, job_status
+from everstep.link.subscribe import target
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.commands.loop_progress import RESUMED, job_that_reports
+from tests.launcher.reports.unattended_job import everstep
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import TOKEN, Member
+from tests.memory.tiny_jobs import TinyJob, joining
 from tests.support.browser import Page, browser
 from tests.support.kit.agents import script, start_agent
 from tests.support.kit.restarting_job import RestartingJob
@@ -224,20 +228,27 @@ def test_the_dashboard_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_p
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/jobs/job")
             await page.read_until("This dashboard requires a key")
-            await page.go("about:blank")
+            for wrong in ("wrong", "100%", "abc…"):
+                await page.go("about:blank")
+                await page.go(f"{running.url}/jobs/job#key={wrong}")
+                await page.read_until("This key is not valid for this lighthouse")
+            address = f"{running.url}/jobs/job#key={http_key(TOKEN, 'read')}"
+            await page.call("Input.insertText", text=address)
+            await page.press("open")
+            await page.read_until("1 of 1")
             await page.go(f"{running.url}/jobs/job#key=wrong")
             await page.read_until("This key is not valid for this lighthouse")
-            await page.go("about:blank")
-            await page.go(f"{running.url}/jobs/job#key={http_key(TOKEN, 'read')}")
+            # Only the part after "#" changes, so the browser does not load the page again.
+            await page.go(address)
             assert "drain" not in await page.read_until("1 of 1")
             assert await page.evaluate("location.hash") == ""
             await page.go("about:blank")
-            await page.go(f"{running.url}/jobs/job#key={http_key(TOKEN, 'operate')}")
+            await page.go(f"{running.url}/jobs/job/#key={http_key(TOKEN, 'operate')}")
             await page.read_until("1 of 1", "drain", "stop the job")
-            target = LinkTarget(
+            of_node = LinkTarget(
                 url=running.url, credentials=Credentials(job_id="job", role="node", token=TOKEN)
             )
-            with NodeClient(target, "b", NodeSpec(node_id="gpu07", nonce="n")) as node:
+            with NodeClient(of_node, "b", NodeSpec(node_id="gpu07", nonce="n")) as node:
                 node.report(ExcludeNode("`nvidia-smi` sees no GPU"))
                 await page.read_until("Node gpu07: excluded", "nvidia-smi sees no GPU")
                 await page.press("admit")
@@ -290,3 +301,129 @@ def test_the_dashboard_follows_a_job_without_groups_through_the_loss_of_a_node(
         job.summary_when(lambda it: it["usual_steps_per_s"])
         job.add_node("--nnodes=2")
         in_browser(tmp_path, look)
+
+
+# The script runs the code in the file "order" once.
+OBEDIENT = """
+    t = Tiny(directory="kept", keep_every=20, keep=1)
+    loss = lambda: 1 + 30 / (step + 10)
+    for step in t.memory.steps(10**6):
+        t.train_at_once()
+        t.memory.metrics(loss=loss())
+        if Path("order").exists():
+            code = Path("order").read_text()
+            Path("order").unlink()
+            exec(code)
+        time.sleep(0.1)
+"""
+
+
+def give_order(folder: Path, code: str) -> None:
+    (folder / "next order").write_text(code)
+    (folder / "next order").rename(folder / "order")
+
+
+def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    async def look(page: Page) -> None:
+        await page.go(f"{running.url}/jobs/default")
+        await page.read_until("RUNNING", "stored checkpoint of step 20", "Stored steps: 20")
+        give_order(tmp_path, "raise OSError('the first failure')")
+        await page.read_until("the first failure", "back after")
+        give_order(tmp_path, "die()")
+        await page.read_until("SIGKILL")
+        give_order(tmp_path, "t.memory.metrics(loss=1e12)")
+        await page.read_until("Spikes: 1e+12 at step ", "a spike", "Stored steps: 20; 40; 60")
+        give_order(tmp_path, "t.model.weight.data.fill_(torch.nan); loss = lambda: torch.nan")
+        text = await page.read_until(
+            "diverged", "Not finite: nan at step ", "last seen finite", "not finite"
+        )
+        assert "diverged" in await page.evaluate("document.title")
+        assert "healthy" not in text
+        assert await page.evaluate("document.querySelector('rect.gap') !== null")
+        (tmp_path / "diverged.png").write_bytes(await page.look(height=1200))
+        await page.look(width=360)
+
+        await asyncio.to_thread(everstep, spawn, tmp_path, "rollback", "40", *naming)
+        await page.read_until("RUNNING", "rolled the job back to step 40", "a rollback", "loss 1.")
+        curve = "[...document.querySelectorAll('.chart')].at(-1).querySelector"
+        assert (await page.evaluate(f"{curve}('.curve').getAttribute('d')")).count("M") == 2
+        assert float((await page.evaluate(f"{curve}('.y-axis').innerText")).split()[0]) < 10
+        assert await page.evaluate("document.querySelector('.lanes .planned') !== null")
+        (tmp_path / "back.png").write_bytes(await page.look(height=1200, dark=True))
+
+        report = await asyncio.to_thread(job_report, target(lighthouse=running.address))
+        for address in (
+            None,
+            "data:text/html;base64," + base64.b64encode(report.encode()).decode(),
+        ):
+            if address:
+                await page.go(address)
+                await page.read_until("as of")
+            await page.evaluate(
+                "[...document.querySelectorAll('.incidents button')].at(-1).click()"
+            )
+            await page.read_until("Traceback (most recent call last)", "the first failure")
+
+    with lighthouse() as running:
+        naming = ("--lighthouse", running.url)
+        run = TinyJob(spawn, tmp_path, OBEDIENT, options=f"--max-restarts 3 {joining(running)}")
+        in_browser(tmp_path, look)
+        run.agent.kill(signal.SIGTERM)
+        run.wait(92)
+
+
+def test_a_double_click_sends_one_request(spawn: Spawner, tmp_path: Path) -> None:
+    async def look(page: Page) -> None:
+        await page.go(f"{running.url}/jobs/night")
+        await page.read_until("RUNNING")
+        await page.evaluate("confirmThen('Restart?', 'restart', {job: 'night', group: ''})")
+        await page.evaluate("b = dialog.querySelector('button'); b.click(); b.click()")
+        await page.read_until("restarting now", "an operator restarted the workers")
+
+    path = script(tmp_path, "import signal; print('up', flush=True); signal.pause()")
+    with lighthouse() as running:
+        options = ("--lighthouse", running.url, "--rdzv-id", "night", "--no-standby")
+        agent = start_agent(spawn, tmp_path, *options, path)
+        agent.expect_line("up")
+        in_browser(tmp_path, look)
+        night = target(lighthouse=running.address, job_id="night")
+        assert job_status(night)["summary"]["incident_count"] == 1
+        agent.kill(signal.SIGTERM)
+        agent.wait()
+
+
+def test_an_open_page_shows_each_ending_of_a_job_whose_lighthouse_ends_with_it(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    endings = [
+        ("STOPPED", lambda _: everstep(spawn, tmp_path, "stop")),
+        ("STOPPED", lambda run: run.agent.kill(signal.SIGINT)),
+        ("FINISHED", lambda _: give_order(tmp_path, "sys.exit()")),
+        ("FAILED", lambda _: give_order(tmp_path, "raise OSError('the last failure')")),
+        ("NO CONNECTION", lambda run: run.agent.kill(signal.SIGKILL)),
+    ]
+
+    async def look(page: Page) -> None:
+        for headline, end in endings:
+            shutil.rmtree(tmp_path / "kept", ignore_errors=True)
+            run = TinyJob(spawn, tmp_path, OBEDIENT, options="--standalone --max-restarts 0")
+            run.until(lambda run=run: run.steps)
+            await page.go(everstep(spawn, tmp_path, "page", "--operate").strip())
+            await page.read_until("RUNNING", "stop the job")
+            end(run)
+            run.agent.wait()
+            is_lost = headline == "NO CONNECTION"
+            text = await page.read_until(headline, "not answered" if is_lost else "has ended, and")
+            assert "RUNNING" not in text
+            assert (await page.evaluate("document.title")).startswith(headline.lower())
+            if headline == "FAILED":
+                await page.press("traceback")
+                await page.read_until("Traceback (most recent call last)")
+        assert await page.evaluate("document.querySelector('main .good')") is None
+        await page.press("stop the job")
+        await page.press("stop")
+        await page.read_until("The lighthouse does not answer")
+
+    in_browser(tmp_path, look)

@@ -151,7 +151,10 @@ def why(args: Namespace) -> None:
 
     job = named_job(args.job)
     if not _has_lighthouse(args, job):
-        print_line(status_view.why_of_ended_job(local_jobs.last_ended(job), args.group))
+        ended = local_jobs.last_ended(job)
+        if later := local_jobs.about_later_job(ended, job):
+            print_line(f"{later}\n")
+        print_line(status_view.why_of_ended_job(ended, args.group))
         return
     target = target_of(args)
     summary = job_status(target)["summary"]
@@ -172,6 +175,8 @@ def why(args: Namespace) -> None:
 )
 def report(args: Namespace) -> None:
     """Save a job's dashboard as one HTML file."""
+    from everstep.commands import status as status_view
+    from everstep.link import local_jobs
     from everstep.link.discovery import local_lighthouses
     from everstep.link.operate import job_report
     from everstep.settings.config import named_job
@@ -184,8 +189,13 @@ def report(args: Namespace) -> None:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
-    if str(file) not in NAMES_OF_STDOUT:
-        print_line(f"the report is in {file.absolute()}")
+    notes = []
+    if not is_live and (ended := local_jobs.parse_summary(text)) is not None:
+        notes = [status_view.about_end(ended), local_jobs.about_later_job(ended, job)]
+    if str(file) in NAMES_OF_STDOUT:
+        sys.stderr.writelines(f"{note}\n" for note in notes if note)
+    else:
+        print_line("\n".join(filter(None, [f"the report is in {file.absolute()}", *notes])))
 
 
 @command(

@@ -167,6 +167,15 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
     )
 
 
+def about_end(summary: Summary) -> str:
+    """Say which job a saved report is about, and how and when that has ended."""
+    script = f" ({summary['script']})" if summary["script"] else ""
+    return explanation.one_line(
+        f"It is of job {summary['job']}{script}, which ended {day_and_time(summary['at'])}: "
+        f"{summary['headline']}"
+    )
+
+
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
     """Return a table with a row for each job, the newest first."""
     rows: list[tuple[str, ...]] = [JOB_COLUMNS]

@@ -5,11 +5,13 @@
 
 However many dashboards are open, they share their summaries. A summary is built when its first
 reader connects, and is then rebuilt at most once a second. Rebuilding takes at most CPU_SHARE_MAX
-of one core, so with very many groups the dashboards are updated less often.
+of one core, so with very many groups the dashboards are updated less often. When the lighthouse
+ends, each dashboard gets a last summary, which shows how its job has ended.
 """
 
 import asyncio
 import collections
+import contextlib
 import html
 import time
 from collections.abc import Mapping
@@ -22,6 +24,10 @@ from everstep.lighthouse.event_stream import open_stream, write
 from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
+# A stream without a new summary sends a comment this often, so that the page knows it to be alive.
+KEEPALIVE_S = 2.0
+# A lighthouse that ends waits this long for its last summaries to be sent.
+CLOSE_TIMEOUT_S = 1.0
 CPU_SHARE_MAX = 0.01
 # The dashboard shows at most this many groups of one job, the unhealthy ones first.
 ROWS_MAX = 100
@@ -55,6 +61,7 @@ class Dashboard:
         self._next_rebuild: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._rebuild_task: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._has_no_readers = asyncio.Event()
 
     def add_to(self, app: web.Application) -> None:
         app.router.add_get("/", self._serve_file)
@@ -62,11 +69,16 @@ class Dashboard:
         app.router.add_get("/{file:page\\.js|page\\.css}", self._serve_file)
 
     async def close(self) -> None:
-        """End every stream."""
+        """Send each reader a last summary, and end its stream. The jobs must still be served."""
         self._is_closed = True
+        self._summaries = {job_id: self._build(job_id) for job_id in self._readers}
         if self._rebuild_task is not None:
             self._rebuild_task.cancel()
             await asyncio.wait({self._rebuild_task})
+        if self._readers:
+            self._has_no_readers.clear()
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._has_no_readers.wait(), CLOSE_TIMEOUT_S)
 
     async def _serve_file(self, request: web.Request) -> web.Response:
         name = request.match_info.get("file", "page.html")
@@ -126,8 +138,10 @@ class Dashboard:
                 # Take the future before writing, so that a rebuild during the write is not missed.
                 rebuild = self._next_rebuild
                 await write(response, b"data: %s\n\n" % self._summaries[job_id])
-                # All streams share this future, so cancelling one stream must not cancel it.
-                await asyncio.shield(rebuild)
+                # All streams share this future, and `wait` does not cancel it with a stream.
+                while not (await asyncio.wait({rebuild}, timeout=KEEPALIVE_S))[0]:
+                    await write(response, b": alive\n\n")
+            await self._send_last(response, job_id)
         except (ConnectionError, asyncio.TimeoutError):
             # The reader went away, or does not read.
             pass
@@ -136,7 +150,16 @@ class Dashboard:
             if not self._readers[job_id]:
                 del self._readers[job_id]
                 self._summaries.pop(job_id, None)
+            if not self._readers:
+                self._has_no_readers.set()
         return response
+
+    async def _send_last(self, response: web.StreamResponse, job_id: str) -> None:
+        """Send the last summary, and the tracebacks for which the page can no longer ask."""
+        if job_id in self._summaries:
+            tracebacks = msgspec.json.encode(self._jobs.streams.all_last_words(job_id))
+            await write(response, b"event: tracebacks\ndata: %s\n\n" % tracebacks)
+            await write(response, b"data: %s\n\n" % self._summaries[job_id])
 
     async def _rebuild_periodically(self) -> None:
         """Periodically rebuild the summaries and wake the streams, while any dashboard is open."""

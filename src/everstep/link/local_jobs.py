@@ -42,7 +42,7 @@ def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[
         lighthouse: _fetch_summary(lighthouse, given_token)
         for lighthouse in local_lighthouses.running()
     }
-    ended = map(_parse_summary, local_lighthouses.kept_reports())
+    ended = map(parse_summary, local_lighthouses.kept_reports())
     summaries = [summary for summary in (*running.values(), *ended) if summary is not None]
     without_summary = [lighthouse for lighthouse, summary in running.items() if summary is None]
     return summaries, without_summary
@@ -53,11 +53,24 @@ def last_ended(job_id: str | None) -> Summary:
 
     Raises ConfigError if none was saved, or if it is damaged.
     """
-    summary = _parse_summary(local_lighthouses.kept_report(job_id))
+    summary = parse_summary(local_lighthouses.kept_report(job_id))
     if summary is None:
         which = "the job that ended last" if job_id is None else f"job {job_id!r}"
-        raise ConfigError(f"the saved report of {which} is damaged")
+        raise ConfigError(f"the saved report of {which} is damaged, or is from before release 0.8")
     return summary
+
+
+def about_later_job(summary: Summary, job_id: str | None) -> str:
+    """Say that a job has begun after this one has ended, or return "". `job_id` is the user's."""
+    later = local_lighthouses.started_after_report(summary["job"], job_id)
+    if later is None:
+        return ""
+    name, started_at = later
+    started = datetime.datetime.fromtimestamp(started_at).strftime("%b %d %H:%M:%S")
+    return one_line(
+        f"A later job, {name}, started {started} and has left no report here. Its `everstep run` "
+        "was killed, or its lighthouse ran elsewhere."
+    )
 
 
 def how_to_name(lighthouse: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
@@ -105,11 +118,11 @@ def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> 
     return [token for token in dict.fromkeys([*tokens, given_token]) if token is not None]
 
 
-def _parse_summary(report: str) -> Summary | None:
-    """Return the summary in the HTML of a saved dashboard, or None if that is damaged."""
+def parse_summary(report: str) -> Summary | None:
+    """Return the summary in the HTML of a saved dashboard, or None if that is damaged or too old."""
     data = _REPORT_DATA.search(report)
     try:
         summary: Summary | None = msgspec.json.decode(data[1])["summary"] if data else None
     except msgspec.DecodeError:
         return None
-    return summary
+    return summary if summary and "mode" in summary else None

@@ -13,6 +13,9 @@ from types import TracebackType
 
 from everstep.settings.worker_environment import error_path
 
+# A longer message or traceback is cut in the middle, so that the agent can read the file.
+TEXT_CHARS_MAX = 200_000
+
 
 def write_error(error: BaseException | None, trace: TracebackType | None) -> None:
     """Write the exception that ends the script.
@@ -81,14 +84,16 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     from everstep.errors import ConfigError
 
     extra = {
-        "py_callstack": stack,
+        "py_callstack": _shortened(stack),
         "timestamp": str(raised_at_ns // 10**9),
         # These keys are ours, and torch ignores them.
         "everstep_kind": classify_error(error).name,
         "everstep_is_config_error": isinstance(error, ConfigError),
         "everstep_is_exit": type(error) is SystemExit,
     }
-    content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}
+    content = {
+        "message": {"message": _shortened(f"{type(error).__name__}: {error}"), "extraInfo": extra}
+    }
     new_path = f"{path}.new"
     # The disk may be full. The traceback is on stderr, too.
     with contextlib.suppress(OSError):
@@ -96,6 +101,11 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
             json.dump(content, file)
         os.utime(new_path, ns=(raised_at_ns, raised_at_ns))
         os.replace(new_path, path)
+
+
+def _shortened(text: str) -> str:
+    half = TEXT_CHARS_MAX // 2
+    return text if len(text) <= TEXT_CHARS_MAX else f"{text[:half]} … {text[-half:]}"
 
 
 class Hang(Exception):

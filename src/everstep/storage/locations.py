@@ -1,5 +1,6 @@
 """Checks the `directory` of an es.MemoryCheckpointer, and gives it one spelling."""
 
+import hashlib
 import os
 import re
 import urllib.parse
@@ -46,6 +47,11 @@ def _restored_url(path: str) -> str:
     return url
 
 
+# A stage whose folder would have a longer name gets the start of its own name, and a hash.
+FILE_NAME_BYTES_MAX = 255
+SHORT_NAME_CHARS = 16
+
+
 def is_url(location: str) -> bool:
     return "://" in location
 
@@ -54,7 +60,12 @@ def stage_path(location: str, name: str) -> str:
     """Return where the checkpointer of this name stores its checkpoints."""
     if not name:
         return location
-    return os.path.join(location, STAGE_PREFIX + urllib.parse.quote(name, safe=""))
+    folder = STAGE_PREFIX + urllib.parse.quote(name, safe="")
+    # A bucket takes longer names, and earlier releases have stored them there.
+    if len(folder) > FILE_NAME_BYTES_MAX and not is_url(location):
+        digest = hashlib.sha256(name.encode()).hexdigest()[:16]
+        return stage_path(location, f"{name[:SHORT_NAME_CHARS]}~{digest}")
+    return os.path.join(location, folder)
 
 
 def without_login(text: str) -> str:

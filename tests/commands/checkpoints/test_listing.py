@@ -110,3 +110,16 @@ def test_an_empty_directory_differs_from_a_missing_one(everstep, tmp_path):
     assert "has no checkpoints" in everstep("checkpoints", tmp_path / "empty")
     assert "there is no directory" in everstep("checkpoints", tmp_path / "missing", code=90)
     assert not (tmp_path / "missing").exists()
+
+
+def test_an_objects_name_reaches_the_terminal_without_escape_sequences(job, everstep, tmp_path):
+    source = """
+        t = Tiny()
+        memory = es.MemoryCheckpointer({"\\x1b[2J\\nx": t.model, "o": t.optimizer}, directory="kept")
+        for _ in memory.steps(2): t.train_at_once()
+    """
+    job(source).wait()
+
+    _, row = everstep("checkpoints", tmp_path / "kept").splitlines()
+    assert "[2J x" in row
+    assert row.isprintable()

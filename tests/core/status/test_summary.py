@@ -2,10 +2,17 @@
 
 from typing import Any
 
+import msgspec
+import pytest
+
 from everstep.commands.status import why
 from everstep.core.events import EventKind, JobEvent
+from everstep.core.ledger import JobTime
+from everstep.core.messages import Activity, Heartbeat
+from everstep.core.status.explanation import of_job
 from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.summary import summary
+from everstep.core.status.training_stats import TrainingStats
 from everstep.link.subscribe import target
 from tests.core.status.statuses import STATS, died, job, joined, member, seen
 
@@ -150,3 +157,46 @@ def test_a_job_is_starting_while_its_groups_copy_the_initial_state() -> None:
     assert shown["headline"] == "STARTING"
     assert shown["groups"][1]["next"] == "asking group 0 for the state"
     assert seen(job(member("0"), copying))["headline"] == "DEGRADED: 1 of 2 groups"
+
+
+@pytest.mark.parametrize(
+    ("doing", "stall_s"),
+    [({}, 49), ({"activity": Activity.EVALUATING}, 0), ({"section": "upload"}, 0)],
+)
+def test_a_group_that_sleeps_in_a_step_costs_a_stall_for_good_and_a_validation_does_not(
+    doing, stall_s
+):
+    stats = TrainingStats()
+
+    def shown_after(seconds, step=None, **fields):
+        """Steps take a second. The members count all time up to their last step as training."""
+        for now in seconds:
+            until = 30 if step == 30 else now
+            totals = JobTime(began_at=1.0, until=1.0 + until, training_s=until)
+            beat = Heartbeat(step=step or now - 49 * (now > 30), job_time=totals)
+            beat = msgspec.structs.replace(beat, **{"activity": Activity.COMPUTING} | fields)
+            stats.record_heartbeat(beat, now)
+        members = member("0", "waiting"), member("1") | {"place": "train.py:9"}
+        return seen(job(*members, pace=stats.status(seconds[-1])))
+
+    shown_after(range(1, 31))
+    during = shown_after(range(31, 80), step=30, **doing)
+    after = shown_after(range(80, 101))
+    assert [row["is_well"] for row in during["groups"]] == [True, not stall_s]
+    for shown, lost_s in ((during, max(0, stall_s - 1)), (after, stall_s)):
+        assert shown["lost_s"] == lost_s
+        assert [why for why, part in shown["lost"].items() if part] == ["stalls"] * bool(lost_s)
+
+
+def test_a_group_that_was_down_at_a_stop_has_not_finished():
+    restarted = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=98.0, group="1")
+    ended = JobEvent(kind=EventKind.JOB_ENDED, at=99.0)
+    status = job(ended=True, agents={"is_stopped": True})
+    shown = seen(status, joined("0", 50.0), joined("1", 50.0), died("1"), restarted, ended)
+    assert [row["state"] for row in shown["groups"]] == ["left", "failed"]
+
+
+def test_a_list_of_incidents_that_is_cut_says_so():
+    shown = seen(job(member("0")), *(died(str(number)) for number in range(1, 41)))
+    assert (len(shown["incidents"]), shown["incident_count"]) == (30, 40)
+    assert of_job(shown, "").endswith("\nand 37 earlier")

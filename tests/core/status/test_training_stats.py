@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from everstep.core.full_speed import FullSpeed
+from everstep.core.losses import Loss, RecentLosses
 from everstep.core.messages import Heartbeat
 from everstep.core.status.training_stats import POINTS_MAX, TrainingStats
 
@@ -148,3 +149,17 @@ def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_s
             Heartbeat(step=129 + 5 * second, full_speed=before), 29 + second, groups=3
         )
     assert stats.status(58.0)["usual_steps_per_s"] == 5.0
+
+
+def test_a_spike_or_a_nan_in_one_of_many_fast_steps_stays_in_the_curve_of_a_long_job():
+    stats = TrainingStats()
+    losses = RecentLosses()
+    for step in range(1, 50_000):
+        value = {1234: 1e12, 30_001: float("nan")}.get(step, 2.0)
+        losses.note(Loss(step, value), step / 10)
+        if step % 10 == 0:
+            beat = Heartbeat(step=step, loss=losses.latest, peak_loss=losses.peak)
+            stats.record_heartbeat(beat, step / 10)
+    curve = stats.status(5000.0)["losses"]
+    assert len(curve) <= POINTS_MAX
+    assert [point[3:] for point in curve if point[4] != 2.0] == [[1234, 1e12], [30_001, "nan"]]

@@ -11,6 +11,10 @@ import sys
 import tempfile
 import uuid
 
+from everstep.lighthouse.app import Lighthouse
+from everstep.link.operate import job_status
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
 from tests.integrations.memory import fork_server
 from tests.support.kit.agents import ROOT, start_agent, stderr_of
 
@@ -62,6 +66,13 @@ class Jobs:
         agent = start_agent(self._spawn, folder, *options, *worker, TMPDIR=scratch)
         (folder / agent_file).write_text(str(agent.pid))
         return agent
+
+    def final_summary(self, **plan):
+        """Run a job, and return the summary that its lighthouse has at the end."""
+        with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
+            agent = self.start(["--lighthouse", running.url, "--rdzv-id", "job"], **plan)
+            assert agent.wait(DEADLINE_S) == 0, agent.output()
+            return job_status(target(lighthouse=running.address, job_id="job"))["summary"]
 
     def starts(self):
         """Return the number of steps before each attempt's first."""

@@ -110,3 +110,7 @@ def test_the_next_job_keeps_what_a_new_callback_sets_and_undoes_its_repetition(j
     rates = [it["learning_rate"] for it in jobs.results()[0]["log"] if "learning_rate" in it]
     # The Trainer logs the scheduler's latest result, which lacks the change in the fifth step.
     assert rates == ["0.003"] * 5 + ["0.0015"] * 10
+
+
+def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
+    assert jobs.final_summary()["loss"] > 0

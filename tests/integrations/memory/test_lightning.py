@@ -184,3 +184,8 @@ def test_the_next_job_keeps_a_learning_rate_that_its_hook_sets_differently(jobs,
 def test_a_hook_that_always_does_the_same_changes_nothing_in_the_next_job(jobs, hook):
     assert "a start hook" not in rates_of_next_job(jobs, hook, hook)[1]
     jobs.assert_undisturbed(hook=hook)
+
+
+def test_the_status_has_the_loss_of_the_steps_at_which_the_trainer_logs(jobs):
+    assert jobs.final_summary(trainer={"log_every_n_steps": 5})["loss"] > 0
+    assert jobs.final_summary(name="silent", trainer={"log_every_n_steps": 99})["loss"] is None

@@ -38,3 +38,7 @@ def test_the_next_job_continues_after_a_stop_without_checkpoints_of_torchtitan(j
     assert "this training has finished" in jobs.run(code=90, **finished)
     assert "no step is left" in jobs.run(adapter={"allow_finished": True}, **finished)
     assert jobs.results() == results
+
+
+def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
+    assert jobs.final_summary()["loss"] > 0

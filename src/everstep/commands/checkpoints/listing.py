@@ -12,7 +12,7 @@ import msgspec
 from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.declaration import print_line
 from everstep.core.memory.parts import CheckpointKind, PartId
-from everstep.core.status.explanation import size_text, span
+from everstep.core.status.explanation import one_line, size_text, span
 from everstep.errors import ConfigError
 from everstep.memory import export as of_memory
 from everstep.replica_groups.checkpoints import export as of_replica_groups
@@ -215,7 +215,8 @@ def _state_of(whole: of_replica_groups.WholeCheckpoint) -> tuple[State, str]:
 
 def _table(summaries: list[Summary], location: str) -> str:
     folders = [it.url.removeprefix(location).lstrip("/") or "." for it in summaries]
-    rows = [_COLUMNS, *((*_cells(it), at) for it, at in zip(summaries, folders, strict=True))]
+    cells = ((*_cells(it), at) for it, at in zip(summaries, folders, strict=True))
+    rows = [_COLUMNS, *(tuple(map(one_line, row)) for row in cells)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(
@@ -224,7 +225,11 @@ def _table(summaries: list[Summary], location: str) -> str:
         ).rstrip()
         for row in rows
     ]
-    reasons = [f"{at}: {it.reason}" for it, at in zip(summaries, folders, strict=True) if it.reason]
+    reasons = [
+        one_line(f"{at}: {it.reason}")
+        for it, at in zip(summaries, folders, strict=True)
+        if it.reason
+    ]
     return "\n".join(lines + ([""] if reasons else []) + reasons)
 
 

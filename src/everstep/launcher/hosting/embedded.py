@@ -164,6 +164,7 @@ def registered(settings: JobSettings, url: str, *, is_hosted_here: bool) -> Iter
         try:
             local_lighthouses.announce(entry)
             stack.callback(local_lighthouses.forget, entry)
+            local_lighthouses.note_start(settings.job_id)
         except ConfigError as error:
             # The job's other processes find a private lighthouse's token through its entry.
             if entry.is_private and is_hosted_here:

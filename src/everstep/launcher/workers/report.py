@@ -27,7 +27,9 @@ from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
 from everstep.launcher.workers.worker_logs import WorkerFiles
 
-ERROR_BYTES_MAX = 1 << 20
+# torch's `@record` writes an exception's message twice, and in full.
+ERROR_BYTES_MAX = 64 << 20
+LINE_CHARS_MAX = 2000
 CAUSE_CHARS_MAX = 600
 NOT_AVAILABLE = "<N/A>"
 TABLE_WIDTH = 60
@@ -172,9 +174,10 @@ def read_error(path: str) -> Raised | None:
             kind = None
             extra = {}
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
+        stack = "\n".join(_cut(line, LINE_CHARS_MAX) for line in str(stack).split("\n"))
         return Raised(
             cause=_cause_line(printed, where),
-            type_and_line=f"{printed.partition(':')[0]}, {where}",
+            type_and_line=f"{printed.partition(':')[0][:CAUSE_CHARS_MAX]}, {where}",
             # Only the worker has seen the exception itself. Another writer leaves just its text.
             kind=classify_error(str(stack)) if kind is None else kind,
             is_config_error=extra.get("everstep_is_config_error") is True,
@@ -229,10 +232,14 @@ def _cause_line(message: str, where: str) -> str:
     """Return the line that tells people of an exception, and where in the script it was raised."""
     if message.isdigit():
         message = f"exit code {message}"
-    # Cut a long message in the middle: its start has the problem, and its end the remedy.
-    if len(message) > CAUSE_CHARS_MAX:
-        message = f"{message[: CAUSE_CHARS_MAX // 2]} … {message[-CAUSE_CHARS_MAX // 2 :]}"
+    message = _cut(message, CAUSE_CHARS_MAX)
     return f"{message}, {where}" if where else message
+
+
+def _cut(text: str, chars_max: int) -> str:
+    """Cut a long text in the middle: its start has the problem, and its end the remedy."""
+    half = chars_max // 2
+    return text if len(text) <= chars_max else f"{text[:half]} … {text[-half:]}"
 
 
 def failure_table(name: str, failures: Sequence[Failure]) -> str:

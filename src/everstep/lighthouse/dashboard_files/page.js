@@ -5,14 +5,28 @@
 const report = JSON.parse(document.getElementById("report")?.textContent ?? "null");
 const JOB_PATH = "/jobs/";
 const jobInPath = () =>
-  location.pathname.startsWith(JOB_PATH) ? decodeURIComponent(location.pathname.slice(JOB_PATH.length)) : "";
+  location.pathname.startsWith(JOB_PATH) ? decoded(location.pathname.slice(JOB_PATH.length).replace(/\/+$/, "")) : "";
 const job = report ? report.summary.job : jobInPath();
 const main = document.getElementById("main");
 const dialog = document.getElementById("dialog");
 let mayOperate = false;
+// The latest summary, or the list of all jobs. It stays on the page when the connection is lost.
+let latest;
 let lastMessageAt = 0;
+let isOffline = false;
+// The tracebacks of the job's failures, from a report or from a lighthouse that has ended.
+let tracebacks = report?.words;
 // Under failover, these addresses lead to the job's lighthouse too.
 let proxies = [];
+
+// Undo the escapes of an address. A text with a stray "%" stays as it is.
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
 
 // ---- building what is shown. Every text becomes a text node: names and errors are never read as HTML.
 
@@ -85,7 +99,8 @@ const dayAndTime = (at) =>
 const formatCount = (number) => (number ?? 0).toLocaleString("en");
 const speed = (rate) => (rate >= 1 || rate === 0 ? rate.toFixed(1) + " steps/s" : `${(1 / rate).toFixed(1)} s/step`);
 const percent = (part) => `${(part * 100).toFixed(1)}%`;
-const short = (number) => (typeof number === "string" ? number : String(Number(number.toPrecision(4))));
+const compact = (number) => (String(number).length > 8 ? number.toExponential() : String(number));
+const short = (number) => (typeof number === "string" ? number : compact(Number(number.toPrecision(4))));
 const groupName = (name) => (name === "" ? "all workers" : name);
 const titleOf = (name) => (name === "" ? "The workers" : `Group ${name}`);
 
@@ -97,7 +112,8 @@ function scriptName({ script }) {
 
 const LANE = {
   training: "training", running: "training", leaving: "training", recovering: "recovering",
-  waiting: "waiting", rival: "waiting", starting: "waiting", silent: "detecting",
+  waiting: "waiting", rival: "waiting", starting: "waiting", silent: "detecting", stalled: "detecting",
+  "planned restart": "planned",
 };
 const laneOf = (state) => LANE[state] ?? "absent";
 const TONE = { training: "good", running: "good", finished: "good", left: "dim", failed: "bad",
@@ -105,15 +121,27 @@ const TONE = { training: "good", running: "good", finished: "good", left: "dim",
 const toneOf = (state) => TONE[state] ?? "busy";
 
 function toneOfJob(summary) {
+  if (isStale(summary)) return "dim";
+  if (summary.ending?.outcome === "failed" || summary.conditions.length) return "bad";
   if (summary.ending) return TONE[summary.ending.outcome] ?? "dim";
+  // Workers that merely run may be anywhere in their setup.
+  if (summary.state === "running" && !summary.has_stepped) return "dim";
   return summary.is_degraded ? "busy" : toneOf(summary.state);
 }
 
-const isStepping = (summary) => ["training", "running"].includes(summary.state);
+// A job's end stays true without a connection, and nothing else does.
+const isStale = (summary) => isOffline && !summary.ending;
+const headlineOf = (summary) => (isStale(summary) ? "NO CONNECTION" : summary.headline);
+const andMore = (count, what) => count > 0 && h("p", { class: "dim" }, `and ${formatCount(count)} ${what}`);
+
+const isStepping = (summary) => ["training", "running"].includes(summary.state) && !summary.ending && !isOffline;
 const hasGroups = (summary) => summary.mode === "replica-groups";
 const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why);
 
 // ---- a job
+
+// This many stragglers, and this many groups with problems, get a paragraph.
+const SHOWN_MAX = 5;
 
 // The epoch has the script's own number, as in core/status/loop_position.py.
 function epochAndBatch({ loop }) {
@@ -130,8 +158,9 @@ function headline(summary) {
   const rate = summary.steps_per_s;
   const usual = summary.usual_steps_per_s;
   return h("div", { class: "headline" },
-    h("h1", { class: toneOfJob(summary) }, summary.headline),
-    summary.wanted > 0 && !summary.ending && !(summary.is_degraded && summary.training < summary.wanted) &&
+    h("h1", { class: toneOfJob(summary) }, headlineOf(summary)),
+    isStale(summary) && h("span", {}, `last seen at ${clock(summary.at, Date.now() / 1000)}`),
+    summary.wanted > 0 && !summary.ending && !isOffline && !(summary.is_degraded && summary.training < summary.wanted) &&
       h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups training"),
     epochAndBatch(summary),
     summary.step_s_ago !== null &&
@@ -140,7 +169,7 @@ function headline(summary) {
         summary.script_last_step && ` of ${formatCount(summary.script_last_step)}`),
     isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
-    summary.done_in_s !== null &&
+    summary.done_in_s !== null && !isOffline &&
       h("span", {}, "done in ", h("b", {}, exactDuration(summary.done_in_s)),
         h("span", { class: "dim" }, ` ${dayAndTime(summary.at + summary.done_in_s)}`)),
     summary.has_had_spares && !summary.ending &&
@@ -148,7 +177,7 @@ function headline(summary) {
         summary.spares > 1 ? " spares left" : " spare left"),
     summary.loss !== null &&
       h("span", { class: typeof summary.loss === "string" && "bad" }, "loss ", h("b", {}, short(summary.loss))),
-    summary.saved_s_ago !== null && summary.state !== "finished" &&
+    summary.saved_s_ago !== null && summary.state !== "finished" && !isOffline &&
       h("span", {}, "checkpoint ", h("b", {}, duration(summary.saved_s_ago)), " ago"));
 }
 
@@ -190,7 +219,7 @@ function row(group, summary) {
   return h("tr", {},
     h("td", { "data-name": "group" }, groupName(group.name)),
     h("td", { "data-name": "on" }, group.host),
-    h("td", { class: toneOf(group.state) }, group.state),
+    h("td", { class: isStale(summary) ? "dim" : toneOf(group.state) }, group.state),
     h("td", { "data-name": "for" }, duration(summary.at - group.since)),
     h("td", { "data-name": "step", class: "number" },
       group.step === null ? "" : formatCount(group.step + summary.uncounted_steps)),
@@ -236,9 +265,9 @@ function lane(group, from, now) {
 }
 
 // The timeline and the curves share one time axis. Return how many seconds it reaches back.
-function shownSeconds({ at, groups, history }) {
+function shownSeconds({ at, groups, history, losses }) {
   const spans = groups.filter((group) => group.turns.length).map((group) => at - group.turns[0][0]);
-  return Math.max(1, history[0]?.[0] ?? 0, ...spans);
+  return Math.max(1, history[0]?.[0] ?? 0, losses[0]?.[0] ?? 0, ...spans);
 }
 
 const axisTimes = (seconds) => [seconds, seconds / 2, 0];
@@ -251,8 +280,8 @@ function timeline(summary) {
   const seconds = shownSeconds(summary);
   const hasTrained = groups.some((group) => group.turns.some(([, state]) => state === "training"));
   const legend = [["training", hasTrained ? "training" : "running"], ["recovering", "recovering"],
-    ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]]
-    .filter(([name]) => hasGroups(summary) || name !== "recovering");
+    ["planned", "planned restart"], ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]]
+    .filter(([name]) => name !== (hasGroups(summary) ? "planned" : "recovering"));
   return [
     h("h2", {}, `Timeline: ${duration(seconds)}`),
     h("div", { class: "lanes" }, groups.map((group) => lane(group, summary.at - seconds, summary.at)),
@@ -272,46 +301,107 @@ function ticks(low, high) {
   return Array.from({ length: last - first + 1 }, (_, i) => Number(((last - i) * distance).toPrecision(10)));
 }
 
-// Draw a curve. `points` are pairs [seconds ago, number], oldest first, and `marks` are such pairs with a text.
-// The y axis begins at `bottom`, or without one near the lowest number.
-function chart(title, points, summary, bottom, marks = []) {
+// The kinds of vertical marks, each with its words in the legend.
+const MARKS = { failure: "a failure", restart: "a planned restart", rollback: "a rollback", resize: "a resize",
+  stored: "a stored checkpoint", spike: "a spike", gap: "not finite" };
+// A loss is a spike if it is this many times as far above the median as the curve's usual range is wide.
+const SPIKE_FACTOR = 10;
+const LISTED_MAX = 10;
+
+// Draw a curve. `points` are [seconds ago, number or null for a gap, text], oldest first. `marks` are
+// [seconds ago, kind, text]. The y axis begins at `bottom`, or without one near the lowest number.
+function chart(title, points, summary, bottom, marks) {
   if (points.length < 3) return [];
-  const [oldest, numbers] = [shownSeconds(summary), points.map(([, number]) => number)];
-  const levels = ticks(bottom ?? Math.min(...numbers), Math.max(...numbers));
+  const oldest = shownSeconds(summary);
+  const numbers = points.map(([, number]) => number).filter((number) => number !== null);
+  const levels = numbers.length ? ticks(bottom ?? Math.min(...numbers), Math.max(...numbers)) : ticks(0, 1);
   const [low, high] = [levels.at(-1), levels[0]];
   // The picture is 1000 wide and 100 high. It is stretched to fit, so the labels are HTML beside it.
   const x = (ago) => (1000 * (1 - ago / oldest)).toFixed(1);
   const y = (number) => (100 * (high - number) / (high - low)).toFixed(1);
-  const path = points.map(([ago, number], i) => `${i ? "L" : "M"}${x(ago)} ${y(number)}`);
+  // A piece of the curve begins with a line of no length, so that a single point shows as a dot.
+  const path = points.map(([ago, number], i) => (number === null ? ""
+    : `${(points[i - 1]?.[1] ?? null) === null ? `M${x(ago)} ${y(number)}` : ""}L${x(ago)} ${y(number)}`));
   const grid = [...levels.map((level) => `M0 ${y(level)}H1000`), ...axisTimes(oldest).map((ago) => `M${x(ago)} 0V100`)];
+  // Each point has the area up to the next one, which shows its text under the pointer.
+  const areas = points.map(([ago, number, text], i) => text && h("rect", { class: number === null ? "gap" : "point",
+    x: x(ago), y: 0, height: 100, width: Math.max(2, x(points[i + 1]?.[0] ?? ago) - x(ago)).toFixed(1) }, h("title", {}, text)));
   const shown = marks.filter(([ago]) => ago <= oldest);
+  const kinds = new Set([...shown.map(([, kind]) => kind), numbers.length < points.length && "gap"]);
+  const legend = Object.entries(MARKS).filter(([kind]) => kinds.has(kind));
   return h("div", { class: "chart" },
-    h("h2", {}, title, shown.length > 0 && h("small", { class: "bad" }, "┆ a failure")),
-    h("div", { class: "y-axis" }, levels.map((level) => h("span", {}, String(level)))),
+    h("h2", {}, title, legend.map(([kind, text]) => h("small", { class: kind }, `${kind === "gap" ? "▒" : "┆"} ${text}`))),
+    h("div", { class: "y-axis" }, levels.map((level) => h("span", {}, compact(level)))),
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
+      areas,
       h("path", { class: "grid", d: grid.join("") }),
-      h("path", { d: path.join("") }),
-      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${x(ago)} 0V100` }, h("title", {}, text.replace(CODE_SPAN, "$1"))))),
+      shown.map(([ago, kind, text]) =>
+        h("path", { class: `mark ${kind}`, d: `M${x(ago)} ${kind === "stored" ? 85 : 0}V100` }, h("title", {}, text.replace(CODE_SPAN, "$1")))),
+      h("path", { class: "curve", d: path.join("") })),
     timeAxis(oldest, summary.at));
 }
 
+function incidentMarks({ incidents: all, at: now }) {
+  return all.flatMap(({ at, text, reason, resize }) => {
+    const kind = { failure: "failure", rollback: "rollback", growth: "resize" }[reason] ?? "restart";
+    return [...new Set([kind, resize ? "resize" : kind])].map((each) => [Math.max(0, now - at), each, text]);
+  });
+}
+
+// Return the loss above which a value would flatten the rest of the curve.
+function spikeLimit(numbers) {
+  const sorted = [...numbers].sort((a, b) => a - b);
+  const [low, median, high] = [0.1, 0.5, 0.75].map((share) => sorted[Math.floor(share * (sorted.length - 1))]);
+  // A training begins with its highest losses, which belong to the curve.
+  const start = Math.min(...numbers.slice(0, 2));
+  return median + SPIKE_FACTOR * Math.max(high - low, Math.abs(median) / 2, (start - median) / 2);
+}
+
+// List the latest items in one line.
+function latestOf(what, items, after = "") {
+  const earlier = items.length > LISTED_MAX ? `${formatCount(items.length - LISTED_MAX)} earlier ones; ` : "";
+  return items.length > 0 && h("p", { class: "dim" }, `${what}: ${earlier}${items.slice(-LISTED_MAX).join("; ")}${after}`);
+}
+
+function lossChart(summary) {
+  const isNumber = (loss) => typeof loss === "number";
+  const limit = spikeLimit(summary.losses.map(([, , loss]) => loss).filter(isNumber));
+  const at = (step, loss) => `${short(loss)} at step ${formatCount(step)}`;
+  // A point has the latest loss of its interval, and the highest one (core/status/loss_curve.py).
+  const points = summary.losses.filter(([, , loss]) => !(loss > limit))
+    .map(([ago, step, loss]) => [ago, isNumber(loss) ? loss : null, at(step, loss)]);
+  const spikes = summary.losses.filter(([, , loss, , peak]) => isNumber(loss) && (peak > limit || !isNumber(peak)))
+    .map(([ago, , , step, peak]) => [ago, "spike", at(step, peak)]);
+  const gaps = summary.losses.flatMap(([, , loss, step], i) => {
+    const before = summary.losses[i - 1];
+    if (isNumber(loss) || (before && !isNumber(before[2]))) return [];
+    return `${at(step, loss)}${before ? `, after ${at(before[1], before[2])}` : ""}`;
+  });
+  const stored = summary.memory?.stored_steps ?? [];
+  const storedMarks = stored.map(({ step, saved_s_ago: ago }) => [ago, "stored", `step ${formatCount(step)} was stored`]);
+  const curve = chart("Loss", points, summary, undefined, [...storedMarks, ...incidentMarks(summary), ...spikes]);
+  return [curve, latestOf("Spikes", spikes.map(([, , text]) => text)), latestOf("Not finite", gaps),
+    points.length > 0 && latestOf("Stored steps", stored.map(({ step }) => formatCount(step)),
+      ". `everstep checkpoints` lists those that remain.")];
+}
+
 function charts(summary) {
-  const losses = summary.history.filter(([, , loss]) => typeof loss === "number").map(([ago, , loss]) => [ago, loss]);
-  const failures = summary.incidents.map(({ at, text }) => [Math.max(0, summary.at - at), text]);
   // Slow steps are counted by the minute or the hour, so that the axis has no tiny fractions.
   const fastest = Math.max(...summary.history.map(([, rate]) => rate));
   const [size, unit] = UNITS.findLast(([size]) => fastest * size >= 1) ?? [1, "s"];
   const speeds = summary.history.map(([ago, rate]) => [ago, rate * size]);
-  return h("div", {},
-    chart(`Speed in steps/${unit}`, speeds, summary, 0, failures), chart("Loss", losses, summary));
+  return h("div", {}, chart(`Speed in steps/${unit}`, speeds, summary, 0, incidentMarks(summary)), lossChart(summary));
 }
 
 function incidents(summary) {
   if (!summary.incidents.length) {
     return h("p", { class: "dim" }, `No ${hasGroups(summary) ? "group" : "worker"} has failed since ${clock(summary.incidents_since, summary.at)}.`);
   }
-  return h("ol", { class: "incidents" }, summary.incidents.map(({ at, text, log }) =>
-    h("li", {}, h("time", {}, clock(at, summary.at)), h("span", {}, text, log && h("small", {}, ` Log: ${log}`)))));
+  const item = (incident) => h("li", {}, h("time", {}, clock(incident.at, summary.at)),
+    h("span", {}, incident.text, incident.log && h("small", {}, ` Log: ${incident.log}`), " ",
+      incident.has_last_words && h("button", { onclick: () => showIncident(summary.job, incident) }, "traceback")));
+  return [h("ol", { class: "incidents" }, summary.incidents.map(item)),
+    andMore(summary.incident_count - summary.incidents.length, "earlier, which are not listed")];
 }
 
 function showJob(summary) {
@@ -320,36 +410,38 @@ function showJob(summary) {
     show(h("h1", {}, "No such job"), h("p", {}, `The job ${job} has not connected yet. This page updates when it does.`));
     return;
   }
-  const progress = summary.state === "training" ? `${summary.training}/${summary.wanted}` : summary.state;
+  const isPlain = headlineOf(summary) === "TRAINING";
+  const progress = isPlain ? `${summary.training}/${summary.wanted}` : headlineOf(summary).toLowerCase();
   const name = scriptName(summary);
   document.title = `${progress} · ${name || summary.job}`;
   patch(document.getElementById("job"), h("span", { id: "job" }, name && h("b", {}, name), ` job ${summary.job}`));
   const unhealthy = summary.groups.filter((group) => !group.is_well);
   const question = hasGroups(summary) ? "Stop the job after the current step?"
     : summary.memory?.has_directory ? "Save a checkpoint after the current step, and stop the job?"
-    : summary.memory?.has_directory === false ? "Stop the job? Its in-memory checkpoint is discarded."
+    : summary.memory ? "Stop the job? Its in-memory checkpoint is discarded."
     : "Stop the job? It saves first only if it has a checkpointer with a directory, or its own signal handler.";
   const stop = () => confirmThen(question, "stop", { job });
   show(
     headline(summary),
     summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
     reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, reasonOf(summary)),
-    summary.save_failure && summary.state !== "finished" &&
-      h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
-    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
+    // The first lines are the open conditions.
+    summary.about_steps.map((line, i) => h("p", { class: i < summary.conditions.length && "bad" }, line)),
     goodput(summary),
-    summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
-    summary.state !== "finished" && unhealthy.slice(0, 5).map((group) => problem(group, summary)),
+    summary.slow.slice(0, SHOWN_MAX).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
+    andMore(summary.slow.length - SHOWN_MAX, "more stragglers"),
+    summary.state !== "finished" && [unhealthy.slice(0, SHOWN_MAX).map((group) => problem(group, summary)),
+      andMore(unhealthy.length - SHOWN_MAX, "more groups with problems, in the table")],
     table(summary),
     excluded(summary),
     h("h2", {}, "What happened"), incidents(summary),
     timeline(summary), charts(summary),
-    mayOperate && (summary.training > 0 || summary.groups.some((group) => group.has_agent)) &&
+    mayOperate && !summary.ending && (summary.training > 0 || summary.groups.some((group) => group.has_agent)) &&
       h("p", {}, h("button", { onclick: stop }, "stop the job")));
 }
 
 function showJobs({ jobs, count: total }) {
-  document.title = "Everstep";
+  document.title = isOffline ? "no connection · Everstep" : "Everstep";
   if (!jobs.length) {
     show(h("h1", {}, "No job yet"), h("p", {}, "No job has connected to this lighthouse. Start a job with ",
       h("code", {}, `everstep run --lighthouse ${location.host} …`), ", and the dashboard shows it."));
@@ -361,13 +453,18 @@ function showJobs({ jobs, count: total }) {
       h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(summary.job)}` }, summary.script || summary.job),
         summary.script && h("div", { class: "dim" }, `job ${summary.job}`)),
       h("td", { "data-name": "started" }, summary.started_at ? dayAndTime(summary.started_at) : ""),
-      h("td", { class: toneOfJob(summary) }, summary.headline),
+      h("td", { class: toneOfJob(summary) }, headlineOf(summary)),
       h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
       h("td", { "data-name": "step" }, formatCount(summary.script_step)),
       h("td", {}, isStepping(summary) && summary.steps_per_s !== null ? speed(summary.steps_per_s) : ""),
       h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : (summary.is_goodput_upper_bound ? "≤" : "") + percent(summary.goodput)),
       h("td", { "data-name": "lost" }, summary.goodput === null ? "" : exactDuration(summary.lost_s)),
-      h("td", { class: "job" }, reasonOf(summary)))))));
+      h("td", { class: "job" }, reasonOf(summary)))))),
+    andMore(total - jobs.length, "more, which are not listed"));
+}
+
+function showLatest() {
+  if (latest !== undefined) (job ? showJob : showJobs)(latest);
 }
 
 // ---- dialogs
@@ -379,9 +476,18 @@ function openDialog(...children) {
 
 const closeButton = (text = "close") => h("button", { onclick: () => dialog.close() }, text);
 
-async function readLog(query) {
-  return (await request(`/api/v1/log?${new URLSearchParams(query)}`)).text();
+// Return the lighthouse's answer to a button, or else why there is none.
+async function answerTo(verb, query, method = "GET") {
+  try {
+    const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+    return await (await request(`/api/v1/${verb}?${new URLSearchParams(query)}`, { method, signal })).text();
+  } catch {
+    const effect = method === "POST" ? " Check the job's status before you repeat this request." : "";
+    return `The lighthouse does not answer. The job may have ended, or the connection is down.${effect}`;
+  }
 }
+
+const readLog = (query) => answerTo("log", query);
 
 async function showLog(jobId, group) {
   const text = await readLog({ job: jobId, group: group.name, now: 1 });
@@ -391,40 +497,60 @@ async function showLog(jobId, group) {
   shown.scrollTop = shown.scrollHeight;
 }
 
+function showTraceback(title, text, log) {
+  openDialog(h("b", {}, title), h("pre", { tabindex: 0 }, text || "No output was recorded for this failure."),
+    log ? h("p", {}, "Full log: ", h("code", {}, log)) : "", closeButton());
+}
+
 async function showFailure(jobId, group) {
-  const text = report ? report.words[group.name] : await readLog({ job: jobId, group: group.name });
-  openDialog(h("b", {}, `${titleOf(group.name)}: ${group.failure}`),
-    h("pre", { tabindex: 0 }, text || "No output was recorded for this failure."),
-    group.log && h("p", {}, "Full log: ", h("code", {}, `${group.host}:${group.log}`)), closeButton());
+  const text = tracebacks ? tracebacks.groups[group.name] : await readLog({ job: jobId, group: group.name });
+  showTraceback(`${titleOf(group.name)}: ${group.failure}`, text, group.log && `${group.host}:${group.log}`);
+}
+
+async function showIncident(jobId, { number, text, log }) {
+  showTraceback(text, tracebacks ? tracebacks.incidents[number] : await readLog({ job: jobId, incident: number }), log);
 }
 
 function confirmThen(question, verb, query) {
-  const go = async () => {
-    const answer = await request(`/api/v1/${verb}?${new URLSearchParams(query)}`, { method: "POST" });
-    openDialog(h("p", {}, await answer.text()), closeButton());
+  const go = async ({ target }) => {
+    // A second click must not send the request again.
+    target.disabled = true;
+    openDialog(h("p", {}, await answerTo(verb, query, "POST")), closeButton());
   };
   openDialog(h("p", {}, question), h("button", { onclick: go }, verb), " ", closeButton("cancel"));
+}
+
+// Watch the job with this key, or with the key in this address.
+function useKey(text) {
+  sessionStorage.setItem("key", decoded(text.trim().split("#key=").at(-1)));
+  main.replaceChildren(h("p", {}, "Connecting to the lighthouse …"));
+  watch();
 }
 
 function askForKey() {
   const wasWrong = sessionStorage.getItem("key") !== null;
   sessionStorage.removeItem("key");
+  latest = undefined;
   const input = h("input", { type: "password", autocomplete: "off", "aria-label": "key", size: 40 });
   const form = h("form", {}, input, " ", h("button", {}, "open"));
   form.onsubmit = (event) => {
     event.preventDefault();
-    sessionStorage.setItem("key", input.value.trim());
-    main.replaceChildren();
-    watch();
+    useKey(input.value);
   };
   main.replaceChildren(h("h1", {}, "This dashboard requires a key"),
     wasWrong ? h("p", { class: "bad" }, "This key is not valid for this lighthouse.") : "",
     h("p", {}, "Run ", h("code", {}, "everstep page"), " on a machine with the job token, and open the address that it prints. ",
-      "Or enter the key from that address here:"), form);
+      "Or paste that address, or its key, here:"), form);
   input.focus();
 }
 
 // ---- the lighthouse. The key goes in a header, which a browser never adds by itself, so other sites cannot use it.
+
+const REQUEST_TIMEOUT_MS = 15000;
+// The stream has a message or a comment at least every two seconds.
+const SILENCE_MS = 6000;
+// This ends the running `watch`.
+let watching = null;
 
 function request(path, options = {}) {
   const key = sessionStorage.getItem("key");
@@ -436,55 +562,82 @@ function onMessage(message) {
   const data = /^data: (.*)$/m.exec(message)?.[1];
   if (data === undefined) return;
   const value = JSON.parse(data);
-  lastMessageAt = Date.now();
   proxies = value?.doors ?? proxies;
-  if (kind === "access") mayOperate = value.may_operate;
-  else if (job) showJob(value);
-  else showJobs(value);
+  if (kind === "access") {
+    mayOperate = value.may_operate;
+    tracebacks = undefined;
+  } else if (kind === "tracebacks") {
+    tracebacks = value;
+  } else {
+    latest = value;
+    isOffline = false;
+    showLatest();
+  }
 }
 
 async function watch() {
-  for (;;) {
+  watching?.abort();
+  const { signal } = (watching = new AbortController());
+  // No key has other characters, and a header cannot carry all of them.
+  if (/[^ -~]/.test(sessionStorage.getItem("key") ?? "")) return askForKey();
+  while (!signal.aborted) {
     try {
-      const answer = await request(`/api/v1/watch?${new URLSearchParams(job ? { job } : {})}`);
+      const answer = await request(`/api/v1/watch?${new URLSearchParams(job ? { job } : {})}`, { signal });
       if (answer.status === 401) return askForKey();
       if (!answer.ok) throw new Error(await answer.text());
       const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let text = "", part = await reader.read(); !part.done; part = await reader.read()) {
+        lastMessageAt = Date.now();
         const messages = (text + part.value).split("\n\n");
         text = messages.pop();
         messages.forEach(onMessage);
+        if (isOffline && latest !== undefined) setOffline(false);
       }
     } catch (error) {
       console.warn(error);
     }
+    if (!signal.aborted) setOffline(true);
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }
 }
 
-function showStaleness() {
-  const silence = (Date.now() - lastMessageAt) / 1000;
-  const isStale = lastMessageAt > 0 && silence > 5;
+function setOffline(value) {
+  isOffline = value;
+  showLatest();
+  showConnection();
+}
+
+function showConnection() {
+  const silence = Date.now() - lastMessageAt;
+  if (!isOffline && lastMessageAt > 0 && silence > SILENCE_MS) return setOffline(true);
+  const isLost = isOffline && latest !== undefined && !latest?.ending;
   const link = document.getElementById("link");
-  link.className = isStale ? "bad" : "";
-  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; showing the last known state` : "";
+  link.className = isLost ? "bad" : "";
+  link.textContent = isLost ? `the lighthouse has not answered for ${duration(silence / 1000)}; showing the last known state`
+    : isOffline && latest?.ending ? "the job has ended, and so has its lighthouse" : "";
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
-  for (const proxy of isStale ? proxies.filter((each) => each !== location.host) : [])
+  for (const proxy of isLost ? proxies.filter((each) => each !== location.host) : [])
     link.append("; try ", h("a", { href: `//${proxy}${place}` }, proxy));
 }
 
-const given = /^#key=(.+)$/.exec(location.hash);
-if (given) {
-  sessionStorage.setItem("key", decodeURIComponent(given[1]));
+// Take the key out of the address bar, and return whether there was one.
+function takeKeyFromAddress() {
+  const { hash } = location;
+  if (!hash.startsWith("#key=")) return false;
   history.replaceState(null, "", location.pathname);
+  useKey(hash);
+  return true;
 }
+
 document.getElementById("job").textContent = job;
 if (report) {
   showJob(report.summary);
   document.getElementById("link").textContent = `as of ${new Date(report.summary.at * 1000).toLocaleString()}`;
 } else {
-  setInterval(showStaleness, 1000);
-  watch();
+  setInterval(showConnection, 1000);
+  // If only the key is new, a pasted address does not load the page again.
+  addEventListener("hashchange", takeKeyFromAddress);
+  if (!takeKeyFromAddress()) watch();
 }

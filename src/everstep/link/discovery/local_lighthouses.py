@@ -6,7 +6,7 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - an entry for each agent whose lighthouse runs in another agent, named after the port and its pid;
-- the *reports* (saved dashboards) of the last jobs that ended;
+- the *reports* (saved dashboards) of the last jobs that ended, and the names of the last that began;
 - the files of known_nodes.py and of launcher/earlier_runs.py.
 """
 
@@ -132,8 +132,30 @@ def keep_report(job_id: str, report: str) -> None:
 
     Raises ConfigError if the file cannot be written.
     """
-    write_file(_report_path(job_id), report.encode())
-    for old in sorted(_folder().glob("*.html"), key=_modified_at)[:-REPORTS_MAX]:
+    _keep_latest(_report_path(job_id), report)
+
+
+def note_start(job_id: str) -> None:
+    """Record that a job begins, since a killed one leaves no report. Raises ConfigError."""
+    _keep_latest(_report_path(job_id).with_suffix(".started"), job_id)
+
+
+def started_after_report(reported: str, job_id: str | None) -> tuple[str, float] | None:
+    """Return the job that has begun last and its Unix time, if that is after `reported` has ended.
+
+    With a `job_id`, only that job counts. Raises ConfigError if the folder is unusable.
+    """
+    pattern = "*.started" if job_id is None else _report_path(job_id).with_suffix(".started").name
+    for path in newest_files(pattern)[:1]:
+        with contextlib.suppress(FileNotFoundError):
+            if _modified_at(path) > _modified_at(_report_path(reported)):
+                return path.read_text(encoding="utf-8"), _modified_at(path) / 1e9
+    return None
+
+
+def _keep_latest(path: Path, text: str) -> None:
+    write_file(path, text.encode())
+    for old in newest_files(f"*{path.suffix}")[REPORTS_MAX:]:
         old.unlink(missing_ok=True)
 
 

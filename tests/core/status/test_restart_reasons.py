@@ -1,0 +1,175 @@
+"""The status of a job without replica groups says why it restarts, and on how many nodes it runs."""
+
+import pytest
+from msgspec.structs import replace
+
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.losses import Loss
+from everstep.core.node_reports import AttemptReport, Launched, MemoryReport, NodeReport
+from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.status.conditions import Condition, ConditionKind
+from everstep.core.status.explanation import of_job
+from everstep.core.status.group_tracker import GroupTracker
+from everstep.core.status.incidents import Reason
+from everstep.core.status.node_registry import NodeRegistry
+from everstep.core.status.summary import summary
+from everstep.core.status.training_stats import TrainingStats
+from tests.core.status.statuses import job
+
+LAUNCHED = Launched(script="train.py", command=("everstep run train.py",), started_at=1.0)
+
+
+class World:
+    """A job with --nnodes 1:4, whose events and reports a test gives."""
+
+    def __init__(self):
+        self.tracker = GroupTracker()
+        self.registry = NodeRegistry()
+        self.now = 10.0
+        self.round = 0
+        for link in range(4):
+            spec = NodeSpec(node_id=f"gpu{link}", nonce="n", max_nodes=4, launched=LAUNCHED)
+            self.registry.add_node(link, "", spec)
+
+    def event(self, kind, **fields):
+        self.tracker.record_event(JobEvent(kind=kind, at=self.now, **fields))
+
+    def launch(self, nodes, **resume):
+        if self.round:
+            self.report(ended_s=self.now - self.launched_at)
+            self.event(EventKind.RENDEZVOUS_DISSOLVED, evidence="a node asks for a round")
+        self.now += 1
+        self.round += 1
+        self.nodes, self.launched_at, self.steps = nodes, self.now, 0
+        self.event(EventKind.RENDEZVOUS_COMPLETED, round=str(self.round), member_count=nodes)
+        self.memory = MemoryReport(generation=2 * self.round, step=1, ranks=nodes, **resume)
+        for link in range(nodes):
+            self.report_memory(link)
+
+    def report_memory(self, link, **fields):
+        report = NodeReport(round=str(self.round), memory=replace(self.memory, **fields))
+        self.registry.record_report(link, report, self.now)
+
+    def report(self, link=0, **fields):
+        age_s = self.now - self.launched_at
+        times = {"age_s": age_s, "first_step_s": 1.0, "last_step_s": float(self.steps)}
+        attempt = AttemptReport(
+            round=str(self.round), steps=self.steps, step=self.steps, nodes=self.nodes, **times
+        )
+        attempts = (replace(attempt, **fields),)
+        report = NodeReport(round=attempt.round, steps=self.steps, attempts=attempts)
+        self.registry.record_report(link, report, self.now)
+
+    def train(self, steps=10):
+        for _ in range(steps):
+            self.now += 1
+            self.steps += 1
+            self.report()
+
+    def fail(self):
+        self.event(EventKind.GROUP_FAILED, evidence="OSError", action="again", is_restarted=True)
+
+    @property
+    def shown(self):
+        status = job(
+            pace=TrainingStats().status(0.0),
+            expected_groups=0,
+            agents=self.registry.status(self.now),
+            rendezvous={"": {"size": self.nodes, "stage": "complete", "nodes": 4, "closed": None}},
+        )
+        return summary("night", status, self.tracker, self.now)
+
+
+@pytest.mark.parametrize(
+    ("reason", "nodes", "says"),
+    [
+        (Reason.FAILURE, 2, "a worker failed: OSError"),
+        (Reason.RESTART, 2, "an operator restarted the workers"),
+        (Reason.ROLLBACK, 2, "an operator rolled the job back to step 4"),
+        (Reason.GROWTH, 4, "the job grew; resized from 2 to 4 nodes"),
+        (Reason.REQUEST, 2, "the workers were restarted (a node asks for a round)"),
+    ],
+)
+def test_each_restart_has_its_reason_and_only_a_failure_is_drawn_as_down(reason, nodes, says):
+    world = World()
+    world.launch(2)
+    world.train()
+    if reason is Reason.FAILURE:
+        world.fail()
+    elif reason in (Reason.RESTART, Reason.ROLLBACK):
+        world.tracker.note_restart("", world.now, reason)
+    world.launch(nodes, resumed_at=4, repeated=6, resumed_ranks=2)
+    world.train()
+
+    shown = world.shown
+    is_failure = reason is Reason.FAILURE
+    (incident,) = shown["incidents"]
+    assert (incident["reason"], shown["failures"]) == (reason.value, is_failure)
+    assert incident["text"].startswith(says)
+    assert ("repeated after each failure: 6" in of_job(shown, "")) == is_failure
+    drawn = {state for _, state in shown["groups"][0]["turns"]}
+    assert ("restarting" in drawn, "planned restart" in drawn) == (is_failure, not is_failure)
+
+
+def test_a_job_is_degraded_on_fewer_nodes_than_it_has_had_and_always_gives_both_sizes():
+    world = World()
+    headlines = []
+    for nodes in (2, 4, 2):
+        world.launch(nodes)
+        world.train()
+        headlines.append(world.shown["headline"])
+        assert ("The job is healthy" in of_job(world.shown, "")) == (nodes == 4)
+    assert headlines == ["RUNNING on 2 of 4 nodes", "RUNNING", "DEGRADED: 2 of 4 nodes"]
+
+
+def test_a_script_that_fails_before_any_step_is_restarting_until_it_outlives_that_attempt():
+    world = World()
+    world.launch(4)
+    assert world.shown["headline"] == "RUNNING"
+    for _ in range(4):
+        world.now += 20
+        world.fail()
+        assert world.shown["headline"] == "RESTARTING"
+        world.launch(4)
+        world.now += 5
+        assert (world.shown["headline"], world.shown["groups"][0]["is_well"]) == ("RESTARTING", 0)
+    # Its steps may be in child processes, where nobody sees them.
+    world.now += 60
+    assert world.shown["headline"] == "RUNNING"
+    world.now += 3600
+    world.fail()
+    world.launch(4)
+    assert world.shown["headline"] == "RUNNING"
+
+
+@pytest.mark.parametrize("kind", list(ConditionKind))
+def test_one_nodes_condition_degrades_the_job_until_it_clears_or_the_node_is_gone(kind):
+    world = World()
+    world.launch(4)
+    world.train()
+    for link in (3, 2):
+        world.report_memory(link, conditions=(Condition(kind, "this is why"),))
+    world.report_memory(2)
+    text = of_job(world.shown, "")
+    assert "\nDEGRADED: " in text
+    assert "\non gpu3: this is why" in text
+    assert "healthy" not in text
+    world.launch(3)
+    assert world.shown["conditions"] == []
+
+
+def test_a_warning_is_not_followed_by_no_action_is_needed():
+    """An agent of release 0.9 reports even a divergence as a warning."""
+    world = World()
+    world.launch(4, warnings=("the weights are no longer finite",))
+    world.train()
+    assert of_job(world.shown, "").endswith("but read the warnings above.")
+
+
+def test_the_loss_is_that_of_one_node_and_follows_the_script_back_to_a_lower_step():
+    world = World()
+    world.launch(4)
+    world.train()
+    for link, loss in [(1, Loss(10, 2.0)), (0, Loss(10, 9.0)), (1, Loss(1, 3.0))]:
+        world.report(link, losses=(loss, loss))
+        assert world.shown["loss"] == (2.0 if loss.step == 10 else 3.0)
