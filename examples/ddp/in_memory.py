@@ -40,7 +40,7 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.98)
 parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 progress = {"steps": 0}
 
-memory = es.MemoryCheckpointer({**parts, "progress": progress})
+memory = es.MemoryCheckpointer({"model": model, "optimizer": optimizer})
 start_epoch = 0
 if not memory.restore() and args.checkpoint.exists():
     saved = torch.load(args.checkpoint, map_location=device)
@@ -51,7 +51,7 @@ if not memory.restore() and args.checkpoint.exists():
 
 for epoch in memory.epochs(start_epoch, args.epochs):
     sampler.set_epoch(epoch)
-    losses = progress["losses"] = []
+    losses = []
     for _, (x, y) in memory.enumerate(loader):
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(model(x.to(device)), y.to(device))

@@ -44,13 +44,11 @@ model = nn.Sequential(nn.Linear(64, 256), nn.GELU(), nn.Dropout(0.1), nn.Linear(
 fully_shard(model.to(device), mesh=init_device_mesh(device, (world_size,)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.98)
-progress = {"loss": 0.0}
 
 memory = es.MemoryCheckpointer(
-    {"model": model, "optimizer": optimizer, "scheduler": scheduler, "progress": progress},
+    {"model": model, "optimizer": optimizer},
     directory=args.directory or args.output / "resume",
     resizable=args.global_batch is not None,
-    per_rank={"progress.loss": "first"},
 )
 for epoch in memory.epochs(0, args.epochs):
     sampler.set_epoch(epoch)
@@ -59,10 +57,9 @@ for epoch in memory.epochs(0, args.epochs):
         loss = nn.functional.mse_loss(model(x.to(device)), y.to(device))
         loss.backward()
         optimizer.step()
-        progress["loss"] = loss.detach()
     scheduler.step()
     if rank == 0:
-        print(f"epoch {epoch}: loss {progress['loss']:.6f}", flush=True)
+        print(f"epoch {epoch}: loss {loss:.6f}", flush=True)
 
 # This runs only when the training is complete, and not when the job is stopped.
 on_rank_0 = StateDictOptions(full_state_dict=True, cpu_offload=True)

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset
 
 import everstep as es
 from tests.memory.loader_kinds import LOADS, Numbers, hugging_face_shuffled
-from tests.memory.recipes import attempt
+from tests.memory.recipes import OF_ATTEMPT, attempt
 from tests.memory.scripts import end_attempt
 
 BATCHES = 20
@@ -163,7 +163,9 @@ def main():
     results = {}
     for name in sys.argv[2:]:
         DISK.unlink(missing_ok=True)
-        loops = functools.partial(es.MemoryCheckpointer, every_steps=2, name=name)
+        loops = functools.partial(
+            es.MemoryCheckpointer, every_steps=2, name=name, ignore=OF_ATTEMPT
+        )
         for kill_at in (*KILLS, None):
             results[name] = attempt(SCRIPTS[name], loops, kill_at)
             end_attempt(name)

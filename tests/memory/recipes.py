@@ -37,6 +37,8 @@ from tests.memory.loader_kinds import (
 from tests.memory.scripts import PlainLoops, end_attempt, wait_for_save
 
 EPOCHS = 3
+# This shows where an attempt has begun, so it must not be restored.
+OF_ATTEMPT = ["run.bodies"]
 
 
 class CountingSampler:
@@ -370,7 +372,9 @@ def main():
         is_sweep = sys.argv[1] == "all"
         runs = [[it] for it in expected["bodies"]] if is_sweep else [json.loads(sys.argv[1])]
         for kills in runs:
-            loops = functools.partial(checkpointer, every_steps=2, name=f"{name} {kills}")
+            loops = functools.partial(
+                checkpointer, every_steps=2, name=f"{name} {kills}", ignore=OF_ATTEMPT
+            )
             survived = []
             for kill_at in kills:
                 survived.append(attempt(recipe, loops, kill_at))

@@ -4,6 +4,7 @@ Like recipes.py, it forks each attempt. The agent's log has the name before each
 """
 
 import functools
+import itertools
 import json
 import os
 import sys
@@ -15,7 +16,7 @@ import everstep as es
 from everstep.core.memory.messages import LogOnce
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.settings.worker_environment import memory_server_address
-from tests.memory.recipes import attempt
+from tests.memory.recipes import OF_ATTEMPT, attempt
 from tests.memory.scripts import PlainLoops, end_attempt
 
 STEPS = 12
@@ -67,11 +68,12 @@ def with_diffusers(run, is_passed):
     with_average(run, EMAModel, is_passed)
 
 
-def forgets_patience(run):
+def finds_patience(run):
     stoppers = {"used": Patience(), "unused": Patience()}
     for _ in run.loops().steps(STEPS):
         run.train(torch.randn(4))
         stoppers["used"].waited += 1
+    run.seen.append(stoppers["used"].waited)
 
 
 def masters_and_a_meter(run):
@@ -110,22 +112,21 @@ def renames_a_dict(run):
             run.train(torch.randn(4))
 
 
-def forgets_a_scale(run, growth):
-    scale = 1.0
+def hides_a_scale(run, growth):
+    scales = (growth**it for it in itertools.count(1))
     for _ in run.loops().steps(STEPS):
-        scale *= growth
-        run.backward(torch.randn(4) * scale)
+        run.backward(torch.randn(4) * next(scales))
         nn.utils.clip_grad_norm_(run.model.parameters(), 0.01)
         run.optimizer.step()
         run.optimizer.zero_grad()
 
 
-def forgets_slow_weights(run):
+def hides_slow_weights(run):
     """The first repeated step is right until the optimizer has stepped."""
-    slow = run.model[0].weight.detach() * 2
+    slow = itertools.repeat(run.model[0].weight.detach() * 2)
     for _ in run.loops().steps(STEPS):
         run.train(torch.randn(4))
-        run.model[0].weight.data.copy_(slow.lerp_(run.model[0].weight.data, 0.5))
+        run.model[0].weight.data.copy_(next(slow).lerp_(run.model[0].weight.data, 0.5))
 
 
 SCRIPTS = {
@@ -133,16 +134,16 @@ SCRIPTS = {
     "masters_and_a_meter": masters_and_a_meter,
     "group_of_an_earlier_epoch": functools.partial(adds_a_group, at=0),
     "group_of_this_epoch": functools.partial(adds_a_group, at=1),
-    "forgets_average": functools.partial(with_average, is_passed=False),
+    "finds_average": functools.partial(with_average, is_passed=False),
     "renames_a_dict": renames_a_dict,
-    "forgets_patience": forgets_patience,
-    "forgets_a_scale": functools.partial(forgets_a_scale, growth=1.3),
-    "rounds": functools.partial(forgets_a_scale, growth=1.00001),
-    "forgets_slow_weights": forgets_slow_weights,
+    "finds_patience": finds_patience,
+    "hides_a_scale": functools.partial(hides_a_scale, growth=1.3),
+    "rounds": functools.partial(hides_a_scale, growth=1.00001),
+    "hides_slow_weights": hides_slow_weights,
 }
 WITH_DIFFUSERS = {
     "passed": functools.partial(with_diffusers, is_passed=True),
-    "forgotten": functools.partial(with_diffusers, is_passed=False),
+    "found": functools.partial(with_diffusers, is_passed=False),
 }
 
 if __name__ == "__main__":
@@ -153,7 +154,9 @@ if __name__ == "__main__":
     for name in sys.argv[1:]:
         script = (SCRIPTS | WITH_DIFFUSERS)[name]
         AgentClient(memory_server_address(), name).tell(LogOnce(f"<{name}>"))
-        loops = functools.partial(es.MemoryCheckpointer, every_steps=EVERY_STEPS, name=name)
+        loops = functools.partial(
+            es.MemoryCheckpointer, every_steps=EVERY_STEPS, name=name, ignore=OF_ATTEMPT
+        )
         assert (survived := attempt(script, loops, KILL_AT)) is None, survived
         end_attempt(name)
         resumed = attempt(script, loops)

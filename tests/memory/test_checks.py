@@ -55,26 +55,22 @@ def test_the_log_tells_right_resumes_from_wrong_ones_and_neither_falls_back(spaw
     is_exact, logs = resumed(spawn, tmp_path, resumes.SCRIPTS)
 
     groups = ("group_of_an_earlier_epoch", "group_of_this_epoch")
-    for name in ("nested_average", "masters_and_a_meter", "renames_a_dict", *groups):
+    found = ("finds_average", "finds_patience")
+    for name in ("nested_average", "masters_and_a_meter", "renames_a_dict", *groups, *found):
         assert is_exact[name], name
         assert re.search(r"matches [^;]* the gradients' norms, the weights' norms", logs[name])
-        assert "not registered" not in logs[name]
     assert "may be incomplete: the checkpoint has no 'process" in logs["renames_a_dict"]
-    assert "ema (Average) changes during training" in logs["forgets_average"]
-    assert "stoppers['used'] (Patience) changes during training" in logs["forgets_patience"]
-    assert "unused" not in logs["forgets_patience"]
-    assert re.search(r"differs .* gradients' norms deviate by [\d.]+ %", logs["forgets_a_scale"])
-    assert re.search(r"differs .* weights' norms deviate .* step 8", logs["forgets_slow_weights"])
+    assert re.search(r"differs .* gradients' norms deviate by [\d.]+ %", logs["hides_a_scale"])
+    assert re.search(r"differs .* weights' norms deviate .* step 8", logs["hides_slow_weights"])
     assert re.search(r"matches .* deviate by 0.0\d+ % .* may be rounding", logs["rounds"])
 
 
 @pytest.mark.extra
-def test_the_ema_of_diffusers_is_restored_or_named(spawn, tmp_path):
+def test_the_ema_of_diffusers_is_restored_whether_it_is_passed_or_not(spawn, tmp_path):
     is_exact, logs = resumed(spawn, tmp_path, resumes.WITH_DIFFUSERS)
 
-    assert is_exact == {"passed": True, "forgotten": False}
-    assert "not registered" not in logs["passed"]
-    assert "ema (EMAModel) changes during training" in logs["forgotten"]
+    assert is_exact == {"passed": True, "found": True}
+    assert "also restored: ema" in logs["found"]
 
 
 def test_only_parameters_that_ddp_should_keep_equal_are_reported_to_differ(spawn, tmp_path):

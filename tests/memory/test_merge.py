@@ -105,5 +105,5 @@ def test_a_tensor_is_read_from_the_place_that_the_file_names():
     assert torch.equal(merge_ranks(lambda _: views(moved), 1)["data"]["tensor"], tensor)
     with pytest.raises(ConfigError, match="missing or truncated"):
         merge_ranks(lambda _: views(moved[:2]), 1)
-    with pytest.raises(ConfigError, match="have version 2"):
-        merge_ranks(lambda _: views([redescribed(own, version=2), slice_]), 1)
+    with pytest.raises(ConfigError, match="have version 3"):
+        merge_ranks(lambda _: views([redescribed(own, version=3), slice_]), 1)

@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 from torch.testing._internal.two_tensor import TwoTensor
 
 from everstep.errors import ConfigError, StateMismatch
-from everstep.memory.checks.forgotten import ForgottenState
+from everstep.memory.checks.unrestorable import Unrestorable
 from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
 from tests.memory.states import load, saved
@@ -230,41 +230,11 @@ def test_a_wrapper_of_several_optimizers_steps_with_each_of_them():
 def test_a_module_that_enters_a_dict_during_the_training_is_reported_at_the_save():
     progress = {"early": layers(1)}
     objects = Objects({"progress": progress})
-    forgotten = ForgottenState(objects)
+    check = Unrestorable(objects)
     progress |= {"early": layers(1), "meter": Meter()}
-    assert "within the loop" not in "".join(forgotten.warnings(objects.state(()), ()))
+    assert "within the loop" not in "".join(check.warnings(()))
     progress["best"] = layers(1)
-    assert (
-        "progress.best was created within the loop" in forgotten.warnings(objects.state(()), ())[0]
-    )
-
-
-def test_an_object_is_not_reported_as_forgotten_if_another_passes_on_both_of_its_methods():
-    class Engine:
-        def __init__(self):
-            self.steps = 0
-            self.loss = torch.zeros(1)
-
-        def state_dict(self):
-            return {"steps": self.steps}
-
-        def load_state_dict(self, state):
-            self.steps = state["steps"]
-
-    engine, other = Engine(), Engine()
-    given = types.SimpleNamespace(
-        state_dict=engine.state_dict, load_state_dict=engine.load_state_dict
-    )
-    half = types.SimpleNamespace(state_dict=other.state_dict, load_state_dict=lambda state: None)
-    objects = Objects({"train_state": given, "only_saved": half})
-    forgotten = ForgottenState(objects)
-    warnings = []
-    for _ in range(4):
-        warnings += forgotten.warnings(objects.state(()), ())
-        for each in (engine, other):
-            each.steps += 1
-            each.loss += 1
-    assert [it.split()[0] for it in warnings if "(Engine)" in it] == ["other"]
+    assert "progress.best was created within the loop" in check.warnings(())[0]
 
 
 def reversed_adam(parameters):

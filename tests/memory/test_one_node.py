@@ -40,7 +40,6 @@ def test_failures_in_a_step_in_a_save_and_after_the_loop_change_no_result(spawn,
     compared = "the learning rates, the loop's integer variables, the batch, "
     compared += "the gradients' norms, the weights' norms\n"
     assert log.count(f"matches its first execution in {compared}") == 3
-    assert "not registered" not in log
     jobs.assert_same_as_under_torchrun(spawn, tmp_path, *how)
 
 
@@ -66,7 +65,6 @@ def test_a_different_learning_rate_is_named_and_the_script_resumes_by_itself(spa
     agent = jobs.run(spawn, tmp_path, "0:12:kill", "--forget=scheduler", ranks=1, restarts=1)
 
     log = stderr_of(agent)
-    assert "scheduler (LambdaLR) changes during training and is not registered" in log
     assert "the learning rate is 0.001 instead of 0.000909090909 in group 0 of 'optimizer'" in log
     assert steps_run(agent) == spans((1, 11), (10, 10), (9, STEPS))
 
@@ -78,10 +76,12 @@ def test_a_lighthouse_with_notify_reports_forgotten_state(spawn, tmp_path):
     command = ["-m", "everstep.cli", "lighthouse", "--port", "0", "--notify", f"cat >> {alerts}"]
     url = spawn(command, until_teardown=True).expect_line("listening").split()[-1]
     options = ("--lighthouse", url, "--rdzv-id", "default")
-    agent = jobs.start(spawn, tmp_path, "0:20:halt", "--forget=scheduler", ranks=1, options=options)
-    halted_worker(agent, tmp_path, 0)
+    agent = jobs.start(
+        spawn, tmp_path, "0:12:kill", "0:20:halt", "--forget=counter", ranks=1, options=options
+    )
+    halted_worker(agent, tmp_path, 1)
 
-    wait_until(lambda: "scheduler (LambdaLR) changes" in alerts.read_text(), 40)
+    wait_until(lambda: "`counter` is 1 instead of" in alerts.read_text(), 40)
     agent.kill(signal.SIGTERM)
     agent.wait(DEADLINE_S)
 
@@ -109,7 +109,6 @@ def test_status_metrics_and_notifications_show_the_checkpoint_and_forgotten_stat
         wanted = r"(?s)step 19\b.*in-memory checkpoint of step 18, .* ago"
         wait_until(lambda: re.search(wanted, status()), DEADLINE_S)
         assert "steps repeated after each failure: 2, 0" in status()
-        assert "ema (Sequential) changes during training and is not registered" in status()
         # The second kill came before the step's first execution was over.
         assert "`counter` is 1 instead of 4" in status()
         wait_until(lambda: "`counter` is 1 instead of 10" in alerts.read_text(), DEADLINE_S)

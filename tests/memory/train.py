@@ -6,6 +6,7 @@ Each happens once, in the order given. The script prints "ran STEP" for each ste
 
 import argparse
 import copy
+import itertools
 import os
 import signal
 import threading
@@ -125,15 +126,17 @@ if not args.forget:
     # The ranks have different objects.
     objects |= {"ema": ema} if rank == 0 else {"tripwire": Tripwire()}
 Loops = PlainLoops if args.plain else es.MemoryCheckpointer
-memory = Loops(objects, every_steps=3)
+# Only rank 0 saves its EMA. With --forget, the script's other variables are not saved either.
+memory = Loops(objects, every_steps=3, ignore=["pending", "ema"], find_state=not args.forget)
 
 counter = 0
+counts = itertools.count(1)
 for epoch in memory.epochs(start, 3):
     sampler.set_epoch(epoch)
     for _, batch in memory.enumerate(loader):
         train(batch)
         if args.forget == "counter":
-            counter += 1
+            counter = next(counts)
     if progress["loss"].isnan():
         raise ValueError("the loss is NaN")
     dist.barrier()
@@ -144,7 +147,7 @@ for epoch in memory.epochs(start, 3):
 
 if args.second_stage:
     if args.second_stage == "named":
-        memory = Loops(objects, every_steps=3, name="finetune")
+        memory = Loops(objects, every_steps=3, name="finetune", ignore=["pending", "ema"])
     for _ in memory.steps(8):
         train(torch.randn(4, 64))
 

@@ -23,6 +23,8 @@ They use these:
     errors.py           the errors that it gets
     stop_signal.py      turns the agent's signals into a stop
     objects.py          reads and loads the state of the script's objects
+    found/              finds the script's variables that its loop changes
+    script_state.py     connects that search with a session
     live_state.py       those objects with their unused gradients
     contents/           what is stored for each kind of object and value
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet

@@ -33,7 +33,9 @@ objects = {"model": model, "optimizer": optimizer, "progress": progress}
 if "ema" not in sys.argv:
     objects["ema"] = ema
 memory = es.MemoryCheckpointer(
-    objects, directory=out / "resume" if "directory" in sys.argv else None
+    objects,
+    directory=out / "resume" if "directory" in sys.argv else None,
+    find_state="ema" not in sys.argv and "counter" not in sys.argv,
 )
 if not memory.restore() and (out / "last.pt").exists():
     weights, progress["step"] = torch.load(out / "last.pt")

@@ -182,8 +182,27 @@ class Forgetful(pl.Callback):
     def on_train_batch_end(self, *_):
         self.batches += 1
 
-    def on_load_checkpoint(self, *_):
-        pass
+
+class Hooked(pl.Callback):
+    """Keeps an EMA in Lightning's checkpoints, and ends the training with it."""
+
+    def on_train_start(self, trainer, module):
+        if not hasattr(self, "average"):
+            self.average = [it.detach().clone() for it in module.parameters()]
+
+    def on_train_batch_end(self, trainer, module, *_):
+        for average, weight in zip(self.average, module.parameters(), strict=True):
+            average.lerp_(weight.detach(), 0.1)
+
+    def on_train_end(self, trainer, module):
+        for average, weight in zip(self.average, module.parameters(), strict=True):
+            weight.data.copy_(average)
+
+    def on_save_checkpoint(self, trainer, module, checkpoint):
+        checkpoint["average"] = dict(zip(checkpoint["state_dict"], self.average, strict=False))
+
+    def on_load_checkpoint(self, trainer, module, checkpoint):
+        self.average = list(checkpoint["average"].values())
 
 
 class DeepSpeedOnCpus(pl.strategies.DeepSpeedStrategy):
@@ -204,6 +223,7 @@ CALLBACKS = {
     "average": Average,
     "saved_average": SavedAverage,
     "forgetful": Forgetful,
+    "hooked": Hooked,
     "finetuning": lambda: pl.callbacks.BackboneFinetuning(1),
     "accumulation": lambda: pl.callbacks.GradientAccumulationScheduler({0: 2, 1: 3, 2: 1}),
     "early_stopping": lambda: pl.callbacks.EarlyStopping("error", min_delta=5.0, patience=5),

@@ -80,10 +80,16 @@ def test_a_kill_changes_nothing_in_a_job_that_has_resumed_from_disk(jobs):
 
 
 @pytest.mark.extra
+def test_what_the_checkpoint_hooks_add_is_restored(jobs):
+    log = jobs.run(kills=[8], callbacks=["hooked"])
+    assert "Hooked" not in log
+    jobs.assert_undisturbed(callbacks=["hooked"])
+
+
+@pytest.mark.extra
 def test_state_that_would_be_lost_is_named_before_anything_fails(jobs):
     log = jobs.run(callbacks=["forgetful", "average"])
     assert "training changes Average.shadow," in log
-    assert "does not call Forgetful.on_load_checkpoint()" in log
     assert "training changes Forgetful.batches," in log
 
 

@@ -170,7 +170,7 @@ def test_a_scheduler_that_counts_batches_is_refused_before_any_save(training):
     [
         ({"per_rank": {"progress": "mean"}}, 'one of "sum", "max", "min", "first"'),
         ({"per_rank": ["progress"]}, "must be a dict"),
-        ({"per_rank": {"meter.total": "sum"}}, "none of the objects"),
+        ({"per_rank": {"no_such_meter.total": "sum"}}, "none of the objects"),
         ({"resizable": "yes"}, "must be True or False"),
     ],
 )

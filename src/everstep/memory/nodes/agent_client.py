@@ -19,9 +19,11 @@ from everstep.core.memory.messages import (
     opening,
 )
 from everstep.core.memory.parts import Contents, PartId
+from everstep.core.mixed_releases import is_own
 from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.buffers import HeldFile
 from everstep.net.local_messages import receive_with_file, send_with_file
+from everstep.settings.worker_environment import agent_release
 
 T = TypeVar("T")
 
@@ -32,6 +34,11 @@ class AgentClient:
     def __init__(self, address: str, name: str) -> None:
         self._address = address
         self.name = name
+
+    @property
+    def is_of_this_release(self) -> bool:
+        """Whether the agent knows this release's new kinds of messages."""
+        return is_own(agent_release())
 
     def ask(self, query: Query, answer_type: type[T]) -> T:
         answer: T = self._request(query, answer_type)[0]

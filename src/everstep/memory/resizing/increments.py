@@ -5,6 +5,7 @@ checkpoint shows that, except that its *increment* in each step changes.
 """
 
 from collections.abc import Callable
+from typing import Any
 
 from everstep.errors import StateMismatch
 from everstep.memory.objects import Objects
@@ -37,6 +38,8 @@ class Increments:
         self._objects = objects
         self._rules = rules
         self._warn = warn
+        # The caller may replace this. It returns the schedulers that the script has not passed.
+        self.found_schedulers: Callable[[], dict[str, Any]] = dict
         # The increments that were the same in two steps in a row. A checkpoint has these.
         self.steady: dict[str, int] = {}
         # These have yet to be compared with the checkpoint's.
@@ -106,7 +109,7 @@ class Increments:
 
     def _schedulers(self) -> dict[str, int]:
         counts = {}
-        for name, it in self._objects.by_name.items():
+        for name, it in (self.found_schedulers() | self._objects.by_name).items():
             if hasattr(type(it), "step") and self._rules.applying_to(name) is None:
                 # accelerate wraps the scheduler.
                 count = getattr(getattr(it, "scheduler", it), "last_epoch", None)

@@ -1,6 +1,6 @@
 """Names what can never move to another number of ranks, in a saved state or among the objects."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
@@ -57,9 +57,12 @@ def obstacle_among(objects: Objects) -> str:
                 return f"{name} {_ENGINE_WITH.format(feature)}"
         elif name in objects.modules and flat_parameters(it):
             return f"{name} {_FSDP1}"
-        elif _steps_per_rank(it):
-            return f"{name} {_STEPS_PER_RANK}"
-    return ""
+    return obstacle_in_schedulers(objects.by_name)
+
+
+def obstacle_in_schedulers(objects: Mapping[str, object]) -> str:
+    names = (name for name, it in objects.items() if _steps_per_rank(it))
+    return next((f"{name} {_STEPS_PER_RANK}" for name in names), "")
 
 
 def unread_loader(objects: Objects, sources: Collection[object]) -> str:

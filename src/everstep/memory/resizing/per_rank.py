@@ -46,6 +46,16 @@ class Rules:
         default = Rule.FIRST if self._buffers and unwrapped_name(name) in self._buffers else None
         return next((self.by_name[it] for it in names if it in self.by_name), default)
 
+    def with_variables(self, owners: Collection[str]) -> "Rules":
+        """Return these rules, with those for the script's variables under their names in a state."""
+        by_name = dict(self.by_name)
+        for owner in (it for it in owners if it.startswith(tags.FOUND)):
+            scope = owner.removesuffix(written_name(owner))
+            for name, rule in self.by_name.items():
+                if f"{scope}{name}.".startswith(f"{owner}.") or owner.startswith(f"{scope}{name}."):
+                    by_name[scope + name] = rule
+        return Rules(by_name, self._buffers)
+
     def has_rule_within(self, name: str) -> bool:
         return name in self._containers or unwrapped_name(name) in self._with_buffers
 
@@ -159,6 +169,12 @@ class Combination:
             number = value.tag.number + (rank + 1) * _INSTANCES_PER_RANK
             return Tagged(tags.InstanceTag(value.tag.class_name, number), value.content)
         return value
+
+
+def written_name(name: str) -> str:
+    """Return a value's name as the script writes it. For "found:train:meter.sum", that is "meter.sum"."""
+    variable, dot, rest = name.partition(".")
+    return variable.rpartition(":")[2] + dot + rest if name.startswith(tags.FOUND) else name
 
 
 def containers_of(name: str) -> list[str]:

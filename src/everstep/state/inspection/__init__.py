@@ -1,4 +1,5 @@
-"""Looks at a running script's objects and tensors, and changes none of them.
+"""Looks at a running script's frames, objects and tensors.
 
-Begin with unsaved_objects.py, which finds the state that a script has forgotten to register.
+frames.py reads and assigns the script's variables, for memory/found/ too. unsaved_objects.py finds
+the state that a script with replica groups has forgotten to register.
 """

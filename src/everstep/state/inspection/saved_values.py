@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.state.inspection.parameter_bytes import plain_tensors
 from everstep.state.manifest import Tagged
@@ -36,17 +35,10 @@ class SavedValues:
         # state. Both fields ignore the optimizers and scalers that are registered directly.
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
-        # The dict keys, without leading underscores, in the states of owners that may save other
-        # objects' attributes. stateful_objects.py takes a plain attribute of such a name for saved.
-        self.keys: set[str] = set()
         for name, part in state.items():
             owner = owners[name]
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
-            # Such an owner's `state_dict()` may include the attributes of any other object.
-            is_opaque = may_hold_others and not isinstance(owner, dict | LRScheduler)
             for value in _values_in(part):
-                if is_opaque and isinstance(value, dict):
-                    self.keys.update(key.lstrip("_") for key in value if isinstance(key, str))
                 if isinstance(value, torch.Tensor):
                     references = map(weakref.ref, _storages_of(value))
                     self._tensors += ((it, tuple(value.shape)) for it in references)

@@ -1,0 +1,1 @@
+"""Tests of the search for the variables that a script's loop changes."""
