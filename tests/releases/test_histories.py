@@ -26,8 +26,8 @@ def test_the_next_job_continues_the_right_training_and_keeps_what_was_kept(
     release, name, spawn, tmp_path, monkeypatch
 ):
     directory = unpack(release, "histories", name, tmp_path / "resume")
-    kept = [directory / it.name.removeprefix("kept.") for it in directory.glob("kept.*")]
-    assert kept
+    kept = list(directory.glob("step-[246]-*"))
+    assert len(kept) >= 3
     recorded_job = memory_directories.histories(release)[name]
     monkeypatch.chdir(tmp_path)
 

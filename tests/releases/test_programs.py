@@ -92,7 +92,9 @@ def test_the_example_of_in_memory_checkpoints_trains(spawn: Spawner, tmp_path: P
     arguments = ["--nproc-per-node=2", "--max-restarts=3", *script, "--epochs=2"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     assert job.wait(DEADLINE_S) == 0, job.output()
-    assert torch.load(saved)["progress"] == {"steps": 256}
+    progress = torch.load(saved)["progress"]
+    assert progress["steps"] == 256
+    assert progress["losses"][-1].isfinite()
 
 
 # ---- whole jobs
@@ -152,7 +154,7 @@ def test_the_survivor_finishes_in_the_example_of_a_failure(spawn: Spawner) -> No
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "arguments"),
-    [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", ["20"])],
+    [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", ["--steps", "20"])],
 )
 def test_the_other_examples_train(
     name: str, arguments: list[str], spawn: Spawner, tmp_path: Path
