@@ -1,0 +1,35 @@
+"""Names the stages that an es.MemoryCheckpointer begins by itself, for its second and later loops.
+
+These names are a stored format.
+"""
+
+import re
+
+from everstep.storage.directory import Directory
+from everstep.storage.locations import stage_path
+
+
+def loop_name(name: str, number: int) -> str:
+    """Return the name of the stage for a checkpointer's training loop. The first has number 1."""
+    return name if number == 1 else f"{_prefix(name)}{number}"
+
+
+def default_stage(location: str, name: str = "") -> str:
+    """Return the stage that a user means by a checkpointer's name: its last with a checkpoint.
+
+    The first loop's stage has the checkpointer's own name, so "loop-1" chooses that one.
+    """
+    if first := re.fullmatch(r"(?:(.+)\.)?loop-1", name):
+        return first[1] or ""
+    pattern = re.compile(re.escape(_prefix(name)) + "([0-9]+)")
+    stages = Directory(location).listing(with_renamed=False).stages
+    numbers = [int(it[1]) for it in map(pattern.fullmatch, stages) if it]
+    for number in sorted(numbers, reverse=True):
+        stage = loop_name(name, number)
+        if any(it.record for it in Directory(stage_path(location, stage)).listing().checkpoints):
+            return stage
+    return name
+
+
+def _prefix(name: str) -> str:
+    return f"{name}.loop-" if name else "loop-"
