@@ -31,6 +31,7 @@ from everstep.core.memory.messages import (
     EndAttempt,
     Keep,
     Retain,
+    TryOwnResume,
     UseDirectory,
 )
 from everstep.core.memory.parts import (
@@ -193,6 +194,7 @@ def test_nodes_that_get_other_ranks_keep_two_copies_of_each_part_throughout():
 GPU_FAULT = kind_of_exception("RuntimeError: CUDA error: unspecified launch failure").name
 EVENTS = {
     "restart": lambda it: run(it.restart()),
+    "wrong": lambda it: it.agents[1].apply("", TryOwnResume("the loops differ")),
     "save": lambda it: run(it.save(20)),
     "second-use": lambda it: run(it.restart(is_new_attempt=False)),
     "call-again": lambda it: (it.apply(EndAttempt()), run(it.restart(is_new_attempt=False))),
@@ -239,6 +241,8 @@ UNSAVED = StageProgress(generation=1, is_complete=False, step=50, has_stopped_sa
 IN_EPOCH_2 = {"progress": UNSAVED, "loop_numbers": ((NEW, 2),)}
 OTHER = {"arguments": ("--lr=2",)}
 EMPTY = {"bounds": Bounds(100, 100)}
+# The script calls restore(), so only its loop will show whether it has resumed by itself.
+ASKS = {"bounds": None}
 
 
 def stored(*checkpoints, **fields):
@@ -258,34 +262,38 @@ RULES = [
     ("discard", {}, "START", "discarded"),
     ("discard restart save", {}, "RESUME", 20),
     ("", {"has_discarded": True}, "START", "discarded"),
-    ("kill restart kill", {}, "RESUME", 10),
-    (thrice("kill"), {}, "START", "at the same place"),
-    (thrice("timeout"), {}, "START", "at the same place"),
-    (thrice("kill") + " restart save kill", {}, "RESUME", 20),
-    (thrice("kill restart kill-later"), {}, "RESUME", 10),
-    ("kill restart kill-other restart kill", {}, "START", "at the same place"),
-    ("kill-later restart " + thrice("kill"), {}, "START", "at the same place"),
-    ("kill-later restart kill restart kill-other restart kill", {}, "RESUME", 10),
-    ("kill-later restart " + thrice("kill restart kill-other"), {}, "START", "at the same place"),
-    (thrice("kill lost"), {}, "RESUME", 10),
-    (thrice("kill-in-setup"), {}, "RESUME", 10),
-    (thrice("kill restart kill-in-setup") + " restart", {}, "START", ""),
-    (thrice("gpu-fault timeout"), {}, "RESUME", 10),
-    ("raise", {}, "RESUME", 10),
-    ("restart raise timeout", {}, "START", "failed after its last resume"),
-    ("restart raise-in-load", {}, "START", "failed after its last resume"),
-    ("restart bug-in-setup", {}, "START", "failed after its last resume"),
-    (thrice("outage-in-setup"), {}, "RESUME", 10),
-    ("restart raise kill-other", {}, "RESUME", 10),
-    ("restart raise lost", {}, "RESUME", 10),
-    ("restart save raise", {}, "RESUME", 20),
-    (thrice("upload restart upload"), {}, "RESUME", 10),
-    (thrice("kill-after-loop"), {}, "RESUME", 10),
-    ("upload restart kill restart upload", {}, "RESUME", 10),
-    ("upload restart lost-variable", {}, "START", "failed after its last resume"),
-    ("kill restart save upload restart upload", {}, "START", "failed after its last resume"),
-    ("kill restart " + thrice("outage-after-loop"), {}, "RESUME", 10),
-    ("outage restart outage", {}, "START", "failed after its last resume"),
+    ("kill restart kill", ASKS, "RESUME", 10),
+    (thrice("kill"), {}, "RESUME", 10),
+    (thrice("kill"), ASKS, "START", "at the same place"),
+    (thrice("kill"), {"bounds": Bounds(8, 100)}, "START", "at the same place"),
+    (thrice("timeout"), ASKS, "START", "at the same place"),
+    (thrice("kill") + " restart outage-in-setup", ASKS, "RESUME", 10),
+    (thrice("kill") + " restart discard", ASKS, "START", "discarded"),
+    (thrice("kill") + " restart save kill", ASKS, "RESUME", 20),
+    (thrice("kill restart kill-later"), ASKS, "RESUME", 10),
+    ("kill restart kill-other restart kill", ASKS, "START", "at the same place"),
+    ("kill-later restart " + thrice("kill"), ASKS, "START", "at the same place"),
+    ("kill-later restart kill restart kill-other restart kill", ASKS, "RESUME", 10),
+    ("kill-later restart " + thrice("kill restart kill-other"), ASKS, "START", "at the same place"),
+    (thrice("kill lost"), ASKS, "RESUME", 10),
+    (thrice("kill-in-setup"), ASKS, "RESUME", 10),
+    ("kill restart kill-in-setup restart " * 2 + "kill", ASKS, "START", "at the same place"),
+    (thrice("gpu-fault timeout"), ASKS, "RESUME", 10),
+    ("raise", ASKS, "RESUME", 10),
+    ("restart raise timeout", ASKS, "RESUME", 10),
+    ("restart wrong raise-in-load", ASKS, "START", "the loops differ"),
+    ("restart " + thrice("bug-in-setup"), ASKS, "START", "at the same place"),
+    (thrice("outage-in-setup"), ASKS, "RESUME", 10),
+    ("restart raise kill-other", ASKS, "RESUME", 10),
+    ("restart raise lost", ASKS, "RESUME", 10),
+    ("restart save raise", ASKS, "RESUME", 20),
+    (thrice("upload restart upload"), ASKS, "RESUME", 10),
+    (thrice("kill-after-loop"), ASKS, "RESUME", 10),
+    ("upload restart kill restart upload", ASKS, "RESUME", 10),
+    ("upload" + " restart lost-variable" * 2, ASKS, "START", "at the same place"),
+    ("kill restart save upload restart upload", ASKS, "RESUME", 20),
+    ("kill restart " + thrice("outage-after-loop"), ASKS, "RESUME", 10),
+    ("outage restart outage", ASKS, "RESUME", 10),
     ("oom no-loop oom", {}, "DISABLE", "host memory"),
     ("oom oom", {}, "RESUME", 10),
     ("oom restart save oom", {}, "RESUME", 20),
@@ -343,7 +351,7 @@ def test_when_a_checkpoint_is_used(events, situation, action, detail):
 @pytest.mark.parametrize(
     ("kind", "steps", "expected"),
     [
-        ("RAISED", [12] * 5, [False, True, False, False, False]),
+        ("RAISED", [12] * 5, [False, True, True, False, False]),
         ("KILLED", [12] * 5, [False, True, True, False, False]),
         ("KILLED", [12, 13] * 2, [False] * 4),
         ("COMMUNICATION", [12, 13] * 2, [False] * 4),
@@ -352,11 +360,13 @@ def test_when_a_checkpoint_is_used(events, situation, action, detail):
 def test_only_the_failures_that_lead_to_the_scripts_own_resume_use_no_restart(
     kind, steps, expected
 ):
-    cluster = Cluster((2, 2))
+    cluster = Cluster((2, 2), **ASKS)
     free = []
     for step in steps:
         free.append(cluster.fail(kind, step))
         run(cluster.restart())
+        if cluster.choice.needs_own_resume:
+            cluster.apply(Discard())
     assert free == expected
 
 
@@ -367,9 +377,8 @@ def test_each_repetition_of_an_error_after_the_loop_uses_a_restart():
         run(cluster.restart())
 
 
-def test_a_job_that_has_only_its_directory_pays_for_each_failure():
-    cluster = Cluster((2, 2), directory="/shared")
-    cluster.apply(UseDirectory(path="/shared", job="a", every_s=1.0, holds_claim=False))
+def test_a_script_without_a_resume_of_its_own_pays_for_each_failure():
+    cluster = Cluster((2, 2))
     for _ in range(4):
         assert not cluster.fail("RAISED")
         run(cluster.restart())
@@ -377,12 +386,12 @@ def test_a_job_that_has_only_its_directory_pays_for_each_failure():
 
 @pytest.mark.parametrize(
     ("events", "start", "is_kept"),
-    [("restart raise", 8, True), (thrice("kill"), 0, True), (thrice("kill"), 8, False)],
+    [(thrice("kill"), 0, True), (thrice("kill"), 8, False)],
 )
 def test_a_stage_with_a_directory_decides_for_itself_when_the_first_rejects_its_checkpoints(
     events, start, is_kept
 ):
-    cluster = Cluster((2, 2))
+    cluster = Cluster((2, 2), **ASKS)
     for agent in cluster.agents:
         agent.apply("main", UseDirectory(path="/shared", job="a", every_s=1.0, holds_claim=False))
     for event in [*events.split(), "restart"]:
@@ -393,18 +402,6 @@ def test_a_stage_with_a_directory_decides_for_itself_when_the_first_rejects_its_
     assert (
         choose(cluster.holdings("main"), situation, stored()["stored"]).checkpoint == NEW
     ) == is_kept
-
-
-def test_a_second_stage_does_not_make_a_failed_collective_free_again():
-    cluster = Cluster((2, 2))
-    free = []
-    for step in range(3):
-        run(cluster.restart())
-        second = choose(cluster.holdings("finetune"), Situation(world_size=4), Stored())
-        for agent in cluster.agents:
-            agent.apply("finetune", BeginGeneration(second))
-        free.append(cluster.fail("COMMUNICATION", step))
-    assert free == [True, False, False]
 
 
 @pytest.mark.parametrize(

@@ -71,15 +71,14 @@ def test_both_nodes_lose_power_in_a_row_and_spares_reach_the_same_result(spawn, 
     jobs.assert_same_as_under_torchrun(spawn, tmp_path, *how, ranks=4)
 
 
-def test_an_exception_after_a_resume_drops_the_checkpoint_but_a_kill_does_not(spawn, tmp_path):
-    options = "--nnodes 2 --nproc-per-node 2 --max-restarts 2"
+def test_neither_a_kill_nor_an_exception_after_a_resume_drops_the_checkpoint(spawn, tmp_path):
+    options = "--nnodes 2 --nproc-per-node 2 --max-restarts 3"
     with Job(spawn, tmp_path, 2, options, "3:12:kill", "3:11:kill", "2:11:raise") as job:
         job.add("node0", "node1")
         job.wait()
 
-        assert job.resumed_steps("node0") == ["9", "9"]
-        assert re.search("resumes from its own checkpoint.*rank 2: OSError", job.log("node0"))
-        assert steps_run(job.agents["node0"]) == spans((1, 11), (10, 10), (10, 10), (9, STEPS))
+        assert job.resumed_steps("node0") == ["9", "9", "9"]
+        assert steps_run(job.agents["node0"]) == spans((1, 11), (10, 10), (10, 10), (10, STEPS))
 
 
 @pytest.mark.parametrize(

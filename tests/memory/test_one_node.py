@@ -48,7 +48,7 @@ def test_a_checkpoint_that_makes_the_script_raise_is_dropped_at_no_cost_in_resta
 ):
     agent = jobs.run(spawn, tmp_path, "0:11:poison", ranks=1, restarts=1)
 
-    assert steps_run(agent) == spans((1, 16), (16, 16), (9, STEPS))
+    assert steps_run(agent) == spans((1, 16), (16, 16), (16, 16), (9, STEPS))
     assert re.search(
         r"resumes from its own checkpoint.*ValueError: the loss is NaN", stderr_of(agent)
     )

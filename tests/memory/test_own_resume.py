@@ -140,17 +140,16 @@ def test_a_crash_that_the_scripts_resume_passes_takes_one_restart_as_under_torch
 
 
 @pytest.mark.parametrize(
-    ("body", "error", "starts"),
+    ("body", "error"),
     [
-        ("if step == 8: break", "RuntimeError", 1),
-        pytest.param("pass", "RuntimeError", 1, marks=SOAK),
-        pytest.param('if step == 2 and once("kill"): die()', "ConnectionError", 1, marks=SOAK),
-        pytest.param("if step == 8: upload()", "RuntimeError", 2, marks=SOAK),
+        ("if step in (8, 9) and once(f'at{step}'): upload()", "ConnectionError"),
+        pytest.param("if step == 8: break", "RuntimeError", marks=SOAK),
+        pytest.param("pass", "RuntimeError", marks=SOAK),
+        pytest.param('if step == 2 and once("kill"): die()', "ConnectionError", marks=SOAK),
+        pytest.param("if step == 8: upload()", "RuntimeError", marks=SOAK),
     ],
 )
-def test_an_upload_that_fails_twice_costs_the_training_only_within_the_loop(
-    job, body, error, starts
-):
+def test_an_upload_that_fails_twice_does_not_cost_the_training(job, body, error):
     source = f"""
         def upload():
             if once(1) or once(2): raise {error}("the model store does not answer")
@@ -160,7 +159,16 @@ def test_an_upload_that_fails_twice_costs_the_training_only_within_the_loop(
             {body}
         upload()
     """
-    assert job(source, options="--max-restarts 3 --no-standby").wait().steps.count(1) == starts
+    assert job(source, options="--max-restarts 3 --no-standby").wait().steps.count(1) == 1
+
+
+def test_memory_outlasts_the_try_of_a_resume_that_the_script_does_not_have(job):
+    body = "if step == 6 and (once(1) or once(2) or once(3)): raise ConnectionError"
+    source = script(body, start="0 * t.memory.restore()")
+    run = job(source, options="--max-restarts 2").wait()
+
+    assert (run.steps, run.said("weight")) == ([*range(1, 8), 7, 7, *range(7, 13)], ["12.0"])
+    assert "So a restart uses the checkpoint in memory as before" in run.log
 
 
 def test_weights_that_stop_being_finite_do_not_replace_the_checkpoint(job):

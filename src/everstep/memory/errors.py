@@ -40,6 +40,13 @@ def mismatch_error(agent: AgentClient, options: Options, why: str) -> Exception:
     """
     if options.directory:
         return directory_error(agent, options, _CANNOT_LOAD.format(why))
+    return own_resume_error(agent, why)
+
+
+def own_resume_error(agent: AgentClient, why: str) -> RecoveryFailed:
+    """Return what to raise so that the workers restart, and leave the resume to the script."""
+    if agent.is_of_this_release:
+        agent.tell(messages.TryOwnResume(why))
     return RecoveryFailed(why)
 
 
