@@ -1,7 +1,12 @@
 """What the training scripts of these tests share."""
 
+import io
 import itertools
+import os
 import time
+from pathlib import Path
+
+import torch
 
 from everstep.core.memory.messages import EndAttempt
 from everstep.memory.nodes.agent_client import AgentClient
@@ -34,6 +39,14 @@ def wait_for_save(memory):
     saver = getattr(getattr(memory, "_session", None), "saver", None)
     while saver is not None and not saver.schedule.is_idle:
         time.sleep(0.001)
+
+
+def save_unseen(state, path):
+    """Save atomically through a buffer, so that no in-memory save follows at an unknown step."""
+    buffer = io.BytesIO()
+    torch.save(state, buffer)
+    Path(f"{path}.new").write_bytes(buffer.getvalue())
+    os.replace(f"{path}.new", path)
 
 
 def end_attempt(name):

@@ -226,7 +226,7 @@ def test_a_chain_trains_on_while_the_obstacle_lasts_and_an_empty_loop_sets_nothi
         for step in t.memory.steps(start, {}):
             if step >= 4: t.progress["file"] = sys.stdout
             t.train()
-            torch.save((t.model.state_dict(), dict(step=step + 1)), "own.pt")
+            save_unseen((t.model.state_dict(), dict(step=step + 1)), "own.pt")
     """
     job(source.format(8)).wait()
     assert not job(source.format(8)).wait().steps
@@ -258,7 +258,7 @@ def giving_up(start, own_step):
             t.train()
             {UNSAVABLE}
             if step + 1 == {own_step}:
-                torch.save((t.model.state_dict(), {{"step": step + 1}}), "own.pt")
+                save_unseen((t.model.state_dict(), {{"step": step + 1}}), "own.pt")
             if step == 9: t.halt()
         t.finish()
     """

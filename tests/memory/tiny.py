@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import everstep as es
-from tests.memory.scripts import wait_for_save
+from tests.memory.scripts import save_unseen, wait_for_save
 
 RANK = int(os.environ.get("RANK", "0"))
 
@@ -42,8 +42,7 @@ class Tiny:
 
     def save(self):
         if RANK == 0:
-            torch.save((self.model.state_dict(), self.progress), "own.new")
-            os.replace("own.new", "own.pt")
+            save_unseen((self.model.state_dict(), self.progress), "own.pt")
 
     def load(self):
         if Path("own.pt").exists():

@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import everstep as es
-from tests.memory.scripts import PlainLoops, wait_for_save
+from tests.memory.scripts import PlainLoops, save_unseen, wait_for_save
 
 parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path)
@@ -142,8 +142,7 @@ for epoch in memory.epochs(start, 3):
     dist.barrier()
     if rank == 0 and not args.fsdp:
         state = {name: part.state_dict() for name, part in parts.items()}
-        torch.save({"epoch": epoch, "steps": progress["steps"], **state}, args.folder / "new.pt")
-        os.replace(args.folder / "new.pt", args.folder / "last.pt")
+        save_unseen({"epoch": epoch, "steps": progress["steps"], **state}, args.folder / "last.pt")
 
 if args.second_stage:
     if args.second_stage == "named":

@@ -8,4 +8,5 @@ Read the files in this order:
     buffer_sets.py      which files the next save may overwrite
     host_memory.py      whether the nodes have room
     script_saves.py     waits for the script's asynchronous saves
+    watched_saves.py    notices the script's own checkpoints, after which a save is due
 """
