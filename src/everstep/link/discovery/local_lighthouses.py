@@ -6,7 +6,7 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - an entry for each agent whose lighthouse runs in another agent, named after the port and its pid;
-- the *reports* (saved dashboards) of the last jobs that ended, and the names of the last that began;
+- the *reports* (saved dashboards) of the last jobs that ended, and the names of those without one;
 - the files of known_nodes.py and of launcher/earlier_runs.py.
 """
 
@@ -133,11 +133,12 @@ def keep_report(job_id: str, report: str) -> None:
     Raises ConfigError if the file cannot be written.
     """
     _keep_latest(_report_path(job_id), report)
+    _start_path(job_id).unlink(missing_ok=True)
 
 
 def note_start(job_id: str) -> None:
     """Record that a job begins, since a killed one leaves no report. Raises ConfigError."""
-    _keep_latest(_report_path(job_id).with_suffix(".started"), job_id)
+    _keep_latest(_start_path(job_id), job_id)
 
 
 def started_after_report(reported: str, job_id: str | None) -> tuple[str, float] | None:
@@ -145,7 +146,7 @@ def started_after_report(reported: str, job_id: str | None) -> tuple[str, float]
 
     With a `job_id`, only that job counts. Raises ConfigError if the folder is unusable.
     """
-    pattern = "*.started" if job_id is None else _report_path(job_id).with_suffix(".started").name
+    pattern = "*.started" if job_id is None else _start_path(job_id).name
     for path in newest_files(pattern)[:1]:
         with contextlib.suppress(FileNotFoundError):
             if _modified_at(path) > _modified_at(_report_path(reported)):
@@ -217,6 +218,10 @@ def newest_files(pattern: str) -> list[Path]:
 
 def _report_path(job_id: str) -> Path:
     return _folder() / f"{hashlib.sha256(job_id.encode()).hexdigest()[:16]}.html"
+
+
+def _start_path(job_id: str) -> Path:
+    return _report_path(job_id).with_suffix(".started")
 
 
 def _modified_at(path: Path) -> int:
