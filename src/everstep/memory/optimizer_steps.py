@@ -31,7 +31,10 @@ class _UsedGradient(NamedTuple):
 
 
 class OptimizerSteps:
-    """Follows the optimizers among the script's objects or, if there are none, all optimizers."""
+    """Follows the optimizers among the script's objects or, if there are none, all optimizers.
+
+    The caller also notes the steps of those that other_optimizers.py accepts.
+    """
 
     def __init__(self, objects: Mapping[str, object]) -> None:
         self._engines = {name: it for name, it in objects.items() if deepspeed.is_engine(it)}
