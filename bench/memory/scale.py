@@ -43,7 +43,8 @@ def train(server, rank, barrier, *, last_step, **options):
     os.environ.update(server.variables())
     model = torch.nn.ParameterList([torch.full((ELEMENTS,), rank * 100.0)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    memory = MemoryCheckpointer({"model": model, "optimizer": optimizer}, every_steps=1, **options)
+    objects = {"model": model, "optimizer": optimizer}
+    memory = MemoryCheckpointer(objects, every_steps=1, ignore=["cpu_s"], **options)
     cpu_s = {}
     for step in memory.steps(100):
         while not memory._session.saver.schedule.is_idle:
