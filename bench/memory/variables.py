@@ -1,0 +1,118 @@
+"""What the search for an ordinary script's variables adds to a save, beside the save without it.
+
+python bench/memory/variables.py [--layers 25] [--teacher] [--json]
+
+The script has a transformer with 12 tensors in each layer, a scheduler, a scaler, 150 arguments,
+counters, a history and a dataset. With `--teacher`, it also has a frozen copy of the model. On
+emulated GPUs (tests/support/fakegpu), this also counts how often the host waits for a GPU.
+"""
+
+import argparse
+import contextlib
+import copy
+import json
+import statistics
+import sys
+import time
+
+import msgspec
+import torch
+from torch import nn
+
+from everstep.memory.found.found_state import FoundState
+from everstep.memory.found.rules import Rules
+from everstep.memory.found.script import Script
+from everstep.memory.nodes.buffers import Buffer
+from everstep.memory.objects import Objects
+from everstep.memory.state_files import StateView
+
+SAVES = 30
+WIDTH = 16
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.scale = 0.1
+        self.norms = nn.ModuleList(nn.LayerNorm(WIDTH) for _ in range(2))
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(4))
+
+    def forward(self, x):
+        for index, norm in enumerate(self.norms):
+            x = x + self.scale * self.layers[index + 2](self.layers[index](norm(x)).relu())
+        return x
+
+
+def measured(save):
+    """Return the CPU time of a save in milliseconds, and the number of its waits for a GPU."""
+    emulator = sys.modules.get("tests.support.fakegpu")
+    with emulator.host_waits() if emulator else contextlib.nullcontext(()) as waits:
+        began_at = time.thread_time()
+        save()
+        return 1000 * (time.thread_time() - began_at), len(waits)
+
+
+def saving_steps(objects, results):
+    """Count steps, and save before each one: once without the variables, and once with them."""
+    script = Script("__main__")
+    found = FoundState(objects, script, Rules(script), ["results"], [])
+    found.begin()
+    own, slice_ = Buffer(), Buffer()
+
+    def save(variables=None, position=b""):
+        StateView(objects.state(()) | (variables or {}), position, set()).copy(own, slice_, 0, 1)
+
+    def save_with_variables():
+        saved = found.save(is_final=False)
+        save(saved.state, msgspec.msgpack.encode(saved.record))
+
+    for step in range(SAVES):
+        yield step
+        results.append((measured(save), measured(save_with_variables)))
+
+
+def train(args, results):
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    model = nn.Sequential(*(Block() for _ in range(args.layers))).to(device)
+    teacher = copy.deepcopy(model).requires_grad_(False) if args.teacher else None
+    optimizer = torch.optim.AdamW(model.parameters())
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, SAVES)
+    scaler = torch.amp.GradScaler(device)
+    config = argparse.Namespace(**{f"option_{it}": it for it in range(150)})
+    data = torch.randn(100_000, WIDTH, device=device)
+    tokens, best, history, running = 0, float("inf"), [], torch.zeros((), device=device)
+    for step in saving_steps(Objects({"model": model, "optimizer": optimizer}), results):
+        x = data[step : step + config.option_4]
+        loss = (model(x) - (x if teacher is None else teacher(x))).square().mean()
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        scheduler.step()
+        optimizer.zero_grad()
+        tokens += x.numel()
+        running += loss.detach()
+        best = min(best, loss.item())
+        history.append({"step": step, "best": best, "tokens": tokens})
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--layers", type=int, default=25)
+    parser.add_argument("--teacher", action="store_true")
+    parser.add_argument("--json", action="store_true")
+    args = parser.parse_args()
+    results = []
+    train(args, results)
+    without_ms = statistics.median(plain[0] for plain, _ in results)
+    added_ms = statistics.median(found[0] - plain[0] for plain, found in results)
+    figures = {
+        "save_without_search_ms": round(without_ms, 2),
+        "added_ms": round(added_ms, 2),
+        "ratio": round(1 + added_ms / without_ms, 2),
+        "added_waits": max(found[1] - plain[1] for plain, found in results[1:]),
+    }
+    print(json.dumps(figures) if args.json else "\n".join(f"{k}: {v}" for k, v in figures.items()))
+
+
+if __name__ == "__main__":
+    main()
