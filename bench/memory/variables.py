@@ -1,18 +1,18 @@
 """What the search for an ordinary script's variables adds to a save, beside the save without it.
 
-python bench/memory/variables.py [--layers 25] [--teacher] [--json]
+python bench/memory/variables.py [--layers 25] [--teacher] [--emulated] [--json]
 
 The script has a transformer with 12 tensors in each layer, a scheduler, a scaler, 150 arguments,
 counters, a history and a dataset. With `--teacher`, it also has a frozen copy of the model. On
-emulated GPUs (tests/support/fakegpu), this also counts how often the host waits for a GPU.
+emulated GPUs (tests/support/fakegpu), --emulated also counts how often the host waits for a GPU.
 """
 
 import argparse
 import contextlib
 import copy
+import importlib
 import json
 import statistics
-import sys
 import time
 
 import msgspec
@@ -43,16 +43,15 @@ class Block(nn.Module):
         return x
 
 
-def measured(save):
+def measured(save, host_waits):
     """Return the CPU time of a save in milliseconds, and the number of its waits for a GPU."""
-    emulator = sys.modules.get("tests.support.fakegpu")
-    with emulator.host_waits() if emulator else contextlib.nullcontext(()) as waits:
+    with host_waits() if host_waits else contextlib.nullcontext(()) as waits:
         began_at = time.thread_time()
         save()
         return 1000 * (time.thread_time() - began_at), len(waits)
 
 
-def saving_steps(objects, results):
+def saving_steps(objects, results, host_waits):
     """Count steps, and save before each one: once without the variables, and once with them."""
     script = Script("__main__")
     found = FoundState(objects, script, Rules(script), ["results"], [])
@@ -68,11 +67,11 @@ def saving_steps(objects, results):
 
     for step in range(SAVES):
         yield step
-        results.append((measured(save), measured(save_with_variables)))
+        results.append((measured(save, host_waits), measured(save_with_variables, host_waits)))
 
 
 def train(args, results):
-    device = "cuda" if torch.cuda.is_available() else "cpu"
+    device = "cuda" if args.emulated or torch.cuda.is_available() else "cpu"
     model = nn.Sequential(*(Block() for _ in range(args.layers))).to(device)
     teacher = copy.deepcopy(model).requires_grad_(False) if args.teacher else None
     optimizer = torch.optim.AdamW(model.parameters())
@@ -81,7 +80,11 @@ def train(args, results):
     config = argparse.Namespace(**{f"option_{it}": it for it in range(150)})
     data = torch.randn(100_000, WIDTH, device=device)
     tokens, best, history, running = 0, float("inf"), [], torch.zeros((), device=device)
-    for step in saving_steps(Objects({"model": model, "optimizer": optimizer}), results):
+    objects = Objects({"model": model, "optimizer": optimizer})
+    host_waits = (
+        importlib.import_module("tests.support.fakegpu").host_waits if args.emulated else None
+    )
+    for step in saving_steps(objects, results, host_waits):
         x = data[step : step + config.option_4]
         loss = (model(x) - (x if teacher is None else teacher(x))).square().mean()
         scaler.scale(loss).backward()
@@ -99,6 +102,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--layers", type=int, default=25)
     parser.add_argument("--teacher", action="store_true")
+    parser.add_argument("--emulated", action="store_true")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     results = []
@@ -109,6 +113,7 @@ def main():
         "save_without_search_ms": round(without_ms, 2),
         "added_ms": round(added_ms, 2),
         "ratio": round(1 + added_ms / without_ms, 2),
+        "waits_without_search": max(plain[1] for plain, _ in results[1:]),
         "added_waits": max(found[1] - plain[1] for plain, found in results[1:]),
     }
     print(json.dumps(figures) if args.json else "\n".join(f"{k}: {v}" for k, v in figures.items()))

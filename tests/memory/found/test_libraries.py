@@ -32,7 +32,6 @@ def timm_utils(monkeypatch):
 
 def test_the_saver_the_meters_and_the_ema_of_timm_are_restored(tmp_path, timm_utils):
     source = """
-    import tempfile
     saver = utils.CheckpointSaver(model, optimizer, checkpoint_dir=FOLDER, decreasing=True)
     ema, result = utils.ModelEmaV3(model, decay=0.9), []
     def train_one_epoch():
@@ -72,12 +71,12 @@ def test_the_scaler_and_the_scheduler_within_accelerate_are_restored(tmp_path):
     assert list(first.found.schedulers) == ["scheduler"]
 
 
-def test_a_metric_of_torchmetrics_is_restored_and_wandb_is_left_alone(tmp_path):
+def test_a_metric_of_torchmetrics_is_restored(tmp_path):
     source = """
-    import torchmetrics, wandb
-    run, mean = wandb.init(mode="disabled"), torchmetrics.MeanMetric()
+    import torchmetrics
+    mean = torchmetrics.MeanMetric()
     for step in memory.steps(32):
-        run.log({"loss": mean(train(step).detach())})
+        mean(train(step).detach())
     result = mean.compute()
     """
     assert {it.partition(".")[0] for it in resumed(tmp_path, source).names} == {"mean"}

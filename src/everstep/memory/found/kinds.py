@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from everstep.memory.contents import classes
@@ -125,6 +126,11 @@ class Kinds:
         if is_plain and classes.new_instance(type(value)) is not None:
             return classes.attributes_of(value).values()
         return None
+
+
+def is_scheduler(value: object) -> bool:
+    """Return whether this is a scheduler of torch, or one such as those of accelerate and timm."""
+    return issubclass(type(value), LRScheduler) or type(value).__name__.endswith("Scheduler")
 
 
 def _kind_in_library(kind: type) -> Kind:
