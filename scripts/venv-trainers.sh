@@ -16,4 +16,4 @@ chmod +x "$venv/bin/everstep"
   tensorboard triton wandb 'jsonargparse[signatures]<5' deepspeed expecttest torchao omegaconf diffusers
 # By the dependencies that they declare, these do not go with the others.
 "${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft
-"${install[@]}" --no-deps mosaicml-streaming brotli python-snappy cramjam zstd catalogue
+"${install[@]}" --no-deps mosaicml-streaming brotli python-snappy cramjam zstd catalogue timm

@@ -44,6 +44,21 @@ def url(server, tmp_path, monkeypatch):
     assert not server.refused
 
 
+def test_a_limit_for_each_job_is_named_once_a_job_makes_no_progress(job, url):
+    source = f"""
+    tiny, used = Tiny(directory={url!r}), 0
+    for _ in tiny.memory.steps(8):
+        tiny.train()
+        used += 1
+        if used == 5:
+            break
+    """
+    job(source).wait()
+
+    assert 'pass ignore=["used"]' in job(source).wait(90).log
+    assert "step-4" in folders(url)
+
+
 def test_a_job_continues_from_a_bucket_that_forbids_overwriting_and_copying(job, url, tmp_path):
     # A Path has only one of the two slashes.
     source = script(HALT).replace("'kept'", f"Path({url!r})")

@@ -53,6 +53,13 @@ def test_every_benchmark_starts(script: Path, spawn: Spawner) -> None:
     assert process.wait(DEADLINE_S) == 0, process.output()
 
 
+@pytest.mark.soak
+def test_the_search_for_variables_is_measured_beside_a_plain_save(run: Run) -> None:
+    figures = run("bench/memory/variables.py", "--layers", "2", "--teacher")
+    assert figures["save_without_search_ms"] > 0
+    assert figures.keys() >= {"added_ms", "ratio", "added_waits"}
+
+
 def test_benchmarks_and_examples_import_only_what_there_is(spawn: Spawner) -> None:
     """Most of them run in the soak only."""
     files = [*ROOT.glob("bench/**/*.py"), *ROOT.glob("examples/**/*.py")]

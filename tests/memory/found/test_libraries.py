@@ -16,6 +16,8 @@ pytestmark = pytest.mark.extra
 def timm_utils(monkeypatch):
     """Import `timm.utils` without the rest of timm, which needs torchvision."""
     spec = importlib.util.find_spec("timm") or pytest.skip("timm is not installed")
+    # timm would import wandb, which creates temporary files.
+    monkeypatch.setitem(sys.modules, "wandb", None)
     if importlib.util.find_spec("torchvision") is None:
         names = ["timm", "timm.layers", "torchvision", "torchvision.ops", "torchvision.ops.misc"]
         for name in names:
