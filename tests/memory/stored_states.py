@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import re
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -76,3 +78,8 @@ def resumable(path):
 def steps(path):
     """Return the step of each folder, in any state."""
     return sorted(it.id.step for it in Directory(str(path)).listing().checkpoints)
+
+
+def printed_command(output, after):
+    """Return the arguments of the `everstep` command that follows these words in the output."""
+    return shlex.split(re.search(rf"{after}[^`]*`everstep ([^`]*)`", output)[1])

@@ -10,7 +10,7 @@ from everstep.storage.directory_claim import DirectoryClaim, Phase
 from everstep.storage.rollback import CONFIRM_S, StaleRequests
 from tests.memory.jobs import spans
 from tests.memory.stored_jobs import failed_at, script
-from tests.memory.stored_states import at, resumable, store
+from tests.memory.stored_states import at, printed_command, resumable, store
 from tests.memory.tiny_jobs import DEADLINE_S, folders, joining
 from tests.support.waiting import wait_until
 
@@ -38,12 +38,12 @@ def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep
     assert "The nearest steps: 4, 8" in everstep("rollback", 5, "--folder", kept, code=90)
 
     said = everstep("rollback", 4, "--folder", kept)
-    assert "it sets step 8 aside, and deletes none\nto undo this, run `everstep rollback 8" in said
+    assert "it sets step 8 aside, and deletes none\n" in said
     assert "the job's next start resumes from it" in everstep("checkpoints", kept)
     assert job(script("if step == 6: die()", stop=8)).wait(1).steps == spans((5, 7))
     assert folders(kept) == ["step-4", "step-6", "step-8-final set aside"]
 
-    everstep("rollback", 8, "--folder", kept)
+    everstep(*printed_command(said, "to undo this"))
     assert job(script(stop=10)).wait().steps == spans((9, 10))
 
 
@@ -54,7 +54,10 @@ def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthou
     naming = ("--lighthouse", lighthouse.url)
     run.until(lambda: "memory checkpoint of step 6" in everstep("status", *naming))
 
-    assert "the workers restart" in everstep("rollback", 2, *naming)
+    said = everstep("rollback", 2, *naming)
+    assert "the workers restart" in said
+    # Only the job's memory had this step when the command began.
+    assert printed_command(said, "to undo this")[1].startswith("step-6-")
     assert run.wait().steps == spans((3, 7), (3, 12))
     assert folders(tmp_path / "kept") == ["step-12-final", "step-2", "step-6 set aside"]
     why = everstep("why", *naming)

@@ -18,6 +18,7 @@ from everstep.storage.files import BLOCK_BYTES, HEADER_BYTES, PIECE_BYTES, Damag
 from everstep.storage.locations import checked_location
 from everstep.storage.names import folder_name
 from everstep.storage.pruning import Pruner
+from everstep.storage.selection import select
 from tests.memory.stored_states import (
     at,
     node_write,
@@ -47,7 +48,7 @@ def store_and_prune(path, *checkpoints, **arguments):
 def roll_back(path, step):
     directory = Directory(str(path))
     listing = directory.listing()
-    chosen = rollback.choose_step(directory, listing, step)
+    chosen = select(directory, listing, str(step))
     rollback.request(directory, listing, chosen)
     assert resumable(path)[0] == step
     rollback.carry_out(directory, directory.listing())

@@ -18,7 +18,6 @@ import math
 import mmap
 import os
 import posixpath
-import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
@@ -26,6 +25,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 from everstep.errors import ConfigError
 from everstep.net.file_sync import sync_file, sync_folder
 from everstep.storage import local_files, s3
+from everstep.storage.clock import REAL_CLOCK, Clock
 from everstep.storage.locations import is_url
 from everstep.storage.parallel import in_parallel
 
@@ -113,7 +113,13 @@ class Storage:
     """One folder of checkpoints. Any thread may use it."""
 
     def __init__(
-        self, url: str | Path, retry_s: float, *, makes_root: bool = True, fails_fast: bool = False
+        self,
+        url: str | Path,
+        retry_s: float,
+        *,
+        makes_root: bool = True,
+        fails_fast: bool = False,
+        clock: Clock = REAL_CLOCK,
     ) -> None:
         """`retry_s` is the sum of the pauses between the tries of one call.
 
@@ -122,6 +128,7 @@ class Storage:
         almost at once. A name that is missing on a mounted file system always gets all tries.
         """
         self.retry_s = retry_s
+        self.clock = clock
         self.url = str(url).rstrip("/") or str(url)
         self._makes_root = makes_root
         self._fails_fast = fails_fast
@@ -201,6 +208,27 @@ class Storage:
                 if self._is_listed(name):
                     raise
                 return None
+
+        return self._retry("read", name, read)
+
+    def read_start(self, name: str, size: int) -> bytes | None:
+        """Return up to `size` bytes from a file's start. None means that the file is not there."""
+
+        def read() -> bytes | None:
+            try:
+                if self.is_local:
+                    with local_files.open_for_reading(self._path(name)) as file:
+                        return file.read(min(size, os.fstat(file.fileno()).st_size))
+                return bytes(self._fs.cat_file(self._path(name), start=0, end=size))
+            except FileNotFoundError:
+                if self._is_listed(name):
+                    raise
+                return None
+            except OSError as error:
+                # S3 refuses any range of an empty file.
+                if error.errno == errno.EINVAL and self.size(name) == 0:
+                    return b""
+                raise
 
         return self._retry("read", name, read)
 
@@ -577,12 +605,12 @@ class Storage:
             if was_full and is_full(failure) and make_room():
                 continue
             was_full = is_full(failure)
-            failed_at = min(failed_at, time.monotonic())
-            if not pauses_s or time.monotonic() > failed_at + self._limit_s(failure):
+            failed_at = min(failed_at, self.clock.now())
+            if not pauses_s or self.clock.now() > failed_at + self._limit_s(failure):
                 raise StorageFailed(
                     f"{self.url_of(name)} cannot be {verb}: {type(failure).__name__}: {failure}"
                 ) from failure
-            time.sleep(pauses_s.pop(0))
+            self.clock.sleep(pauses_s.pop(0))
 
     def _limit_s(self, error: Exception) -> float:
         """Return for how long a call is retried after its first error, if it has tries left."""

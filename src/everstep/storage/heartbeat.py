@@ -5,16 +5,14 @@ count, and deletes the previous one. Others list the folder, and see it change.
 """
 
 import contextlib
-import threading
 from collections.abc import Callable, Collection
 
+from everstep.storage.clock import Ticker
 from everstep.storage.file_system import Storage, StorageFailed
 
 BEAT_S = 2.0
 # An agent whose heartbeat has not changed for this long counts as dead.
 SILENT_S = 10.0
-# An agent waits this long for the storage to delete its last heartbeat.
-STOP_TIMEOUT_S = 5.0
 # During an outage, only this many failed tries are remembered, to delete what they may have created.
 FAILED_TRIES_MAX = 4
 
@@ -44,44 +42,15 @@ class HeartbeatFiles:
             self._names.remove(name)
 
 
-class Heartbeat:
-    """Calls `beat` every BEAT_S on a thread, and `end` when it is stopped."""
+def heartbeat(storage: Storage, beat: Callable[[], None], end: Callable[[], None]) -> Ticker:
+    """Return what calls `beat` every BEAT_S once it is started, and `end` when it is stopped."""
 
-    def __init__(self, beat: Callable[[], None], end: Callable[[], None]) -> None:
-        self._beat = beat
-        self._end = end
-        self._is_stopped = False
-        self._is_due = threading.Event()
-        self._thread: threading.Thread | None = None
-
-    def start(self, delay_s: float = 0.0) -> None:
-        self._thread = threading.Thread(
-            target=self._run, args=(delay_s,), name="everstep-heartbeat", daemon=True
-        )
-        self._thread.start()
-
-    def hurry(self) -> None:
-        """Have the next beat come at once."""
-        self._is_due.set()
-
-    def stop(self) -> None:
-        self._is_stopped = True
-        self._is_due.set()
-        if self._thread is not None:
-            self._thread.join(STOP_TIMEOUT_S)
-
-    def _run(self, pause_s: float) -> None:
+    def call(function: Callable[[], None]) -> None:
         # The write that needs this heartbeat reports a storage that fails.
-        while True:
-            self._is_due.wait(pause_s)
-            self._is_due.clear()
-            if self._is_stopped:
-                break
-            with contextlib.suppress(StorageFailed):
-                self._beat()
-            pause_s = BEAT_S
         with contextlib.suppress(StorageFailed):
-            self._end()
+            function()
+
+    return storage.clock.ticker(BEAT_S, lambda: call(beat), lambda: call(end))
 
 
 class Silence:

@@ -11,6 +11,7 @@ STAGE_PREFIX = "stage-"
 
 # `pathlib.Path("s3://bucket")` has only one slash left.
 _URL_AS_PATH = re.compile(r"(?P<parents>.*?/)??(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
+_PROTOCOL = re.compile(r"^[A-Za-z][A-Za-z0-9+]+://")
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 
@@ -22,6 +23,7 @@ def checked_location(directory: object) -> str:
             f"directory={directory!r} must be a URL such as s3://bucket/run, or a path on a file "
             "system that all nodes have mounted"
         )
+    path = _PROTOCOL.sub(lambda it: it[0].lower(), path)
     path = _restored_url(path).removeprefix("file://")
     if not is_url(path):
         return os.path.abspath(os.path.expanduser(path))

@@ -5,9 +5,10 @@ made in core/memory/choice.py.
 """
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from everstep.core.memory.choice import Choice, ResumeAction, Stored
+from everstep.core.memory.lineage import Branch, Lineage
 from everstep.core.memory.messages import LogOnce
 from everstep.core.memory.parts import CheckpointId
 from everstep.errors import ConfigError, RecoveryFailed
@@ -16,7 +17,8 @@ from everstep.storage.directory import Directory
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import Listing
 from everstep.storage.locations import without_login
-from everstep.storage.stored_checkpoint import StoredCheckpoint
+from everstep.storage.stored_checkpoint import State, StoredCheckpoint
+from everstep.storage.trainings import Training
 
 _HIGHER_STEP = (
     "{} has a higher step, but release 0.8 has written {} later, so it is not used. Both are kept, "
@@ -61,6 +63,31 @@ class Scan:
     def checkpoint(self, checkpoint: CheckpointId) -> StoredCheckpoint:
         """Return the folder from which a job loads one of `stored.checkpoints`."""
         return next(it for it in self.listing.resumable if it.id == checkpoint)
+
+    def lineage(self, choice: Choice, damaged: Collection[CheckpointId]) -> Lineage:
+        """Return what the checkpoints of the training that begins with this choice will record."""
+        generation = choice.generation
+        if choice.action is not ResumeAction.LOAD:
+            return Lineage(
+                generation=generation, branches=(Branch(generation, choice.history.job),)
+            )
+        # A job that repeats the last steps before a final checkpoint stays on that one's branch.
+        rejected_before = choice.history.rejected_before
+        usable = (it for it in self.listing.resumable if it.id >= rejected_before)
+        tip = next(it for it in usable if it.id not in damaged)
+        branches = tip.lineage.branches
+        unused = (State.SET_ASIDE, State.RENAMED, State.DAMAGED)
+        beyond = (
+            it
+            for it in self.listing.checkpoints
+            if it.id.step > tip.id.step and (it.state in unused or it.id in damaged)
+        )
+        if self.listing.rollback is not None or any(tip in Training(it) for it in beyond):
+            branches = (Branch(generation, choice.history.job, tip.id), *branches)
+        elif not branches:
+            # Each job that continues this checkpoint of an earlier release gets the same branch.
+            branches = (Branch(tip.id.generation, parent=tip.id),)
+        return Lineage(generation=generation, branches=branches, basis=tip.lineage.basis)
 
     def set_aside(self, choice: Choice, damaged: Iterable[CheckpointId]) -> list[LogOnce]:
         """Mark what is rolled back, damaged or rejected. Return what to log."""

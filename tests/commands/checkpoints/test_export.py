@@ -257,7 +257,7 @@ def test_a_directory_of_release_0_8_is_exported(everstep, tmp_path, kind):
     ("words", "remedy"),
     [
         ("resume model.pt --objects=ema", "only of ['model', 'optimizer', 'progress', 'sched"),
-        ("resume model.pt --step=3", "Its steps are: 5, 6"),
+        ("resume model.pt --step=3", "The nearest steps: 5, 6"),
         ("resume model.onnx", "or pass --format"),
         ("resume taken.pt", "exists already"),
         ("resume model.safetensors --objects=progress", "there are none. Use --format torch"),

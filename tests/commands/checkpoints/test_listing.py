@@ -38,6 +38,7 @@ def test_the_table_and_the_json_describe_each_checkpoint(job, everstep, tmp_path
         "url": str(kept),
         "checkpointer": "MemoryCheckpointer",
         "stage": "",
+        "training": "current",
         "state": "complete",
         "reason": "",
         "bytes": sum(it.stat().st_size for it in kept.iterdir() if it.is_file()),

@@ -48,8 +48,8 @@ def checkpoints(args: Namespace) -> int:
     ),
     option(
         "--step",
-        kind=spelling.COUNT,
-        help="The checkpoint's step. Default: the one from which a job would resume.",
+        kind=spelling.BARE,
+        help="The checkpoint's step or folder. Default: the one from which a job would resume.",
     ),
     option("--stage", default="", metavar="NAME", help="The `name` of an es.MemoryCheckpointer."),
     option(

@@ -4,6 +4,7 @@ import functools
 import importlib
 import logging
 import os
+import posixpath
 import re
 import tempfile
 import time
@@ -25,7 +26,9 @@ from everstep.replica_groups.checkpoints.files import METADATA, data_name
 from everstep.state.whole_state import CannotMerge, Export
 from everstep.storage.directory import Directory
 from everstep.storage.file_system import RETRY_S, Storage
+from everstep.storage.later_loops import default_stage
 from everstep.storage.locations import checked_location, is_url, without_login
+from everstep.storage.selection import parse_step, required_step, split_path
 
 _WRITERS: dict[str, Callable[[Storage, str, Mapping[str, object], Progress], None]] = {
     "safetensors": formats.write_safetensors,
@@ -138,14 +141,22 @@ def _open_directory(output: _Output) -> Storage:
     return storage
 
 
-def _choose_source(location: str, stage: str, step: int | None) -> Source:
+def _choose_source(location: str, stage: str, step: str | None) -> Source:
+    if step is not None:
+        parent, name = split_path(step, location)
+        if parent != location:
+            return _choose_source(existing_location(posixpath.join(parent, name)), "", None)
     listing = Directory(location).listing()
-    if listing.stages and stage not in listing.stages and (stage or not listing.checkpoints):
+    name = default_stage(location, stage)
+    if listing.stages and name not in listing.stages and (name or not listing.checkpoints):
         stages = ", ".join(listing.stages)
         raise ConfigError(f"choose a stage of the training. --stage takes: {stages}")
-    may_be_of_groups = not stage and not listing.checkpoints
-    if may_be_of_groups and (found := of_replica_groups.choose_checkpoint(location, step)):
-        return found
+    if not name and not listing.checkpoints:
+        number = None if step is None else required_step(step, location)
+        if found := of_replica_groups.choose_checkpoint(location, number):
+            return found
+    elif not stage and step is not None and parse_step(step) is None and step in listing.names:
+        return choose_checkpoint(posixpath.join(location, step), "")
     return choose_checkpoint(location, stage, step)
 
 

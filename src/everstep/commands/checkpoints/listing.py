@@ -20,11 +20,12 @@ from everstep.replica_groups.checkpoints.files import DAMAGE_NOTE, Damaged
 from everstep.replica_groups.checkpoints.finite import describe_nonfinite
 from everstep.storage.directory import Directory
 from everstep.storage.files import DamagedFile
+from everstep.storage.listing import CURRENT
 from everstep.storage.locations import checked_location, is_url, stage_path, without_login
 from everstep.storage.parallel import in_parallel
 from everstep.storage.stored_checkpoint import State
 
-_COLUMNS = ("step", "age", "size", "ranks", "state", "objects", "folder")
+_COLUMNS = ("step", "age", "size", "ranks", "state", "training", "objects", "folder")
 _RIGHT_ALIGNED = ("step", "age", "size", "ranks")
 # The table names this many objects. The JSON has all.
 _OBJECTS_SHOWN_MAX = 4
@@ -44,6 +45,9 @@ class Summary(msgspec.Struct, kw_only=True):
     checkpointer: str
     stage: str = ""
     state: State
+    # This is "current" for the training that the next start resumes, and otherwise "abandoned-1",
+    # "abandoned-2" and so on. Only an es.MemoryCheckpointer records it.
+    training: str | None = None
     # Why it is damaged or set aside, if that is known, or that a rollback has chosen it.
     reason: str = ""
     saved_at: float | None = None  # seconds since the epoch
@@ -108,9 +112,11 @@ def _of_memory(location: str, verifying: Progress | None) -> list[Summary]:
     for stage in ["", *stages]:
         directory = Directory(stage_path(location, stage))
         listing = directory.listing()
+        trainings = listing.training_names()
         found = [of_memory.WholeCheckpoint(directory, it) for it in listing.checkpoints]
         for whole, summary in zip(found, _each(_summarize_memory, found, verifying), strict=True):
             summary.stage = stage
+            summary.training = trainings.get(whole.checkpoint.folder)
             summary.is_kept = listing.is_kept(whole.checkpoint)
             if whole.checkpoint == listing.rollback:
                 summary.reason = summary.reason or _CHOSEN
@@ -217,11 +223,14 @@ def _table(summaries: list[Summary], location: str) -> str:
     folders = [it.url.removeprefix(location).lstrip("/") or "." for it in summaries]
     cells = ((*_cells(it), at) for it, at in zip(summaries, folders, strict=True))
     rows = [_COLUMNS, *(tuple(map(one_line, row)) for row in cells)]
+    if all(it.training in (None, CURRENT) for it in summaries):
+        at = _COLUMNS.index("training")
+        rows = [row[:at] + row[at + 1 :] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(
             cell.rjust(width) if column in _RIGHT_ALIGNED else cell.ljust(width)
-            for column, cell, width in zip(_COLUMNS, row, widths, strict=True)
+            for column, cell, width in zip(rows[0], row, widths, strict=True)
         ).rstrip()
         for row in rows
     ]
@@ -244,5 +253,6 @@ def _cells(summary: Summary) -> tuple[str, ...]:
         size_text(summary.bytes),
         "" if summary.ranks is None else str(summary.ranks),
         ", ".join([summary.state.value, *filter(flags.get, flags)]),
+        summary.training or "",
         objects,
     )

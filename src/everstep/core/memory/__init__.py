@@ -1,6 +1,7 @@
 """The rules of in-memory checkpoints. everstep/memory/ explains the design and its terms.
 
 parts.py       the names of checkpoints and their files, and which node holds which
+lineage.py     where a training comes from, across rollbacks and stages
 history.py     what the agents remember of earlier attempts
 choice.py      decides whether, and from which checkpoint, a training resumes
 messages.py    what workers and their agent tell each other

@@ -1,0 +1,55 @@
+"""Says where a training comes from, so that two with the same steps can be told apart.
+
+After a rollback, a directory has two trainings that share their early steps. A *branch* is the
+stretch of a training from one such fork on. Restarts and later jobs stay on their branch. Each
+checkpoint records all branches that have led to it, since its ancestors may be deleted.
+
+A later stage may also begin with the last weights of an earlier one, which is then its *basis*.
+These classes are a stored format.
+"""
+
+import msgspec
+
+from everstep.core.memory.parts import CheckpointId
+
+
+class Branch(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """A stretch of a training. The first two fields only make it unique."""
+
+    generation: int = 0
+    job: str = ""
+    # It continues this checkpoint. The empty id means that it has begun without one.
+    parent: CheckpointId = CheckpointId()
+
+
+class StageEnd(msgspec.Struct, frozen=True, order=True, kw_only=True):
+    """Where the loop of a stage has ended. The step 0 stands for no stage."""
+
+    step: int = 0
+    name: str = ""
+    world_size: int = 0
+    # This is how far the script had asked the loop to go, in its own unit, or 0.
+    goal: float = 0
+    # This branch has made the last step.
+    branch: Branch = Branch()
+
+    def differs_from(self, former: "StageEnd") -> bool:
+        """Return whether the stage has trained further than it formerly did, or has trained anew."""
+        # On another number of ranks, the same epochs have another number of steps.
+        has_more_steps = self.world_size == former.world_size and self.step > former.step
+        has_higher_goal = self.goal > former.goal > 0 and self.step != former.step
+        return has_more_steps or has_higher_goal or self.branch != former.branch
+
+
+class Lineage(msgspec.Struct, frozen=True, order=True, kw_only=True):
+    """Where a training comes from. The default means that this is not recorded."""
+
+    # The start of this generation has determined the other fields. So the greatest is the newest.
+    generation: int = 0
+    # The newest comes first.
+    branches: tuple[Branch, ...] = ()
+    basis: StageEnd = StageEnd()
+
+    def branch_at(self, step: int) -> Branch:
+        """Return the branch that has made this step, or the empty one if that is not recorded."""
+        return next((it for it in self.branches if it.parent.step < step), Branch())
