@@ -31,7 +31,7 @@ def next_job(
     # A resume loads twice.
     for _ in range(2):
         objects.load(read_state(files, objects.state(()), objects.dicts(), allowed=edits.allowed))
-    lines = [*edits.about_load(), *edits.about_settings(has_overrides=False)]
+    lines = edits.about_load()
     return "\n".join("WARNING " * it.is_warning + it.text for it in lines)
 
 
@@ -119,54 +119,14 @@ def test_only_optional_objects_may_be_missing_and_the_error_shows_the_argument()
     assert "the script lacks it: the optional 'noise', 'old'" in log
 
 
-def training(model=None, lr=0.1, gamma=None, **settings):
-    model = nn.Linear(2, 2) if model is None else model
-    objects = {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr, **settings)}
-    if gamma:
-        objects["scheduler"] = torch.optim.lr_scheduler.ExponentialLR(objects["optimizer"], gamma)
-    return objects
+def training(model):
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
 
 
 def make_step(objects):
     for parameter in objects["model"].parameters():
         parameter.grad = torch.rand_like(parameter)
     objects["optimizer"].step()
-    if "scheduler" in objects:
-        objects["scheduler"].step()
-    else:
-        objects["optimizer"].param_groups[0]["lr"] /= 2
-
-
-@pytest.mark.parametrize(
-    ("first", "edits", "named"),
-    [
-        ({}, {}, ""),
-        ({"gamma": 0.5}, {}, ""),
-        ({}, {"lr": 0.3}, "optimizer.lr=0.3 (the checkpoint has 0.05)"),
-        ({"gamma": 0.5}, {"lr": 0.3}, "optimizer.initial_lr=0.3 (the checkpoint has 0.1)"),
-        ({"gamma": 0.5}, {"gamma": 0.9}, "scheduler.gamma=0.9 (the checkpoint has 0.5)"),
-        ({}, {"weight_decay": 0.2}, "optimizer.weight_decay=0.2 (the checkpoint has 0.01)"),
-    ],
-)
-def test_an_edited_setting_is_named_with_both_values_and_a_scheduled_one_is_not(
-    first, edits, named
-):
-    before, after = training(**first), training(**first | edits)
-    log = next_job(before, lambda: make_step(before), after)
-
-    assert after["optimizer"].param_groups[0]["lr"] == 0.05
-    assert (
-        (log.startswith("WARNING") and f"precedence: {named}. To change" in log)
-        if named
-        else not log
-    )
-
-
-def test_a_rate_that_differs_from_a_checkpoint_of_0_8_is_named_without_a_warning():
-    before = training()
-    log = next_job(before, lambda: make_step(before), training(), is_recorded=False)
-
-    assert log.startswith("the checkpoint's learning rate replaces optimizer.lr=0.1 (")
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ def fail_at(job, step, body="pass", **how):
     job(script(f"{body}\n            if step == {step}: die()", **how)).wait(1)
 
 
-def test_a_new_key_keeps_its_value_and_an_edited_rate_is_named_in_each_later_job(job):
+def test_a_new_key_keeps_its_value_and_an_edited_rate_applies_once(job):
     fail_at(job, 4, 't.progress.pop("warmup", None)', setup='t.progress["warmup"] = True')
     edits = 't.progress.update(warmup=True, tokens=100); t.optimizer.param_groups[0]["lr"] = 0.5'
     count = 't.progress["tokens"] += 1; say("has", t.progress)'
@@ -42,14 +42,14 @@ def test_a_new_key_keeps_its_value_and_an_edited_rate_is_named_in_each_later_job
     assert second.steps + third.steps == spans((5, 9), (9, 12))
     assert (third.said("has")[-1], third.said("weight")) == (
         "{'step': 12, 'tokens': 108}",
-        ["12.0"],
+        ["8.0"],
     )
     assert "not changed by the resume: progress.tokens" in second.log
-    for run in (second, third):
-        assert "optimizer.lr=0.5 (the checkpoint has 1.0). To change one, set it after" in run.log
+    assert "edits apply: optimizer.lr=0.5 (the checkpoint has 1.0)" in second.log
+    assert "edits apply" not in third.log
 
 
-def test_a_rate_that_is_lowered_once_after_restore_applies_and_is_not_called_unused(job):
+def test_a_rate_that_is_lowered_once_after_restore_takes_precedence_over_an_edit(job):
     fail_at(job, 4)
     setup = 't.progress["is_lowered"] = False; t.optimizer.param_groups[0]["lr"] = 0.5'
     lower = """if t.memory.restore() and not t.progress["is_lowered"]:
@@ -59,7 +59,7 @@ def test_a_rate_that_is_lowered_once_after_restore_applies_and_is_not_called_unu
     run = job(source, options="--max-restarts 1").wait()
 
     assert run.said("weight") == ["8.0"]
-    assert "not used" not in run.log
+    assert "edits apply" not in run.log
 
 
 def test_optional_objects_may_come_and_go_and_a_checkpoint_with_more_is_never_deleted(

@@ -9,7 +9,7 @@ setting counts as edited if the script's value differs from that initial one.
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -44,13 +44,7 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
     """Return the optimizer's and the schedulers' settings as text, by their names in the log."""
     settings: dict[str, str] = {}
     for number, group in enumerate(optimizer.param_groups):
-        # Exclude the parameters, and the values that a scheduler changes. Schedulers add the key
-        # "initial_lr" to the group, and those that cycle the momentum also add "max_momentum".
-        excluded = {"params", "param_names"}
-        if "initial_lr" in group:
-            excluded.add("lr")
-        if "max_momentum" in group:
-            excluded |= {"momentum", "betas"}
+        excluded = {"params", "param_names"} | scheduled_keys(group)
         prefix = f"param_groups[{number}]." if number else ""
         for name in sorted(group.keys() - excluded):
             settings.update(flatten_setting(f"{prefix}{name}", group[name]))
@@ -58,6 +52,13 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
         # The schedulers have numbered names, such as "StepLR 0" and "StepLR 1". The log omits " 0".
         settings.update(flatten_setting(name.removesuffix(" 0"), scheduler.state_dict()))
     return settings
+
+
+def scheduled_keys(keys: Collection[str]) -> set[str]:
+    """Given the keys of a parameter group, return those whose values a scheduler changes."""
+    # Schedulers add "initial_lr", and those that cycle the momentum also add "max_momentum".
+    rate = {"lr"} if "initial_lr" in keys else set()
+    return rate | ({"momentum", "betas"} if "max_momentum" in keys else set())
 
 
 def flatten_setting(name: str, value: object) -> Iterator[tuple[str, str]]:

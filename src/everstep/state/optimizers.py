@@ -26,6 +26,17 @@ def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [parameter for group in groups_of(optimizer) for parameter in group["params"]]
 
 
+def steps_made_by(optimizer: Optimizer) -> int:
+    """Return the optimizer's count of steps. If it keeps none, return 1 once it has any state."""
+    # An optimizer that wraps others may have no state of its own.
+    first = next(iter(getattr(optimizer, "state", {}).values()), None)
+    step = first.get("step", 1) if isinstance(first, dict) and first else 0
+    is_number = (
+        step.numel() == 1 if isinstance(step, torch.Tensor) else isinstance(step, int | float)
+    )
+    return int(step) if is_number else 1
+
+
 def is_zero_redundancy(optimizer: object) -> bool:
     """Recognize a ZeroRedundancyOptimizer, without importing that class.
 

@@ -131,18 +131,29 @@ def test_a_final_checkpoint_that_is_alone_extends_the_training(jobs, trainer):
 
 
 @EXTRA
-def test_the_script_may_get_a_key_an_object_another_rate_and_a_compiled_layer(jobs, trainer):
+def test_the_script_may_get_a_key_an_object_and_a_compiled_layer(jobs, trainer):
     plan = PLANS[trainer]["frozen"]
     jobs.run(code=92, stop=6, counts={"spikes": 0}, **STORED, **plan)
     edits = {"counts": {"spikes": 0, "tokens": 100}, "objects": {"losses": []}}
-    edits |= {"lr": 0.5, "compiled": True}
+    edits |= {"compiled": True}
     assert 'pass optional=["losses"]' in jobs.run(code=90, **STORED, **plan, **edits)
 
-    log = jobs.run(adapter={"optional": ["losses"]}, **STORED, **plan, **edits)
-    assert re.search(r"optimizer(\.0)?\.initial_lr=0\.5 \(the checkpoint has 0\.0", log)
+    assert "edits apply" not in jobs.run(
+        adapter={"optional": ["losses"]}, **STORED, **plan, **edits
+    )
     # Lightning's script counts the remaining batches, and the Trainer's the steps.
     assert jobs.results()[0]["tokens"] == 100 + (14 if trainer == "lightning" else 8)
     assert weights(jobs) == undisturbed_weights(jobs, **plan)
+
+
+@EXTRA
+def test_an_edited_rate_applies_once(jobs):
+    jobs.run(code=92, stop=3, **STORED)
+    log = jobs.run(code=92, stop=8, lr=0.0, **STORED)
+    assert re.search(r"edits apply: \S*initial_lr=0\.0 \(the checkpoint has 0\.0\d", log)
+    assert "edits apply" not in jobs.run(lr=0.0, **STORED)
+
+    assert weights(jobs) == undisturbed_weights(jobs, budget=4)
 
 
 @EXTRA

@@ -21,7 +21,6 @@ _OTHER_BATCH = (
     "undisturbed run. The training ends after step {:,}"
 )
 _SAME_FRACTION = ", and the schedule continues from the same fraction"
-_OWN_SCHEDULE = ". The Trainer has not created the scheduler, so check that it fits"
 
 
 class _Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,8 +87,7 @@ class BatchConversion:
         if size.accumulation == size.given_accumulation:
             return
         size.log_change(self._steps.memory.agent, "gradient_accumulation_steps")
-        if not self._creates_scheduler():
-            self._steps.memory.agent.warn(f"the accumulation has changed{_OWN_SCHEDULE}")
+        self._steps.memory.schedule.has_adapted_accumulation = lambda: True
         trainer = self._trainer
         undo.callback(setattr, trainer.args, "gradient_accumulation_steps", size.given_accumulation)
         trainer.args.gradient_accumulation_steps = size.accumulation
@@ -126,6 +124,9 @@ class BatchConversion:
             schedule = self._schedule(step, extra_steps, is_changed=steps_left is not None)
             length = self.stop if schedule is None else self._length_of(schedule.steps_per_epoch)
             lengths = given._replace(max_steps=length)
+            if steps_left is not None and not self._creates_scheduler() and saved is not None:
+                ratio = given.steps_per_epoch / saved.steps_per_epoch
+                self._steps.memory.schedule.steps_ratio = lambda: ratio
         self.batches = Batches(
             size=self.batches.size,
             steps_per_epoch=given.steps_per_epoch,
@@ -167,8 +168,6 @@ class BatchConversion:
         text = _OTHER_BATCH.format(self._saved.size.samples, self.batches.size.samples, self.stop)
         if self.batches.schedule is not None:
             text += _SAME_FRACTION
-        elif not self._creates_scheduler():
-            text += _OWN_SCHEDULE
         self._steps.memory.agent.warn(text)
 
     def _creates_scheduler(self) -> bool:

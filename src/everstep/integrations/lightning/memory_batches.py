@@ -92,6 +92,8 @@ class BatchConversion:
         self.index: int | None = None
         self._is_creating_optimizers = False
         self.pace = SchedulePace(trainer, steps.memory.agent, schedule)
+        steps.memory.schedule.steps_ratio = self._steps_ratio
+        steps.memory.schedule.has_adapted_accumulation = self._adapts_accumulation
         self._keeps_order = trainer.world_size == 1 and _keeps_order(steps)
 
     def with_same_order(self, loader: Any, shuffle: bool) -> Any:
@@ -135,6 +137,17 @@ class BatchConversion:
         batching = batching_of(untracked(loader), may_have_order=True)
         size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
         return size.continuing(self._saved)
+
+    def _adapts_accumulation(self) -> bool:
+        is_free = self._saved is not None and self._is_accumulation_free()
+        return is_free and self._coming_size().accumulation != self._given_accumulation
+
+    def _steps_ratio(self) -> float:
+        """Return by what the steps in an epoch have grown, unless `pace` makes up for that."""
+        if self._saved is None or not self._is_accumulation_free():
+            return 1.0
+        size = self._coming_size()
+        return self.pace.unpaced_ratio(size.samples, size.accumulation)
 
     def convert(self, passes: Sequence[Pass]) -> None:
         """Find the index, or raise. Call this before the passes seek to the checkpoint."""

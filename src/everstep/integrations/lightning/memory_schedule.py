@@ -76,6 +76,19 @@ class SchedulePace:
                 extra_steps=0 if self.schedule is None else self.schedule.extra_steps,
             )
 
+    def unpaced_ratio(self, samples: int, accumulation: int) -> float:
+        """Before `note_size`, return by what a scheduler that counts epochs of steps must advance."""
+        saved = self.schedule
+        if (
+            saved is None
+            or saved.samples == samples
+            or self.is_converted
+            or not self._counts_epochs()
+        ):
+            return 1.0
+        steps: int = math.ceil(self._trainer.num_training_batches / accumulation)
+        return steps / saved.steps_per_epoch
+
     def update_lr_schedulers(
         self, original: Callable[..., None], interval: str, update_plateau_schedulers: bool
     ) -> None:

@@ -12,13 +12,12 @@ even for a hook that multiplies a setting.
 import contextlib
 import enum
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
-import torch
-from torch.optim.lr_scheduler import LRScheduler
 
-ITEMS_MAX = 1000
+from everstep.state.object_settings import Setting, differ, settings_in
+
 NAMED_MAX = 5
 
 _IS_KEPT = (
@@ -58,37 +57,6 @@ class HookRecord(msgspec.Struct, frozen=True, kw_only=True):
     effects: dict[Hook, dict[str, _Effect]] = {}
 
 
-class _Setting(NamedTuple):
-    """A number, a string or a short list of them, in a parameter group or in a scheduler."""
-
-    table: dict[str, Any]
-    key: str
-
-    def items(self) -> list[Any]:
-        value = self.table[self.key]
-        return list(value) if type(value) in (list, tuple) else [value]
-
-    @property
-    def has_floats(self) -> bool:
-        return any(type(it) is float for it in self.items())
-
-    def read(self) -> Any:
-        values = [it.item() if hasattr(it, "item") else it for it in self.items()]
-        return values if type(self.table[self.key]) in (list, tuple) else values[0]
-
-    def write(self, value: Any) -> None:
-        """Set the value. Its floats are new objects, so that assigning an equal one shows."""
-        present = self.table[self.key]
-        if isinstance(present, torch.Tensor) and isinstance(value, int | float):
-            present.detach().fill_(value)
-        elif type(present) is list and isinstance(value, list):
-            present[:] = map(_new_object, value)
-        elif isinstance(value, list):
-            self.table[self.key] = tuple(map(_new_object, value))
-        else:
-            self.table[self.key] = _new_object(value)
-
-
 class StartHooks:
     """Follows what the start hooks of one training do to the settings, on one rank."""
 
@@ -124,7 +92,7 @@ class StartHooks:
         found = {name: it.read() for name, it in settings.items()}
         inputs = found | self._inputs_for(hook)
         for name, setting in settings.items():
-            if setting.has_floats or _differ(inputs[name], found[name]):
+            if _has_floats(setting) or differ(inputs[name], found[name]):
                 setting.write(inputs[name])
         given = {name: it.items() for name, it in settings.items()}
         yield
@@ -134,24 +102,26 @@ class StartHooks:
             after = setting.read()
             pairs = zip(given.get(name, ()), setting.items(), strict=False)
             is_assigned = any(type(old) is float and old is not new for old, new in pairs)
-            is_set = is_assigned or _differ(before, after)
-            if is_set or not setting.has_floats:
+            is_set = is_assigned or differ(before, after)
+            if is_set or not _has_floats(setting):
                 effects[name] = _Effect(before, after, is_set)
             if is_set:
                 self._compare(hook, name, after)
-            elif name in found and _differ(after, found[name]):
+            elif name in found and differ(after, found[name]):
                 setting.write(found[name])
 
-    def finish_resume(self) -> bool:
-        """Apply the changes after the last load, and log them. Return whether any is kept."""
+    def finish_resume(self) -> list[Setting]:
+        """Apply the changes after the last load, and log them. Return the settings that are kept."""
         settings = self._settings()
         phrases: dict[str, list[str]] = {}
+        kept = []
         for name, (value, why_undone) in self._changes.items():
-            if name in settings and _differ(loaded := settings[name].read(), value):
+            if name in settings and differ(loaded := settings[name].read(), value):
                 phrase = f"{name} from {loaded!r:.60} to {value!r:.60}"
                 phrases.setdefault(why_undone, []).append(phrase)
                 if not why_undone:
                     settings[name].write(value)
+                    kept.append(settings[name])
         for why_undone, each in phrases.items():
             named = ", ".join(each[:NAMED_MAX])
             self._warn(
@@ -160,7 +130,7 @@ class StartHooks:
         self._is_restart = False
         self._last_job = None
         self._changes = {}
-        return "" in phrases
+        return kept
 
     def _inputs_for(self, hook: Hook) -> dict[str, Any]:
         """Return the values that the hooks are to find in the next job."""
@@ -179,7 +149,7 @@ class StartHooks:
         last = None if effects is None else effects.get(name)
         if effects is None:
             self._changes[name] = (value, _NOT_RECORDED)
-        elif last is not None and not _differ(last.after, value):
+        elif last is not None and not differ(last.after, value):
             # In an undisturbed run, this would overwrite what an earlier hook has set.
             self._changes.pop(name, None)
         elif hook is Hook.EPOCH and last is not None and last.is_set:
@@ -188,48 +158,10 @@ class StartHooks:
         else:
             self._changes[name] = (value, "")
 
-    def _settings(self) -> dict[str, _Setting]:
-        return {
-            f"{path}.{key}": _Setting(table, key)
-            for name, it in self.objects().items()
-            for path, table in _tables_of(name, it)
-            for key, value in table.items()
-            if type(key) is str and key not in ("params", "param_names") and _is_setting(value)
-        }
+    def _settings(self) -> dict[str, Setting]:
+        objects = self.objects().items()
+        return {path: each for name, it in objects for path, each in settings_in(name, it).items()}
 
 
-def _tables_of(path: str, it: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the parameter groups of an optimizer, or the attributes of a scheduler."""
-    if isinstance(groups := getattr(it, "param_groups", None), list):
-        yield from ((f"{path}.param_groups[{at}]", group) for at, group in enumerate(groups))
-        return
-    attributes = getattr(it, "__dict__", {})
-    yield path, attributes
-    # accelerate and SequentialLR wrap other schedulers.
-    for key, value in attributes.items():
-        for at, inner in enumerate(value if type(value) in (list, tuple) else [value]):
-            if isinstance(inner, LRScheduler):
-                yield from _tables_of(f"{path}.{key}[{at}]", inner)
-
-
-def _is_setting(value: Any) -> bool:
-    items = value if type(value) in (list, tuple) else [value]
-    return len(items) <= ITEMS_MAX and all(map(_is_scalar, items))
-
-
-def _is_scalar(value: Any) -> bool:
-    if isinstance(value, torch.Tensor):
-        return type(value) is torch.Tensor and value.ndim == 0 and value.is_floating_point()
-    is_small_integer = type(value) is int and value.bit_length() < 64
-    return (
-        is_small_integer or value is None or type(value) in (bool, str) or isinstance(value, float)
-    )
-
-
-def _new_object(value: Any) -> Any:
-    return float.fromhex(value.hex()) if type(value) is float else value
-
-
-def _differ(one: Any, other: Any) -> bool:
-    # NaN is not equal to itself.
-    return bool(one != other) and repr(one) != repr(other)
+def _has_floats(setting: Setting) -> bool:
+    return any(type(it) is float for it in setting.items())

@@ -18,8 +18,7 @@ _SAMPLES = ""
 
 _BATCH = (
     "the global batch has changed from {:,} to {:,} samples, so the result differs from that of an "
-    "undisturbed run. Check the learning rate, and any schedule, since an epoch has another number "
-    "of steps. To prevent that, derive the batch size or the accumulation from the world size"
+    "undisturbed run. To prevent that, derive the batch size or the accumulation from the world size"
 )
 _COUNTER = (
     "{} grew by {:,} in each step, and grows by {:,} now, so what the script derives from it may be "
@@ -58,6 +57,16 @@ class Increments:
         self._unchecked = set(saved) if is_resized or has_other_batches else set()
         # The step's first batch may have been read already, so the samples count from its end.
         self._values = self._counters() | self._schedulers()
+
+    @property
+    def global_batch(self) -> int:
+        """The number of samples in a step, or 0 if it is unknown."""
+        return self.steady.get(_SAMPLES, 0)
+
+    def note_moved(self, scheduler: str, steps: int) -> None:
+        """Note that a resume has changed a scheduler's count by this much."""
+        if scheduler in self._values:
+            self._values[scheduler] += steps
 
     def measure_again(self) -> None:
         self._steps_left = STEPS_MEASURED

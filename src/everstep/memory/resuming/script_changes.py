@@ -2,26 +2,21 @@
 
 For example, a script may lower the learning rate after `MemoryCheckpointer.restore()`.
 
-The loop loads the checkpoint again, to undo the code at the start of an epoch. *Settings* are put
-back after each such load: the numbers and strings, and short lists of them, in the objects'
-attributes (except those of modules and optimizers), in dicts and in parameter groups. Any other
-change to the saved state is undone, with a warning.
+The loop loads the checkpoint again, to undo the code at the start of an epoch. Settings
+(state/object_settings.py) are put back after each such load. Any other change to the saved state is
+undone, with a warning.
 """
 
-import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
-
-import torch
 
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
 from everstep.state.checksums import tensor_checksums
 from everstep.state.layout import as_bytes, lay_out
-from everstep.state.manifest import SCALARS, encode
+from everstep.state.manifest import encode
+from everstep.state.object_settings import Setting, Table, differ, settings_in, tables_of
 
-DEPTH_MAX = 3
-ITEMS_MAX = 1000
 NAMED_MAX = 5
 
 _MISSING = object()
@@ -37,7 +32,7 @@ class ScriptChanges:
         self._objects = objects
         self._checksums: dict[str, object] = {}
         # The settings after `restore()`, and later only the changed ones, by table and key.
-        self._settings: dict[tuple[str, object], object] = {}
+        self._settings: dict[tuple[str, object], Any] = {}
         self._changed_objects: list[str] = []
 
     def note_restored(self, state: Mapping[str, object]) -> None:
@@ -52,22 +47,25 @@ class ScriptChanges:
         self._settings = {
             place: value
             for place, value in self._read_settings().items()
-            if repr(self._settings.get(place, _MISSING)) != repr(value)
+            if differ(self._settings.get(place, _MISSING), value)
         }
         return bool(self._changed_objects)
 
     def put_back(self) -> list[str]:
         """Apply the changed settings after a load. Return a phrase for each that it had undone."""
-        tables = dict(self._tables()) if self._settings else {}
+        loaded = self._read_settings() if self._settings else {}
+        tables = self._tables() if self._settings else {}
         phrases = []
         for (path, key), value in self._settings.items():
-            if path in tables and repr(loaded := tables[path].get(key, _MISSING)) != repr(value):
-                if isinstance(loaded, list) and isinstance(value, list):
-                    loaded[:] = value
-                else:
-                    tables[path][key] = copy.copy(value)
+            if path in tables and differ(loaded.get((path, key), _MISSING), value):
+                Setting(tables[path], key).write(value)
                 phrases.append(f"{path}.{key} to {value!r:.60}")
         return phrases
+
+    def settings(self) -> list[Setting]:
+        """Return the places of the changed settings, as the objects have them now."""
+        tables = self._tables()
+        return [Setting(tables[path], key) for path, key in self._settings if path in tables]
 
     def warnings(self, kept: list[str], state: Mapping[str, object]) -> Iterator[str]:
         """Say what has become of the changes, given the result of `put_back`."""
@@ -83,35 +81,16 @@ class ScriptChanges:
                 "that. Only numbers and strings are kept. Make other changes within the loop"
             )
 
-    def _read_settings(self) -> dict[tuple[str, object], object]:
+    def _read_settings(self) -> dict[tuple[str, object], Any]:
         return {
-            (path, key): copy.copy(value)
-            for path, table in self._tables()
-            for key, value in table.items()
-            if _is_setting(value)
+            (path.removesuffix(f".{setting.key}"), setting.key): setting.read()
+            for name, it in self._objects.by_name.items()
+            for path, setting in settings_in(name, it).items()
         }
 
-    def _tables(self) -> Iterator[tuple[str, dict[Any, Any]]]:
-        """Yield each dict that may hold settings, with its path."""
-        for name, it in self._objects.by_name.items():
-            if isinstance(it, torch.optim.Optimizer):
-                for index, group in enumerate(it.param_groups):
-                    yield f"{name}.param_groups[{index}]", group
-            elif not isinstance(it, torch.nn.Module):
-                table = it if isinstance(it, dict) else getattr(it, "__dict__", {})
-                yield from _nested_tables(name, table, DEPTH_MAX)
-
-
-def _nested_tables(path: str, table: Any, depth: int) -> Iterator[tuple[str, dict[Any, Any]]]:
-    if isinstance(table, dict) and depth and len(table) <= ITEMS_MAX:
-        yield path, table
-        for key, value in table.items():
-            yield from _nested_tables(f"{path}.{key}", value, depth - 1)
-
-
-def _is_setting(value: Any) -> bool:
-    items = value if type(value) in (list, tuple) else [value]
-    return len(items) <= ITEMS_MAX and all(isinstance(it, tuple(SCALARS)) for it in items)
+    def _tables(self) -> dict[str, Table]:
+        objects = self._objects.by_name.items()
+        return {path: table for name, it in objects for path, table in tables_of(name, it)}
 
 
 def _checksums_of(state: Mapping[str, object]) -> dict[str, object]:

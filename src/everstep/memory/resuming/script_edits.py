@@ -1,13 +1,9 @@
 """Lets a checkpoint load into a script that the user has edited between two jobs.
 
 Each checkpoint records how the script had set up its objects before anything was loaded or trained.
-The next job compares its own setup with that:
-
-- A key of a dict or an attribute of a plain object is *new* if only this script has set it up. It
-  keeps its value. A key that both scripts have set up, and that the checkpoint lacks, was deleted
-  by the training.
-- An optimizer's or a scheduler's setting is edited if it was set up with another value. The
-  checkpoint's value still applies, with a warning.
+The next job compares its own setup with that. A key of a dict or an attribute of a plain object is
+*new* if only this script has set it up, and then keeps its value. A key that both scripts have set
+up, and that the checkpoint lacks, was deleted by the training.
 """
 
 import struct
@@ -15,12 +11,10 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
-import torch
 import xxhash
-from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.core.memory.messages import LogOnce
-from everstep.memory.contents import deepspeed, tags
+from everstep.memory.contents import tags
 from everstep.memory.contents.adapters import DataAdapter, adapter_of
 from everstep.memory.contents.differences import AllowedDifferences
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, Encoder
@@ -28,14 +22,7 @@ from everstep.memory.objects import Objects
 from everstep.memory.random_state import is_generator
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
-from everstep.state.optimizer_settings import (
-    Settings,
-    describe,
-    flatten_setting,
-    overridden,
-    settings_of,
-)
-from everstep.state.param_groups import groups_of
+from everstep.state.optimizer_settings import Settings
 
 KEYS_SHOWN_MAX = 20
 
@@ -48,10 +35,6 @@ _MAY_BE_LOADED = (
     "That may be from the script's own checkpoint. To keep a new key, load that checkpoint only if "
     "memory.restore() returns False"
 )
-_HOW_TO_OVERRIDE = (
-    "To change one, set it after memory.restore(), or in a trainer's hook for the start of the "
-    "training (`everstep help memory-checkpoints`)"
-)
 
 
 class ScriptSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,8 +44,8 @@ class ScriptSetup(msgspec.Struct, frozen=True, kw_only=True):
     job: str
     # This has a hash of 8 bytes for the path of each key in the dicts and the plain objects.
     keys: bytes
-    # The settings of the optimizers and schedulers, as the training began with them.
-    settings: Settings
+    # Release 0.9 has recorded here what setting_edits.py records now.
+    settings: Settings = {}
 
 
 class ScriptEdits:
@@ -75,9 +58,7 @@ class ScriptEdits:
         self._objects = objects
         hashes = sorted(set(map(_hash_of, _key_paths(objects))))
         # The next checkpoint stores this.
-        self.setup = ScriptSetup(
-            job=job, keys=b"".join(map(_HASH.pack, hashes)), settings=_settings_in(objects)
-        )
+        self.setup = ScriptSetup(job=job, keys=b"".join(map(_HASH.pack, hashes)))
         self.allowed = AllowedDifferences(optional)
         # The checkpoint is from another job, whose script may have been different.
         self.is_from_other_job = False
@@ -126,51 +107,6 @@ class ScriptEdits:
             why = _NOT_RECORDED if self._saved is None else _MAY_BE_LOADED
             text = f"the resume drops {paths}, which the checkpoint lacks. {why}"
             yield LogOnce(text, is_warning=True)
-
-    def about_settings(self, *, has_overrides: bool) -> Iterator[LogOnce]:
-        """Say which edited settings have no effect. Call this once, after the final load.
-
-        With `has_overrides`, the script has changed some of the loaded ones.
-        """
-        if not self.is_from_other_job:
-            return
-        script = self.setup.settings
-        loaded = _settings_in(self._objects)
-        initial = {} if self._saved is None else self._saved.settings
-        unused = overridden(script, initial, loaded)
-        if has_overrides:
-            # A script that sets the rate itself seldom sets `initial_lr` too.
-            unused = [it for it in unused if not it.endswith(".initial_lr")]
-        if self.has_own_resume:
-            # The script's own checkpoint may be of any step, so a moving value proves no edit.
-            unused = [it for it in unused if loaded[it] == initial.get(it)]
-        # Without the initial settings, a rate that the training has moved looks like an edit.
-        unsure = [it for it in unused if it not in initial and it.endswith(".lr")]
-        if edited := [it for it in unused if it not in unsure]:
-            text = (
-                "these settings of the script are not used, because those of the checkpoint take "
-                f"precedence: {describe(edited, script, loaded, 'the checkpoint')}"
-            )
-            yield LogOnce(f"{text}. {_HOW_TO_OVERRIDE}", is_warning=True)
-        if unsure:
-            values = describe(unsure, script, loaded, "the checkpoint")
-            yield LogOnce(f"the checkpoint's learning rate replaces {values}. {_HOW_TO_OVERRIDE}")
-        # An edit without effect stays an edit, so the job after this one is warned too.
-        unchanged = {it: initial.get(it, loaded[it]) for it in edited}
-        self.setup = msgspec.structs.replace(self.setup, settings=script | unchanged)
-
-
-def _settings_in(objects: Objects) -> Settings:
-    settings: Settings = {}
-    for name, it in objects.by_name.items():
-        optimizer = deepspeed.optimizer_of(it) if deepspeed.is_engine(it) else it
-        # accelerate wraps a scheduler in an object of another class.
-        scheduler = it if isinstance(it, dict) else getattr(it, "__dict__", {}).get("scheduler", it)
-        if isinstance(optimizer, torch.optim.Optimizer) and groups_of(optimizer):
-            settings |= {join(name, key): text for key, text in settings_of(optimizer, {}).items()}
-        elif isinstance(scheduler, LRScheduler):
-            settings.update(flatten_setting(name, scheduler.state_dict()))
-    return settings
 
 
 def _key_paths(objects: Objects) -> Iterator[str]:

@@ -1,0 +1,258 @@
+"""Gives a resumed training the settings and the schedule of its present script.
+
+setting_edits.py finds and applies the edits. epoch_length.py notices if an epoch has another number
+of steps. This file joins them with a session, its log and its errors.
+"""
+
+import contextlib
+import sys
+from collections.abc import Callable, Collection
+
+import msgspec
+import xxhash
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from everstep.core.memory.choice import Bounds
+from everstep.core.memory.messages import LogOnce
+from everstep.errors import StateMismatch
+from everstep.memory.errors import mismatch_error
+from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.objects import Objects
+from everstep.memory.options import Options
+from everstep.memory.resizing.sizes import Sizes
+from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition, Ratios
+from everstep.memory.resuming.setting_edits import SettingEdits, SettingsRecord
+from everstep.memory.script_state import ScriptState
+from everstep.settings.redaction import redacted_words
+from everstep.state.object_settings import Setting
+from everstep.torch_private.tracing import untraced
+
+_OWN_COUNTER = (
+    "the script computes its learning rate from the counter `{}`, and an epoch {} another number "
+    "of steps. Compute the rate from the loop's own numbers, as from `epoch * len(loader) + index`"
+)
+_UNKNOWN = (
+    "the checkpoint does not show whether the script was edited or the training has changed these "
+    "settings, so it takes precedence: {}. To change one, set it after memory.restore()"
+)
+_CONVERTED = "an epoch has another number of steps, so the count of {} is multiplied by {:.4g}"
+_NOT_REPLAYED = (
+    "{} counts steps and cannot be replayed, and an epoch may get another number of them"
+)
+
+
+class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """What a checkpoint has for the next script. This is a stored format."""
+
+    settings: SettingsRecord
+    # This is None unless an inner loop of `memory.epochs()` has made the steps with a loader.
+    position: EpochPosition | None = None
+    # A checksum of the script, its arguments and its number of ranks, and the end of its loop.
+    command: int | None = None
+    stop: int | None = None
+
+
+class ScheduleResume:
+    """One rank's learning rates, from the script's setup to the first steps after a resume."""
+
+    def __init__(self, agent: AgentClient, options: Options, sizes: Sizes, world_size: int) -> None:
+        self._agent = agent
+        self._options = options
+        self._sizes = sizes
+        self._world_size = world_size
+        self.edits = SettingEdits()
+        self.epochs = EpochLength()
+        # These are as in ScheduleRecord.
+        self._command = 0
+        self._stop: int | None = None
+        # This stays None under a trainer.
+        self._script: ScriptState | None = None
+        # The job may resize, and the script shows no sign that it would keep its global batch.
+        self._may_change_batch = False
+        # A trainer's adapter may replace these. They return by what it has multiplied the number
+        # of steps in an epoch, and whether it has changed the accumulation to keep that number.
+        self.steps_ratio: Callable[[], float] = lambda: 1.0
+        self.has_adapted_accumulation: Callable[[], bool] = bool
+        # Whether the resume has applied an edit.
+        self.is_edited = False
+        # What each scheduler that steps within the epochs has added to its count in a step.
+        self._increments: dict[str, int] = {}
+        self._saved: EpochPosition | None = None
+        self._ratios: dict[str, float] | None = None
+        self._why_wrong = ""
+        self._rates: list[float] = []
+        self._line = ""
+        self._is_measured = False
+        self._hook = contextlib.ExitStack()
+
+    # ---- beginning and saving
+
+    def adopt(self, objects: Objects) -> None:
+        """Take the passed objects, before they are loaded."""
+        self.edits.passed = lambda: objects.by_name
+        self.edits.note_built(objects.by_name)
+
+    def begin(self, bounds: Bounds, *, is_beyond_start: bool) -> None:
+        """Call this at the loop, before `adopt`. It may start later than the training once did."""
+        self._stop = bounds.stop
+        words = repr((redacted_words(sys.argv), bounds.stop, self._world_size))
+        self._command = xxhash.xxh3_64_intdigest(words.encode())
+        # A script that has loaded nothing may count from 0 or from 1.
+        if not self.edits.has_objects and (is_beyond_start or bounds.start > 1):
+            self.edits.note_loaded_at(bounds.start)
+
+    def follow_script(self, script: ScriptState, *, was_restored: bool) -> None:
+        """After `begin`, also follow the optimizers and schedulers that the script has not passed."""
+        self._script = script
+        self._command ^= script.checksum
+        self._may_change_batch = self._options.is_resizable and not script.divides_by_ranks()
+        self.edits.found = script.optimization
+        self.edits.note_built(script.optimization(), may_be_positioned=was_restored)
+
+    def record(self) -> ScheduleRecord:
+        """Return the record for a save. Keep the job's size if another would end the training."""
+        if self._may_change_batch and (why := self._why_size_is_fixed()):
+            self._sizes.keep_size(why)
+        return ScheduleRecord(
+            settings=self.edits.record(),
+            position=self.epochs.position,
+            command=self._command,
+            stop=self._stop,
+        )
+
+    # ---- resuming
+
+    def complete_load(self, saved: ScheduleRecord | None, overrides: Collection[Setting]) -> None:
+        """Call this after the final load. `saved` is None for a checkpoint of release 0.8."""
+        self.edits.complete_load(saved.settings if saved else None, overrides)
+        position = self.epochs.position
+        if saved is not None and saved.position is not None:
+            self.epochs.position = saved.position
+        elif position is not None and position.width:
+            # The loop has derived this from a checkpoint of release 0.9.
+            accumulation = self._sizes.increments.global_batch // position.width
+            self.epochs.position = msgspec.structs.replace(position, accumulation=accumulation)
+
+    def apply_edits(self, saved: ScheduleRecord | None, *, is_resized: bool) -> None:
+        """Then call this, unless the workers have merely restarted. It raises if an edit cannot apply."""
+        may_be_edited = saved is None or saved.command != self._command
+        # The script does not know of the adapted accumulation, so its own lengths are wrong.
+        has_same_stop = saved is not None and saved.stop in (None, self._stop)
+        keeps_schedulers = is_resized and has_same_stop and self.has_adapted_accumulation()
+        self._rates = self.edits.rates()
+        if names := self.edits.describe_unknown():
+            self._agent.warn(_UNKNOWN.format(names))
+        try:
+            self._line = self.edits.apply(
+                may_have_new_function=may_be_edited, keeps_schedulers=keeps_schedulers
+            )
+        except StateMismatch as error:
+            raise mismatch_error(self._agent, self._options, str(error)) from None
+        self.is_edited = bool(self._line)
+        self._saved = self.epochs.position
+        self._increments = self._stepping()
+        ratio = self.steps_ratio()
+        self._advance(Ratios(ratio, ratio))
+        if self._saved is None:
+            self._conclude()
+            self._log_counts()
+            return
+        self.epochs.expect(may_be_edited=may_be_edited)
+        hook = untraced(lambda *_: self._before_optimizer_step())
+        self._hook.enter_context(register_optimizer_step_pre_hook(hook))
+
+    def _stepping(self) -> dict[str, int]:
+        """Return the increments of the schedulers that step more often than once in an epoch."""
+        position = self.epochs.position
+        epochs = 0 if position is None else position.epochs + 1
+        counts = self.edits.counts().items()
+        increments = self._sizes.increments.steady
+        return {
+            name: increments[name]
+            for name, count in counts
+            if name in increments and count > epochs
+        }
+
+    # ---- the script's loop
+
+    def note_batch(self, index: int) -> None:
+        self._is_measured = False
+        # An unedited schedule suggests that the accumulation makes up for the other batches.
+        if self.epochs.note_batch(index) and self.edits.has_edited_schedule:
+            self._advance(self.epochs.ratios)
+
+    def note_step(self) -> None:
+        self.epochs.note_step()
+        if self._saved is not None and self.epochs.saved is None:
+            self.close()
+            self._conclude()
+            self._log_counts()
+            self._saved = None
+
+    def _why_size_is_fixed(self) -> str:
+        """Say why the training could not go on if an epoch had another number of steps, or ""."""
+        if (position := self.epochs.position) is None:
+            return ""
+        if counter := self._own_counter(position):
+            return _OWN_COUNTER.format(counter, "would have")
+        names = self.edits.unconvertible(self._stepping())
+        return _NOT_REPLAYED.format(names[0]) if names else ""
+
+    def _own_counter(self, position: EpochPosition) -> str:
+        names = [] if self._script is None else self._script.counters_of_rate(position.epochs)
+        return next(iter(names), "")
+
+    def close(self) -> None:
+        self._hook.close()
+
+    def _before_optimizer_step(self) -> None:
+        if not self._is_measured and self.epochs.saved is not None:
+            self._is_measured = True
+            if not self.epochs.measure(is_schedule_edited=self.edits.has_edited_schedule):
+                return
+            ratios = self.epochs.ratios
+            self._advance(ratios)
+            assert self._saved is not None
+            if ratios.steps != 1 and (counter := self._own_counter(self._saved)):
+                self._why_wrong = _OWN_COUNTER.format(counter, "has")
+        # The script may catch the error, so each step raises it again.
+        self._conclude()
+
+    def _advance(self, ratios: Ratios) -> None:
+        accumulation = self._saved.accumulation if self._saved else None
+        by_name = {
+            name: ratios.batches if increment == accumulation != 1 else ratios.steps
+            for name, increment in self._increments.items()
+        }
+        # A scheduler that an earlier estimate has converted must be put back.
+        by_name = {
+            name: it for name, it in by_name.items() if it != 1 or name in (self._ratios or ())
+        }
+        if by_name == self._ratios:
+            return
+        self._ratios = by_name
+        before = self.edits.counts()
+        try:
+            self.edits.advance(by_name)
+            self._why_wrong = ""
+        except StateMismatch as error:
+            self._why_wrong = str(error)
+        for name, count in self.edits.counts().items():
+            self._sizes.increments.note_moved(name, count - before[name])
+
+    def _conclude(self) -> None:
+        """Raise if the schedule cannot be converted. Otherwise log the edits, once."""
+        if self._why_wrong:
+            raise mismatch_error(self._agent, self._options, self._why_wrong)
+        line, self._line = self._line, ""
+        if not line:
+            return
+        pairs = zip(self._rates, self.edits.rates(), strict=False)
+        if changed := [f"{new:.6g} instead of {old:.6g}" for old, new in pairs if old != new]:
+            line += f". The learning rate is {', '.join(changed)}"
+        self._agent.tell(LogOnce(line))
+
+    def _log_counts(self) -> None:
+        for name, ratio in (self._ratios or {}).items():
+            if ratio != 1:
+                self._agent.tell(LogOnce(_CONVERTED.format(name, ratio)))
