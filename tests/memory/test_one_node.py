@@ -156,11 +156,11 @@ def test_a_second_stage_resumes_after_the_end_of_the_first(spawn, tmp_path):
 
 
 @SOAK
-def test_a_second_training_loop_of_one_checkpointer_is_reported_and_not_resumed(spawn, tmp_path):
+def test_a_second_training_loop_of_one_checkpointer_is_resumed_like_a_named_one(spawn, tmp_path):
     agent = jobs.run(spawn, tmp_path, "0:30:kill", "--second-stage=same", ranks=1)
 
-    assert "the script trains in a second loop" in stderr_of(agent)
-    assert steps_run(agent) == spans((1, 29), (25, 32))
+    assert "loop-2: resuming from the in-memory checkpoint of step 3" in stderr_of(agent)
+    assert steps_run(agent) == spans((1, 29), (28, 32))
 
 
 @pytest.mark.extra

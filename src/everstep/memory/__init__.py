@@ -12,6 +12,8 @@ Read the files in this order:
 
     checkpointer.py     the public class
     outermost_loop.py   follows the script's loops, and saves or restores between iterations
+    script_loop.py      the iterator that the script gets, which notices a `break`
+    loop_sites.py       whether a later loop is a training stage of its own
     memory_session.py   one training on one rank; the loops and the trainers' adapters use it
     saving/             saves checkpoints in the background
     resizing/           loads one that another number of ranks has saved

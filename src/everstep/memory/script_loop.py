@@ -1,0 +1,39 @@
+"""The iterator that `epochs()`, `steps()` and `enumerate()` return to the script."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Generic, TypeVar
+
+from everstep.monitor.breaks import is_left_on_purpose
+
+T = TypeVar("T")
+
+
+class ScriptLoop(Generic[T]):
+    """An iterator with the length of the whole loop, for progress bars."""
+
+    def __init__(
+        self, items: Iterator[T], whole: Any, on_break: Callable[[], object] = bool
+    ) -> None:
+        self._items = items
+        self._whole = whole
+        self._on_break = on_break
+
+    def __iter__(self) -> Iterator[T]:
+        """Return an iterator that only the `for` statement holds.
+
+        A `break` closes that one at once, even if a variable or a progress bar still holds the loop.
+        """
+        try:
+            # `yield from` would close the loop too, which the script may continue.
+            for item in self._items:  # noqa: UP028
+                yield item
+        except GeneratorExit:
+            if is_left_on_purpose():
+                self._on_break()
+            raise
+
+    def __next__(self) -> T:
+        return next(self._items)
+
+    def __len__(self) -> int:
+        return len(self._whole)
