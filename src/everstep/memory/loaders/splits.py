@@ -8,7 +8,7 @@ datasets that differ only in their transforms.
 import collections
 import weakref
 from collections.abc import Sequence, Sized
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import numpy
@@ -80,7 +80,7 @@ def _find_splits() -> dict[int, dict[str, Subset[Any]]]:
     splits: dict[int, dict[str, Subset[Any]]] = collections.defaultdict(dict)
     found = {name: it for name, it in find_objects((Subset,)).items() if _may_be_drawn(it)}
     for name in sorted(found, key=lambda name: (-len(found[name].indices), name)):
-        splits[len(found[name].dataset)][name] = found[name]
+        splits[len(cast(Sized, found[name].dataset))][name] = found[name]
     return splits
 
 
@@ -106,7 +106,8 @@ def _is_divided_differently(former: list[Any], current: list[Any]) -> bool:
         return False
     if all(map(numpy.array_equal, former, current)):
         return False
-    return numpy.array_equal(*(numpy.unique(numpy.concatenate(it)) for it in (former, current)))
+    before, now = (numpy.unique(numpy.concatenate(it)) for it in (former, current))
+    return numpy.array_equal(before, now)
 
 
 def _assign(subset: Subset[Any], values: list[int]) -> None:

@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
+from typing import Any
 
 import torch
 
@@ -68,7 +69,7 @@ def _register_tagger() -> None:
     torch.serialization.register_package(_PRIORITY, _tag, lambda *_: None)
 
 
-def _tag(storage: torch.UntypedStorage) -> None:
+def _tag(storage: Any) -> None:
     """Note the storage. Returning None leaves its tag to torch's own taggers."""
     frame: FrameType | None = sys._getframe()
     while frame and (_module_of(frame), frame.f_code.co_name) != ("torch.serialization", "save"):
