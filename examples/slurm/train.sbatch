@@ -108,7 +108,11 @@ end_without_batch_host() { # if that is dead, Slurm would keep the other nodes u
   done
   grep -qsx dead "$folder/ended/$batch_host" && mkdir "$folder/ended/.once" 2>/dev/null || return
   [ "$(squeue --noheader --jobs "$self" --format %T)" = RUNNING ] || return # it was cancelled or requeued already
-  if [ -e "$folder/unfinished" ]; then scontrol requeue "$self"; else scancel "$self"; fi
+  if is_unfinished; then scontrol requeue "$self"; else scancel "$self"; fi
+}
+
+is_unfinished() { # the job was signalled, or all live nodes have left with 92, as when a needed node stays away
+  [ -e "$folder/unfinished" ] || { grep -rqx 92 "$folder/ended" && ! grep -rqvxE 'dead|92' "$folder/ended"; }
 }
 
 # A requeue does not reset the count of failures, unless the job has had none since the last one.
@@ -130,7 +134,7 @@ is_terminated=
 trap on_sigterm TERM
 trap : INT # in an interactive allocation, srun handles Ctrl-C
 
-export -f train on_each_node check_port log_to_file watch_nodes nobody_leads end_without_batch_host
+export -f train on_each_node check_port log_to_file watch_nodes nobody_leads end_without_batch_host is_unfinished
 srun --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
   bash -c 'on_each_node "$@"' bash "$@" <&0 &
 srun=$!
@@ -138,5 +142,5 @@ while kill -0 $srun 2>/dev/null; do wait $srun; done
 wait $srun
 code=$?
 [ -n "$is_terminated" ] || rm -f "$folder/overruns"
-[ -z "$is_terminated" ] && [ -e "$folder/unfinished" ] && scontrol requeue "$self"
+[ -z "$is_terminated" ] && is_unfinished && scontrol requeue "$self"
 exit $code

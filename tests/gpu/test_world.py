@@ -41,7 +41,7 @@ import torch
 import everstep as es
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-manager = es.init_process_group("nccl")
+manager = es.init_process_group("nccl", min_replicas=1)
 model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 2).cuda())
 optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
 es.Checkpointer(manager, "checkpoints")

@@ -12,6 +12,7 @@ from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.attempts import AttemptId, Beginning, Outcome
 from everstep.core.member.group_messages import FromRank, GroupEnds
 from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.needs import Needs
 from everstep.core.types import Lineage, RefusalCode, natural_key
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.group_rank import GroupRank
@@ -212,6 +213,8 @@ class Script:
         # A stop of the job waits for such a top.
         self.stops_at_top = False
         self.loop_type = LoopMachine
+        # No step may commit without these groups (T7).
+        self.needs: Needs | None = None
         self._faults = faults
         # by the norm over all ranks of its group, before the vote
         self.clips = self._rng.random() < 0.5

@@ -374,6 +374,10 @@ class Trainer(Party):
     def _loop(self) -> EpochLoop:
         return EpochLoop(self._world.script)
 
+    @property
+    def _awaits_needed(self) -> bool:
+        return self._world.script.needs is not None
+
     def _ballot(self, objection: str) -> Ballot:
         first, samples = self._seen[0], repr(self._seen).encode()
         stage = CatchUpStage.FULL
@@ -397,6 +401,7 @@ class Trainer(Party):
             holds_joiners=terms.holds_joiners,
             holds_end=terms.holds_end,
             is_mid_epoch=terms.is_mid_epoch,
+            awaits_needed=self._awaits_needed,
             stage=stage,
         )
 
@@ -585,6 +590,9 @@ class Trainer(Party):
             self._world.checkers.applied(self.name, lineage, self.weights, units)
         elif self._world.catch_up_fault is CatchUpFault.WEIGHTS_STAY_WRONG:
             self.weights = Weights(TORN, self.weights.step)
+        needs = self._world.script.needs
+        if needs is not None and len(units[-1].batches) < needs.groups:
+            raise Violation(f"T7 step {lineage.step} commits without a group that the script needs")
         too_few = len(units[0].batches) < self._world.lighthouse.config.min_replicas
         if self._world.allows_catch_up and too_few:
             raise Violation(f"P1 step {lineage.step} commits with fewer than min_replicas")

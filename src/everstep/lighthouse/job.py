@@ -20,7 +20,16 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from everstep.core.events import JobEvent, Publish
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.messages import Close, Effect, JournalRecord, Persist, Send, SendToNodes, Waiting
+from everstep.core.messages import (
+    Close,
+    Effect,
+    JournalRecord,
+    Persist,
+    Send,
+    SendToNodes,
+    TakeOverGroupZero,
+    Waiting,
+)
 from everstep.core.types import Log, OrderedSet
 from everstep.lighthouse.journal import AnyJournal
 from everstep.link.driver import Driver, Machine
@@ -129,6 +138,8 @@ class Job(Generic[MachineT]):
         self._executor = executor
         self._on_crash = on_crash
         self._on_event = on_event
+        # The server sets this, since the numbers of nodes belong to another state machine.
+        self.on_take_over: Callable[[TakeOverGroupZero], None] = lambda _: None
         self._driver: Driver[Any] = Driver(machine, self._enqueue, on_crash=self._handle_crash)
         # The effects that are still to be performed. A future comes from `wait_durable`, and is
         # resolved when it reaches the front.
@@ -245,6 +256,8 @@ class Job(Generic[MachineT]):
             case Publish(published):
                 self._on_event(published)
                 self._log_event(published.line.event, published.line.fields)
+            case TakeOverGroupZero():
+                self.on_take_over(effect)
             case Log(event, fields):
                 self._log_event(event, fields)
             case _:

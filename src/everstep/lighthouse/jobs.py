@@ -240,6 +240,10 @@ class Jobs:
         match request:
             case "kill":
                 return orders.kill(name, status, is_forced=is_forced)
+            case "restart" if not name and (size := self.rendezvous.take_in_spares(job_id)):
+                for group in orders.registry.groups():
+                    self.streams.note_restart(job_id, group, Reason.RESTART)
+                return f"all ranks restart with {size} nodes, from the script's newest checkpoint"
             case "restart":
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name, Reason.RESTART)
@@ -406,6 +410,7 @@ class Jobs:
         job = Job(
             job_id, machine, self._server, self._handle_crash, publish, journal, self._executor
         )
+        job.on_take_over = functools.partial(self.rendezvous.take_over_group_zero, job_id)
         self._jobs[job_id] = job
         job.start()
         # After a crash of the job, its agents are still connected, and do not report their workers

@@ -173,7 +173,8 @@ class LighthouseSettings:
       learned from each job's steps. It is then at least `stuck_floor_s`. In the first steps of a
       process, the timeout is at least `stuck_initial_s`.
     - `stuck_kill_timeout_s`: when a group that was evicted for that reason is killed. With None
-      that is after six times its timeout, and at least a minute.
+      that is after six times its timeout, and at least ten minutes. It is a minute if the
+      others cannot train without the group, and at once if a converted script needs it.
     - `state_dir`: the directory that stores the jobs' state. Without it or `state`, that state is
       lost when the process exits.
     - `state`: with `etcd://HOST:PORT/PREFIX`, the jobs' state is stored in etcd. This lighthouse

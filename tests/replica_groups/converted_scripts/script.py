@@ -91,7 +91,8 @@ def collectives():
 
 
 if not args.plain:
-    manager = es.init_process_group(backend)
+    # No step waits for a rank, so the others get stand-ins for its values.
+    manager = es.init_process_group(backend, min_replicas=1)
 init_process_group(backend, rank=RANK, world_size=WORLD_SIZE)
 if device != "cpu":
     torch.cuda.set_device(device)

@@ -12,7 +12,7 @@ SETUP = """
 import json, os, signal, sys, torch, everstep as es
 from pathlib import Path
 
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 import torch.distributed.checkpoint as dcp
 
 net = torch.nn.Linear(4, 4)

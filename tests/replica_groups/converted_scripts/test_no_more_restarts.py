@@ -64,10 +64,11 @@ for n in manager.steps(0, 10**9):
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=ranks)
     assert set(codes_of(job)) == {93}, job.log
-    assert "raised this error on the main rank" in job.log
+    assert "3 attempts in a row raised this error" in job.log
     assert "cannot be reached" not in job.log
     (steps,) = steps_in_final_state(tmp_path)
-    assert steps > int((tmp_path / "reached").read_text())
+    # Each of the two waits for rank 0 has skipped a step.
+    assert steps + 2 > int((tmp_path / "reached").read_text())
 
 
 @pytest.mark.soak

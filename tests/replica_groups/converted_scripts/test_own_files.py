@@ -12,7 +12,7 @@ SETUP = """
 import os, signal, torch, torch.distributed as dist, everstep as es
 from pathlib import Path
 
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 rank = dist.get_rank()
 net = torch.nn.Linear(64, 64)
 model = es.DistributedDataParallel(manager, net)

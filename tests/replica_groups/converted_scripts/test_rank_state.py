@@ -15,7 +15,7 @@ import json, os, signal, time, types
 import numpy, torch, torch.distributed as dist
 import everstep as es
 
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 rank = dist.get_rank()
 model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
 optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))

@@ -84,7 +84,7 @@ GATHERED = [value_of(0), value_of(1), value_of(0)]
 
 
 def converted(_, group, call, place, marker, number):
-    manager = es.init_process_group("gloo")
+    manager = es.init_process_group("gloo", min_replicas=1)
     second = dist.new_group()
     model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
 

@@ -13,7 +13,7 @@ import everstep as es
 from tests.replica_groups.faults_by_line import parts
 
 epochs = int(sys.argv[1]) // parts.STEPS_PER_EPOCH
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 rank, world_size = dist.get_rank(), dist.get_world_size()
 os.makedirs("run", exist_ok=True)
 data = parts.dataset(world_size).tensors[0]

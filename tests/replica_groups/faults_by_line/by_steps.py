@@ -19,7 +19,7 @@ def progress_to_copy():
 rank = int(os.environ["RANK"])
 if rank == 0:
     os.makedirs("run", exist_ok=True)
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 torch.manual_seed(rank)
 net, average, progress = parts.Net(), parts.Average(), {"steps": 0}
 optimizer = es.Optimizer(manager, parts.optimizer_of(net))

@@ -106,7 +106,7 @@ def train(manager, script):
 
 
 def converted():
-    manager = es.init_process_group("gloo")
+    manager = es.init_process_group("gloo", min_replicas=1)
     rank, size = dist.get_rank(), dist.get_world_size()
     script = Script(new_net(), lambda: rank == 0)
     train(manager, script)

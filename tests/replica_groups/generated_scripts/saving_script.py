@@ -48,7 +48,7 @@ class Net(torch.nn.Module):
         return self.head[-1] + 0 * x.sum()
 
 
-manager = es.init_process_group("gloo")
+manager = es.init_process_group("gloo", min_replicas=1)
 rank = dist.get_rank()
 if rank > 0:
     logging.disable()

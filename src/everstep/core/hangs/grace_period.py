@@ -13,9 +13,11 @@ WAITING for other groups. `activity_s` is the time since the thread last made pr
 from everstep.core.messages import Activity, Heartbeat
 
 # By default a group is killed after this factor times the limit at which it is evicted, and
-# after KILL_FLOOR_S at the earliest.
+# after KILL_FLOOR_S at the earliest. That is the time that torch gives a rank for a save.
 KILL_FACTOR = 6.0
-KILL_FLOOR_S = 60.0
+KILL_FLOOR_S = 600.0
+# This floor applies instead while the other groups are fewer than `min_replicas`, and so idle.
+AWAITED_KILL_FLOOR_S = 60.0
 # Users write a huge number for "never", and a message cannot carry every number.
 KILL_MAX_S = 1e9
 # The reports of a group's other ranks lag a little, so the deadline may need a second check.
@@ -23,12 +25,14 @@ CHECK_AGAIN_S = 0.25
 REMEDY = "wrap slow work in `with manager.section(NAME):`"
 
 
-def kill_limit_s(stuck_limit_s: float, given_s: float | None) -> float:
+def kill_limit_s(
+    stuck_limit_s: float, given_s: float | None, floor_s: float = KILL_FLOOR_S
+) -> float:
     """Return the time after which a stuck group is killed. It includes `stuck_limit_s`.
 
     `stuck_limit_s` is the time until its eviction, and `given_s` is `--stuck-kill-timeout`.
     """
-    wanted_s = given_s or max(KILL_FLOOR_S, KILL_FACTOR * stuck_limit_s)
+    wanted_s = given_s or max(floor_s, KILL_FACTOR * stuck_limit_s)
     return min(max(stuck_limit_s, wanted_s), KILL_MAX_S)
 
 

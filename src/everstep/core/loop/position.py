@@ -70,6 +70,8 @@ class Position(msgspec.Struct, rename=_STORED_NAMES):
     values_at_boundary: bytes = b""
     # For each group, the latest state of this rank's loader in this epoch.
     loader_states: dict[str, LoaderState] = {}
+    # The members hold an entry vote at the next boundary. A group that enters at a step needs this.
+    is_entry_vote_due: bool = False
 
     @property
     def needs_replay(self) -> bool:

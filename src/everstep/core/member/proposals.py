@@ -10,6 +10,7 @@ import dataclasses
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
+from everstep.core.needs import Needs
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A joiner waits this many steps at most for an iteration of the script to begin. The limit does not
@@ -103,6 +104,16 @@ class Proposals:
             return newest
         self.joiners_waited_steps += 1
         return quorum.id
+
+    def meeting(self, needs: Needs) -> Quorum | None:
+        """Return the newest proposal if it has all groups that the script needs (T7)."""
+        newest = self.newest
+        return newest if newest is not None and needs.are_met_by(newest.group_names) else None
+
+    def have_leavers(self, quorum: Quorum) -> bool:
+        """Return whether the newest proposal lacks a member of `quorum`."""
+        newest = self.newest
+        return newest is not None and not all(map(newest.is_member, quorum.member_ids))
 
     def agreed_in(self, ended: VoteEnded, quorum: Quorum) -> Quorum | None:
         """Return the proposal that all members of `quorum` have voted for, or None (T4)."""

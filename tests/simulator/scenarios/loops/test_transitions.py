@@ -61,6 +61,10 @@ def resumes_after_a_step(machine):
     loads(is_live=False, offset=Offset(steps=1))(machine)
 
 
+def is_awaited_at_a_step(machine):
+    loads(offset=Offset(steps=1), is_entry_vote_due=True)(machine)
+
+
 def resumes_after_a_reduction(machine):
     loads(is_live=False, offset=Offset(reductions=1))(machine)
 
@@ -122,6 +126,12 @@ SCENARIOS = {
         [resumes_after_a_reduction, same, steps],
         Phase.RUNNING,
         [*REPLAY, Action.RESTORE, Action.DROP_COPY, Action.WARN],
+    ),
+    "replays alone": ([is_awaited_at_a_step, same], Phase.REPLAYING_ALONE, REPLAY),
+    "seeks, then replays alone up to the others' step": (
+        [is_awaited_at_a_step, earlier, same, steps],
+        Phase.RUNNING,
+        [*REPLAY_AFTER_SEEKING, Action.RESTORE, Action.DROP_COPY],
     ),
     "evicted while replaying": (
         [resumes_after_a_step, same, is_evicted],

@@ -100,7 +100,8 @@ class Proposer:
         # A joiner whose script cannot enter in mid-epoch waits for the next epoch (T4f). It must
         # hold up neither other joiners nor the job's end.
         ready = {m.id: m for m in joiners.values() if not m.waits_for_epoch}
-        if ready or not staying:
+        # But the members learn only from a proposal that a group which they need is back (T7).
+        if not staying or (ready and self._state.unmet_needs() is None):
             joiners = ready
         if joiners and staying and has_leavers and self._may_hold_joiners(current):
             # The leavers cannot wait for as long as the joiners may have to, so they go first.

@@ -25,7 +25,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.core.hangs.grace_period import REMEDY, kill_limit_s, why_killed
+from everstep.core.hangs.grace_period import (
+    AWAITED_KILL_FLOOR_S,
+    KILL_FLOOR_S,
+    REMEDY,
+    kill_limit_s,
+    why_killed,
+)
 from everstep.core.hangs.learning import LearnedLimit
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
 from everstep.core.types import DETAIL_CHARS_MAX, STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
@@ -191,11 +197,14 @@ class StuckMemberDetector:
             laggard.is_probed = True
         return list(self._laggards)
 
-    def check_member(self, member: MemberId, now: float) -> Stuck | None:
+    def check_member(
+        self, member: MemberId, now: float, can_continue: Callable[[], bool] = lambda: True
+    ) -> Stuck | None:
         """Check a member after its heartbeat.
 
         The member is stuck if all waiting members have waited for as long as its limit, and every
-        laggard has been stalled for that laggard's own limit.
+        laggard has been stalled for that laggard's own limit. `can_continue` returns whether enough
+        other members remain to commit without this one.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not laggard.is_probed or not self._are_laggards_few():
@@ -213,7 +222,13 @@ class StuckMemberDetector:
             f"{place}no progress for {stood_s:.1f} s (timeout {limit:.1f} s) while others wait; "
             f"{REMEDY}, or raise --stuck-timeout"
         )
-        grace_s = kill_limit_s(limit, self._kill_timeout_s) - limit
+        floor_s = KILL_FLOOR_S if can_continue() else AWAITED_KILL_FLOOR_S
+        grace_s = kill_limit_s(limit, self._kill_timeout_s, floor_s) - limit
+        # A converted script has had its own timeout, and now all others would wait for the kill.
+        needs = laggard.beat.needs
+        others = self._quorum.group_names - {member.replica_id} if self._quorum else frozenset()
+        if needs is not None and self._kill_timeout_s is None and not needs.are_met_by(others):
+            grace_s = 0.0
         return Stuck(member, detail, grace_s=grace_s, why_killed=why_killed(stood_s))
 
     def take_charge(self, member: MemberId) -> float | None:

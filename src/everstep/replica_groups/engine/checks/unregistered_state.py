@@ -5,7 +5,8 @@ the training the state is saved once (`LiveState.check`). Rank 0 of each group t
 script's variables for objects that the saved state lacks (`search`). It compares a sample of their
 values at intervals that double (`look`), since an average may begin to move only after a warm-up.
 
-This only warns. It holds no object alive, makes no collective, and never raises.
+A converted script's rank does not rejoin without such state (converted/needed_ranks.py).
+This file holds no object alive, makes no collective, and never raises.
 """
 
 import math
@@ -42,6 +43,8 @@ class UnregisteredState:
         self.due_at = math.inf
         # The variables that the job has been warned of. Joiners fetch this with the state.
         self.named: list[str] = []
+        # This process has such an object.
+        self.is_found = False
 
     @untraced
     def search(self, saved: SavedValues) -> None:
@@ -70,6 +73,7 @@ class UnregisteredState:
 
     def _name(self, variable: str, class_name: str) -> None:
         """Warn of a variable, unless the job has done so. Only the main rank logs the warning."""
+        self.is_found = True
         if variable in self.named or len(self.named) >= NAMED_MAX:
             return
         self.named = [*self.named, variable]

@@ -80,6 +80,9 @@ class Listener:
     def loading_fails(self, error: Exception) -> None:
         """A sampler or loader has raised while it drew a batch."""
 
+    def batch_begins(self, index: int, length: int) -> None:
+        """`manager.enumerate()` is about to yield. `length` is the loader's, or 0 if unknown."""
+
     def batches_end(self) -> None:
         """An epoch's batches have run out, and the script's own lines for its end follow."""
 

@@ -45,9 +45,15 @@ class ObjectCopies:
         self._registry = live_state.registry
         self._modules = modules
         self._copies: dict[str, _Copy] = {}
+        # Untrained tensors of the wrapped modules, each with its value.
+        self._of_modules: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def take(self, runtime: MemberRuntime) -> None:
-        """Copy the state of each object that the script's own code may change."""
+    def take(self, runtime: MemberRuntime, *, with_modules: bool = False) -> None:
+        """Copy the state of each object that the script's own code may change.
+
+        `with_modules` adds what no optimizer trains in the wrapped modules. A forward pass may change
+        that, as MoCo's does with its key encoder and its queue.
+        """
         parts = self._registry.parts
         trained = {
             parameter.untyped_storage()
@@ -56,6 +62,17 @@ class ObjectCopies:
             for parameter in group["params"]
             if type(parameter) is torch.nn.Parameter
         }
+        if with_modules:
+            wrapped = [
+                it for name, it in self._registry.modules.items() if name in self._modules.names
+            ]
+            tensors = [it for module in wrapped for it in (*module.parameters(), *module.buffers())]
+            with runtime.copying("state"):
+                self._of_modules = [
+                    (tensor, tensor.detach().to("cpu", copy=True))
+                    for tensor in tensors
+                    if not _is_among(tensor.detach(), trained)
+                ]
         # A `Part` is one registered object. `recovered` is the state from a donor or a checkpoint,
         # which may also have objects that the script has yet to register.
         for name in filter(self._may_change, {**parts, **self._live_state.recovered}):
@@ -73,6 +90,9 @@ class ObjectCopies:
 
     def restore(self, runtime: MemberRuntime) -> None:
         """Load the copies. The script may be between a forward pass and its backward pass."""
+        with runtime.copying("state"):
+            for tensor, value in self._of_modules:
+                tensor.data.copy_(value)
         for name, (part, state, values) in self._copies.items():
             # A part that has been replaced since has got its state from the job.
             if part is not None and self._registry.parts[name] is not part:
@@ -88,6 +108,7 @@ class ObjectCopies:
 
     def drop(self) -> None:
         self._copies = {}
+        self._of_modules = []
 
     def pack_counters(self) -> bytes:
         """Return the state of the script's counters and other small objects."""

@@ -16,6 +16,7 @@ hashed as they are, and become Contributions only when somebody asks for them.
 import array
 import ctypes
 import dataclasses
+import enum
 import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -83,10 +84,26 @@ _SLOTS = 2
 _WEIGHT = 5
 # How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
-# No slot needs its highest limb. A member sets it to 1 to ask for an *entry vote*: an extra vote at
-# the next iteration boundary, which lets waiting groups join.
-_ASKS_FOR_ENTRY = (_SLOT + 1) * _LIMBS - 1
+# No slot needs its highest limb, so that limb carries the member's Flags.
+_FLAGS = (_SLOT + 1) * _LIMBS - 1
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
+
+
+class Flags(enum.IntFlag):
+    """What a member tells the others along with its contribution."""
+
+    # It asks for an *entry vote*: an extra vote at the next boundary, which lets groups join.
+    ASKS_FOR_ENTRY = enum.auto()
+    # The others are facts about a converted script (converted/).
+    HAS_SAVED = enum.auto()
+    HAS_SAVED_AFTER_STEP = enum.auto()
+    READS_IS_MAIN = enum.auto()
+    ZERO_HAS_UNREGISTERED = enum.auto()
+    OTHER_HAS_UNREGISTERED = enum.auto()
+
+
+NO_FLAGS = Flags(0)
+_FLAG_VALUES = frozenset(range(2 * max(Flags)))
 
 
 class Contributions(Mapping[MemberId, Contribution]):
@@ -259,11 +276,15 @@ class StepHeader:
         # These are empty until the header has been reduced.
         self.contributions = Contributions()
         self._digest = b""
-        # Whether every member has asked for an entry vote (see _ASKS_FOR_ENTRY).
+        # Whether every member has asked for an entry vote, and the flags that any member has set.
         self.do_all_ask_for_entry = False
+        self.flags = NO_FLAGS
+
+    def set_flags(self, flags: Flags) -> None:
+        self._own_row[_FLAGS] |= flags
 
     def ask_for_entry_vote(self) -> None:
-        self._own_row[_ASKS_FOR_ENTRY] = 1
+        self.set_flags(Flags.ASKS_FOR_ENTRY)
 
     # ---- appended to a bucket
 
@@ -277,12 +298,15 @@ class StepHeader:
     def read(self, room: torch.Tensor) -> None:
         content = bytes_of(room.cpu())
         numbers = array.array(_TYPE_CODES[room.dtype], content)
-        requests = numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS]
-        self.do_all_ask_for_entry = requests.count(1) == len(requests)
-        if 1 in requests:
-            # The requests are not part of the contributions, nor of the lineage.
-            zeros = array.array(numbers.typecode, [0]) * len(requests)
-            numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS] = zeros
+        column = numbers[_FLAGS::ROW_NUMBERS]
+        self.do_all_ask_for_entry = False
+        self.flags = NO_FLAGS
+        if any(column) and _FLAG_VALUES.issuperset(column):
+            sent = [Flags(int(value)) for value in set(column)]
+            self.do_all_ask_for_entry = all(Flags.ASKS_FOR_ENTRY in flags for flags in sent)
+            self.flags = functools.reduce(Flags.__or__, sent)
+            # The flags are not part of the contributions, nor of the lineage.
+            numbers[_FLAGS::ROW_NUMBERS] = array.array(numbers.typecode, [0]) * len(column)
             content = numbers.tobytes()
         self._digest = xxhash.xxh3_128_digest(content)
         self.contributions = Contributions(self._members, content, room.dtype)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from everstep.core.member.attempts import Beginning
 from everstep.core.types import MemberId, QuorumId
-from everstep.replica_groups.engine.reductions.header import Contributions
+from everstep.replica_groups.engine.reductions.header import NO_FLAGS, Contributions, Flags
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,3 +63,5 @@ class EndedAttempt(NamedTuple):
     reduced_in: QuorumId | None
     # The members of its last backward pass.
     reduced_by: Collection[MemberId]
+    # The flags that any member has set in its headers.
+    flags: Flags = NO_FLAGS
