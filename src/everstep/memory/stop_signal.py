@@ -11,6 +11,7 @@ from types import FrameType
 from typing import Any
 
 from everstep.exit_codes import ExitCode
+from everstep.memory.loaders.shield import note_training
 from everstep.memory.saving.saver import Saver
 from everstep.monitor.stop_signals import has_default_action, stop_signals
 
@@ -45,6 +46,7 @@ class StopSignal:
 
     def install(self) -> bool:
         """Install the handler, if this is the main thread. Return whether it has got SIGTERM."""
+        note_training(True)
         for number in stop_signals() if _is_main_thread() else ():
             # A library's handler in C would end the process at SIGTERM, so that one is replaced.
             is_sigterm = number == signal.SIGTERM and signal.getsignal(number) is signal.SIG_DFL
@@ -57,6 +59,7 @@ class StopSignal:
 
         After a stop the handler stays, so that a further signal does not end the exiting script.
         """
+        note_training(False)
         if not _is_main_thread() or self._saver.has_stopped:
             return
         received = self._received

@@ -2,48 +2,137 @@
 
 A scheduler may signal every process. Without its loader's workers, a rank could not finish the step
 after which it saves (memory/stop_signal.py).
+
+The workers handle these signals, and neither block nor ignore them. A program that a dataset starts
+would inherit that, and could not be stopped. A blocked signal would also still reach the threads
+that libraries have started in a spawned worker.
+
+A rank ends its own workers with SIGTERM too, and a handler in Python cannot see the sender. So a
+worker survives SIGTERM only while its rank is training, and has not shut the loader down. The rank
+shows whether it is training in a file in memory, the *flag*.
 """
 
 import functools
+import multiprocessing.util
 import os
 import signal
+import sys
 import threading
 import traceback
+from pathlib import Path
+from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from everstep.monitor.stop_signals import has_default_action, stop_signals
+from everstep.net.memory_file import memory_file
+
+_TRAINING = b"1"
+_NOT_TRAINING = b"0"
+
+# In a shielded worker, these are the handlers that the shield has replaced.
+_replaced: dict[int, Any] = {}
+
+
+@functools.cache
+def _flag(_pid: int) -> int:
+    """Return the descriptor of the flag in this process. A forked child makes its own."""
+    # At the exit, `multiprocessing` calls this before it ends its children and waits for them.
+    multiprocessing.util.Finalize(None, note_training, args=(False,), exitpriority=0)
+    return memory_file("everstep-shield")
+
+
+def note_training(is_training: bool) -> None:
+    """Tell the workers of this rank whether they must survive SIGTERM."""
+    os.pwrite(_flag(os.getpid()), _TRAINING if is_training else _NOT_TRAINING, 0)
 
 
 @functools.cache
 def shield_loader_workers() -> None:
     """Shield the workers of all DataLoaders that are forked from now on."""
-    os.register_at_fork(after_in_child=_shield_if_loader_worker)
+    os.register_at_fork(before=flag_path, after_in_child=_shield_if_loader_worker)
 
 
-def are_loader_workers_shielded() -> bool:
-    return shield_loader_workers.cache_info().currsize > 0
+def flag_path() -> str:
+    """Return the path at which workers read this rank's flag, or "" if they need no shield."""
+    if not shield_loader_workers.cache_info().currsize:
+        return ""
+    return f"/proc/{os.getpid()}/fd/{_flag(os.getpid())}"
 
 
-def shield_this_worker(rank: int) -> None:
-    """Take SIGTERM only from the process `rank`, and ignore the other signals without a handler."""
+def shield_this_worker(flag: str) -> None:
+    """Handle SIGTERM, and the other stop signals that have no handler. `flag` is a `flag_path`.
+
+    Call this on the worker's main thread, after torch has installed its own handlers.
+    """
+    if _replaced:
+        return
     for number in stop_signals() - {signal.SIGTERM}:
         if has_default_action(number):
-            signal.signal(number, signal.SIG_IGN)
-    if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
-        pids = (rank, os.getppid())
-        threading.Thread(target=_exit_at_sigterm_from, args=pids, daemon=True).start()
+            _replaced[number] = signal.signal(number, lambda *_: None)
+    signal.signal(signal.SIGTERM, lambda *_: _exit_unless_training(flag))
+    _replaced[signal.SIGTERM] = signal.SIG_DFL
+    for replaced in _replaced:
+        # A decoder in C may not expect its system calls to be interrupted.
+        signal.siginterrupt(replaced, False)
+    os.register_at_fork(after_in_child=_remove_shield)
+
+    # No handler runs while the main thread is stuck in C code, so a thread gets the signals too.
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    threading.Thread(target=_watch, args=(reading, flag, _shutdown_event()), daemon=True).start()
 
 
 def _shield_if_loader_worker() -> None:
-    # The script's other loaders need this too, and torch has no hook for all workers.
-    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)]
-    if DataLoader.__module__ in modules:
-        shield_this_worker(os.getppid())
+    """Shield a worker of any of the script's loaders. torch has no hook for all workers."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
+    # If a dataset has forked, the frames that call the dataset come before those of the loader.
+    innermost = next((it for it in modules if it.startswith("torch.utils.data.")), "")
+    if innermost != DataLoader.__module__:
+        return
+    flag = f"/proc/{os.getppid()}/fd/{_flag(os.getppid())}"
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
+    profiler = sys.getprofile()
+
+    # torch installs its handler of SIGTERM, then sets the worker's info, and then runs the dataset.
+    def shield_once_started(*_: object) -> None:
+        if get_worker_info() is not None:
+            sys.setprofile(profiler if callable(profiler) else None)
+            shield_this_worker(flag)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    sys.setprofile(shield_once_started)
 
 
-def _exit_at_sigterm_from(rank: int, parent: int) -> None:
-    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != rank and os.getppid() == parent:
-        pass
-    # torch's own handler exits in the same way.
-    os._exit(0)
+def _remove_shield() -> None:
+    """Give a process that a worker has forked the usual handlers."""
+    signal.set_wakeup_fd(-1)
+    while _replaced:
+        signal.signal(*_replaced.popitem())
+
+
+def _shutdown_event() -> Any:
+    """Return the event that the rank sets when it shuts this worker's loader down."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    events = (it.f_locals["done_event"] for it in frames if "done_event" in it.f_code.co_varnames)
+    return next(events, threading.Event())
+
+
+def _watch(signals: int, flag: str, shutdown: Any) -> None:
+    while True:
+        if os.read(signals, 1)[0] == signal.SIGTERM:
+            _exit_unless_training(flag)
+            if shutdown.is_set():
+                os._exit(0)
+
+
+def _exit_unless_training(flag: str) -> None:
+    try:
+        is_training = Path(flag).read_bytes() == _TRAINING
+    except FileNotFoundError:
+        # The rank has died.
+        is_training = False
+    if not is_training:
+        # torch's own handler exits in the same way.
+        os._exit(0)
