@@ -73,6 +73,7 @@ nav:
           - docs/reference/memory-resume.md
           - docs/reference/memory-objects.md
           - docs/reference/memory-variables.md
+          - docs/reference/memory-broken-weights.md
           - docs/reference/memory-loaders.md
       - Replica groups:
           - docs/reference/converted-scripts.md

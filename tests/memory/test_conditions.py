@@ -18,6 +18,12 @@ from tests.support.webhook import webhook
 # agent's storage (tiny_jobs.py).
 SCRIPT = """
     t = Tiny(directory="kept", write_every_s=0.2)
+    def diverge_for_one_save():
+        wait_for_save(t.memory)
+        if t.memory._session.saver._is_check_scheduled:
+            until(lambda: not Path("broken").exists())
+        else:
+            t.model.weight.data.fill_(torch.nan)
     for step in t.memory.steps(10**6):
         t.model.weight.data.zero_()
         t.progress.pop("file", None)
@@ -42,9 +48,9 @@ EVENTS = [
     Event(
         "diverged",
         "broken",
-        "t.model.weight.data.fill_(torch.nan)",
+        "diverge_for_one_save()",
         "diverged",
-        r"the job has diverged: .* last seen finite at step \d+",
+        r"the job has diverged: .* no longer finite .* that of step \d+ is kept",
         "diverged",
         "the weights are finite again",
     ),
@@ -140,11 +146,11 @@ def test_a_job_that_ends_with_weights_that_are_not_finite_says_so_at_its_end(job
             t.train(torch.nan if step == 4 else 1.0)
     """
     with webhook() as hook:
-        run = job(source, options=f"{joining(lighthouse)} --notify {hook.url}").wait()
+        run = job(source, options=f"{joining(lighthouse)} --notify {hook.url}").wait(93)
 
-    assert "summary: step 12, diverged, no failure" in run.log
-    assert summary_when(run, lighthouse, bool)["headline"] == "FINISHED: diverged"
-    assert hook.texts("ended")[0].startswith("Everstep: the job has finished (diverged)\n")
+    assert re.search("summary: step .*diverged", run.log)
+    assert summary_when(run, lighthouse, bool)["headline"] == "FAILED: diverged"
+    assert "model.weight is no longer finite" in hook.texts("ended")[0]
 
 
 @pytest.mark.parametrize("recovers", [True, pytest.param(False, marks=pytest.mark.soak)])

@@ -171,21 +171,6 @@ def test_memory_outlasts_the_try_of_a_resume_that_the_script_does_not_have(job):
     assert "So a restart uses the checkpoint in memory as before" in run.log
 
 
-def test_weights_that_stop_being_finite_do_not_replace_the_checkpoint(job):
-    source = """
-        t = Tiny()
-        t.optimizer.add_param_group({"params": [torch.nn.Parameter(torch.tensor(-torch.inf))]})
-        for step in t.memory.steps(20):
-            t.train(torch.nan if step == 4 and once("nan") else 1.0)
-            if step == 16 and once("kill"): die()
-        t.finish()
-    """
-    run = job(source, options=RESTART).wait()
-
-    assert (run.steps, run.said("weight")) == (spans((1, 17), (5, 20)), ["20.0"])
-    assert "no longer finite (NaN or infinity); that of step 4 is kept" in run.log
-
-
 @SOAK
 def test_a_gpu_that_fails_twice_does_not_cost_the_checkpoint(job):
     fault = 'raise RuntimeError("CUDA error: unspecified launch failure")'

@@ -41,6 +41,7 @@ from everstep.core.restarts.attempt_coordinator import (
 )
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
+from everstep.exit_codes import ExitCode
 from everstep.inprocess import leftovers
 from everstep.inprocess.attempt_store import AttemptStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
@@ -464,4 +465,6 @@ class _Run:
 
 
 def _is_worth_a_restart(error: BaseException) -> bool:
+    if isinstance(error, SystemExit) and error.code == ExitCode.DO_NOT_RESTART:
+        return False
     return isinstance(error, Exception) and not isinstance(error, ConfigError | NotRestarted)

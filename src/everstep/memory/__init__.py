@@ -24,6 +24,7 @@ They use these:
     options.py          the script's arguments
     errors.py           the errors that it gets
     stop_signal.py      turns the agent's signals into a stop
+    broken_weights.py   ends a training whose weights are NaN, or differ between the ranks
     objects.py          reads and loads the state of the script's objects
     found/              finds the script's variables that its loop changes
     script_state.py     connects that search with a session

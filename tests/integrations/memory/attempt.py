@@ -52,6 +52,10 @@ class Attempt:
         marker = self._folder / f"failed-{done}"
         if not self._is_last_rank or marker.exists():
             return
+        if done in self.get("faults", ()) or done == self.get("diverges"):
+            if done != self.get("diverges"):
+                marker.touch()
+            MemorySession._latest().objects.trained_parameters()[0].detach().fill_(float("nan"))
         if done in self.get("kills", ()):
             marker.touch()
             os.killpg(0, signal.SIGKILL)

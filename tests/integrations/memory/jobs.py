@@ -1,7 +1,8 @@
 """Runs a trainer's script under a real agent, and compares it with a run that has no adapter.
 
 A *plan* is a dict of the script's settings. `kills` lists the steps after which a rank is killed,
-and `stop` is the step after which the job gets SIGTERM.
+and `stop` is the step after which the job gets SIGTERM. A weight turns NaN once after each step in
+`faults`, and in every attempt after the step `diverges`.
 """
 
 import json
@@ -48,7 +49,7 @@ class Jobs:
 
     def run(self, name="job", code=0, ranks=1, **plan):
         """Run a job in the folder of this name, and return its log."""
-        restarts = len(plan.get("kills", ()))
+        restarts = plan.get("restarts", len(plan.get("kills", ())))
         options = ["--standalone", f"--nproc-per-node={ranks}", f"--max-restarts={restarts}"]
         agent = self.start(options, name, **plan)
         assert agent.wait(DEADLINE_S) == code, agent.output()
@@ -96,6 +97,20 @@ class Jobs:
         assert len(re.findall("matches its first execution in.* batch", log)) == len(kills), log
         assert not [line for line in log.splitlines() if any(it in line for it in COMPLAINTS)], log
         return log
+
+    def assert_broken_weights_end_the_attempt(self, late_step=10, **plan):
+        self.run(faults=[3], restarts=1, **plan)
+        self.run("plain", plain=True, **plan)
+        assert self.starts() == [0, 3]
+        assert self.results()[0]["weights"] == self.results("plain")[0]["weights"]
+
+        # The training ends before the second check of a save.
+        log = self.run(
+            "diverging", code=93, diverges=late_step, restarts=3, directory="resume", **plan
+        )
+        assert f"again after the job has gone back to step {late_step}" in log, log
+        assert f"saved step {late_step};" in log
+        assert not list(self.folder.glob("diverging/result-*"))
 
     def assert_stop_changes_nothing(self, **plan):
         self.run(code=92, stop=6, directory="resume", **plan)

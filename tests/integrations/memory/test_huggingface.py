@@ -114,3 +114,7 @@ def test_the_next_job_keeps_what_a_new_callback_sets_and_undoes_its_repetition(j
 
 def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
     assert jobs.final_summary()["loss"] > 0
+
+
+def test_broken_weights_make_the_job_go_back_once(jobs):
+    jobs.assert_broken_weights_end_the_attempt()

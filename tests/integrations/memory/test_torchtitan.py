@@ -42,3 +42,8 @@ def test_the_next_job_continues_after_a_stop_without_checkpoints_of_torchtitan(j
 
 def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
     assert jobs.final_summary()["loss"] > 0
+
+
+def test_broken_weights_make_the_job_go_back_once(jobs):
+    # Before the last step, torchtitan itself raises for a loss that is not finite.
+    jobs.assert_broken_weights_end_the_attempt(late_step=11)

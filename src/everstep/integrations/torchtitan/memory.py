@@ -49,6 +49,7 @@ def checkpoint_in_memory(
     optional: Collection[str] = (),
     resizable: bool = False,
     per_rank: Mapping[str, str] | None = None,
+    check_weights: bool | str = True,
 ) -> Any:
     """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
 
@@ -78,6 +79,7 @@ def checkpoint_in_memory(
         write_every_s=write_every_s,
         resizable=resizable,
         per_rank=per_rank,
+        check_weights=check_weights,
         keep=keep,
         keep_every=keep_every,
         allow_finished=allow_finished,

@@ -1,10 +1,10 @@
-"""Warns during in-memory checkpoints if DDP's ranks train different models.
+"""Finds out whether DDP's ranks have stopped training the same model.
 
 Each save compares checksums of the parameters. The ranks differ if, for example, the script calls
-the inner module instead of the DDP wrapper, or if a bit has flipped. A checkpoint would silently preserve that.
+the inner module instead of the DDP wrapper, or if a bit has flipped. Buffers are not compared,
+since each rank updates its own.
 """
 
-import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -13,91 +13,135 @@ import torch.distributed as dist
 import xxhash
 from torch.nn.parallel import DistributedDataParallel
 
+from everstep.memory.nodes.peers import Peers
 from everstep.memory.objects import Objects
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, values_in_memory
 from everstep.state.inspection.script_variables import find_objects
+from everstep.torch_private.modules import without_wrappers
 
-# This is an object's name, and a hash of the ranks among which DDP replicates its parameters.
-_Key = tuple[str, int]
+# A parameter's *id* is a hash of its name, and of the ranks among which DDP replicates it. The key
+# has that id, and whether the checksum is that of a save's region, which is computed differently.
 # None stands for checksums that differ.
-DdpChecksums = dict[_Key, int | None]
-
-_DIFFER = (
-    "the parameters of {!r} differ between DDP's ranks, and a resume restores them as they are. "
-    "Unless that is intended, check that every rank calls the DDP wrapper and not its module, "
-    "loads the same weights, and makes the same optimizer steps. If so, test the nodes' memory"
-)
+DdpChecksums = dict[tuple[int, bool], int | None]
 
 
-class DdpParameters(NamedTuple):
-    """What one rank has of the parameters of one _Key."""
+class DdpMeasures(NamedTuple):
+    """What one rank has of its parameters during a save."""
 
     # The save has checksums of these regions anyway, which hold the large parameters.
-    regions: list[int]
-    digest_of_others: bytes
+    region_by_id: dict[int, int]
+    of_others: DdpChecksums
+
+    def checksums(self, by_region: Mapping[int, int]) -> DdpChecksums:
+        """Return the checksums of all parameters, given those of the save's regions."""
+        regions = self.region_by_id.items()
+        return self.of_others | {(id_, True): by_region[region] for id_, region in regions}
 
 
-DdpMeasures = dict[_Key, DdpParameters]
+class Comparison(NamedTuple):
+    """Each field names one of the parameters that differ between the ranks, or is ""."""
+
+    # It has been equal at the start of the loop, or at a comparison since.
+    broken: str = ""
+    never_equal: str = ""
+    # It has never been equal, like most of the parameters.
+    of_other_model: str = ""
+
+
+class _Parameter(NamedTuple):
+    name: str
+    tensor: torch.Tensor
 
 
 class DdpCheck:
-    """Computes checksums of the parameters that DDP replicates. Use it on the training thread."""
+    """Compares the parameters that DDP replicates. Only `compare` is for the background thread."""
 
-    def __init__(self, objects: Objects) -> None:
+    def __init__(self, objects: Objects, *, is_enabled: bool) -> None:
         self._objects = objects
+        self._is_enabled = is_enabled
+        # The parameters by their ids, as of the first step.
+        self._replicated: dict[int, _Parameter] | None = None
+        # This rank's checksums at the start of the loop, until the first comparison.
+        self._at_start: DdpChecksums | None = {}
+        self._have_been_equal: set[int] = set()
+
+    def note_start(self) -> None:
+        self._at_start = self.checksums()
+        # The script may still wrap its model in the first iteration.
+        self._replicated = None
+
+    def checksums(self) -> DdpChecksums:
+        """Hash all parameters. This waits for the GPUs."""
+        return self.measure(lambda _: None).of_others
 
     def measure(self, region_of: Callable[[torch.Tensor], int | None]) -> DdpMeasures:
         """Hash the parameters for which the save has no region's checksum. This waits for the GPUs."""
-        measures = {}
-        for key, parameters in self._replicated.items():
-            values = [it for it in map(local_values, parameters) if it is not None]
-            regions = [region_of(it) for it in values]
-            others = {
-                str(index): values_in_memory(it.detach())
-                for index, it in enumerate(values)
-                if regions[index] is None
-            }
-            measures[key] = DdpParameters(
-                regions=[it for it in regions if it is not None],
-                digest_of_others=b"".join(tensor_checksums(others).values()),
-            )
-        return measures
-
-    @functools.cached_property
-    def _replicated(self) -> dict[_Key, list[torch.Tensor]]:
-        modules = self._objects.modules
-        # The script may have passed the module within the wrapper.
-        candidates = [*find_objects((DistributedDataParallel,)).values()]
-        candidates += (layer for module in modules.values() for layer in module.modules())
-        ranks_of: dict[int, int] = {}
-        for wrapper in candidates:
-            if isinstance(wrapper, DistributedDataParallel):
-                ranks_of.update(_ranks_by_parameter(wrapper))
-        replicated: dict[_Key, list[torch.Tensor]] = {}
-        for name, module in modules.items():
-            for parameter in module.parameters():
-                if id(parameter) in ranks_of:
-                    replicated.setdefault((name, ranks_of[id(parameter)]), []).append(parameter)
-        return replicated
-
-
-def ddp_checksums(measures: DdpMeasures, by_region: Mapping[int, int]) -> DdpChecksums:
-    """Return one rank's checksums of all parameters, given those of the save's regions."""
-    return {
-        key: xxhash.xxh3_64_intdigest(
-            repr(([by_region[region] for region in it.regions], it.digest_of_others)).encode()
+        if self._replicated is None:
+            self._replicated = _find_replicated(self._objects) if self._is_enabled else {}
+        region_by_id = {}
+        others = {}
+        for id_, parameter in self._replicated.items():
+            if (values := local_values(parameter.tensor)) is None:
+                continue
+            if (region := region_of(values)) is None:
+                others[str(id_)] = values_in_memory(values.detach())
+            else:
+                region_by_id[id_] = region
+        digests = tensor_checksums(others).items()
+        return DdpMeasures(
+            region_by_id, {(int(id_), False): int.from_bytes(it, "little") for id_, it in digests}
         )
-        for key, it in measures.items()
-    }
+
+    def compare(self, peers: Peers, merged: DdpChecksums) -> Comparison:
+        """Return what differs, given the checksums of all ranks. All ranks must call this."""
+        if self._at_start is not None:
+            at_start = peers.all_reduce(self._at_start, merge_checksums, DdpChecksums)
+            self._have_been_equal = {id_ for id_, _ in at_start} - _differing(at_start)
+            self._at_start = None
+        ids = {id_ for id_, _ in merged}
+        differing = _differing(merged)
+        self._have_been_equal |= ids - differing
+        if not differing:
+            return Comparison()
+        never_equal = differing - self._have_been_equal
+        name = self._name_one(peers, never_equal)
+        return Comparison(
+            broken=self._name_one(peers, differing & self._have_been_equal),
+            never_equal=name,
+            of_other_model=name if len(never_equal) > len(ids) / 2 else "",
+        )
+
+    def _name_one(self, peers: Peers, ids: set[int]) -> str:
+        """Return the same name on all ranks, including those that lack these parameters."""
+        names = (it.name for id_, it in (self._replicated or {}).items() if id_ in ids)
+        return peers.all_reduce(next(names, ""), max)
 
 
 def merge_checksums(first: DdpChecksums, second: DdpChecksums) -> DdpChecksums:
     return first | {key: it if first.get(key, it) == it else None for key, it in second.items()}
 
 
-def ddp_warnings(merged: DdpChecksums) -> set[str]:
-    return {_DIFFER.format(name) for (name, _), checksum in merged.items() if checksum is None}
+def _differing(merged: DdpChecksums) -> set[int]:
+    return {id_ for (id_, _), checksum in merged.items() if checksum is None}
+
+
+def _find_replicated(objects: Objects) -> dict[int, _Parameter]:
+    # The script may have passed the module within the wrapper.
+    candidates = [*find_objects((DistributedDataParallel,)).values()]
+    candidates += (layer for module in objects.modules.values() for layer in module.modules())
+    ranks_of: dict[int, int] = {}
+    for wrapper in candidates:
+        if isinstance(wrapper, DistributedDataParallel):
+            ranks_of.update(_ranks_by_parameter(wrapper))
+    replicated = {}
+    for owner, module in objects.modules.items():
+        for path, tensor in module.named_parameters():
+            if id(tensor) in ranks_of:
+                name = f"{owner}.{without_wrappers(path)}"
+                id_ = xxhash.xxh3_64_intdigest(name.encode(), seed=ranks_of[id(tensor)])
+                replicated[id_] = _Parameter(name, tensor)
+    return replicated
 
 
 def _ranks_by_parameter(wrapper: DistributedDataParallel) -> Iterator[tuple[int, int]]:

@@ -26,8 +26,8 @@ AGREEMENT_TIMEOUT_S = 5.0
 class MemorySchedule:
     """One rank's view of the steps at which the next save and a stop are due.
 
-    The training thread calls `is_due` and `note_save`, and reads `stop_step`. Both threads call
-    `end`. The background thread calls the other methods.
+    The training thread calls `is_due`, `take_check` and `note_save`, and reads `stop_step`. Both
+    threads call `end`. The background thread calls the other methods.
     """
 
     def __init__(
@@ -37,6 +37,7 @@ class MemorySchedule:
         keep_every: int | None = None,
         resumed_at: int = 0,
         reached: int = 0,
+        check_step: float = math.inf,
     ) -> None:
         self._every_steps = every_steps
         self._keep_every = keep_every
@@ -54,6 +55,8 @@ class MemorySchedule:
         self._due: float = resumed_at or 1
         # After this step all ranks save and exit.
         self.stop_step: float = math.inf
+        # After this step all ranks check their weights together (joint_check.py).
+        self._check_step = check_step
         # The latest step that this rank's training thread has completed.
         self._passed = resumed_at
         self._passed_at = time.monotonic()
@@ -92,6 +95,13 @@ class MemorySchedule:
                 self._next_kept = self._kept_after(step - 1)
             is_due = step >= min(self._due, self.stop_step) or self.must_wait_for_kept(step)
             return is_due and not self._is_over
+
+    def take_check(self, step: int) -> bool:
+        """Return True, once, if a joint check is due. Call this after `is_due`."""
+        if step < self._check_step:
+            return False
+        self._check_step = math.inf
+        return True
 
     def is_kept(self, step: int) -> bool:
         """Return whether a save at this step is the one that `keep_every` asks for."""
@@ -185,6 +195,14 @@ class MemorySchedule:
         with self._changed:
             self.stop_step = step
             self._wanted = math.inf
+            self._changed.notify()
+
+    def agree_on_check(self, peers: Peers, earliest: int) -> None:
+        wanted_for_save = self._wanted
+        step = self._propose(peers, earliest)
+        with self._changed:
+            self._check_step = step
+            self._wanted = wanted_for_save
             self._changed.notify()
 
     def end(self) -> None:

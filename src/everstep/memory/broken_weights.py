@@ -1,0 +1,154 @@
+"""Ends a training whose weights are broken (checks/health.py), before the script uses them.
+
+A save that finds broken weights is not committed. If they are still broken a few steps later, or at
+the end of the loop, all ranks raise. Unless the script catches that, the job goes back to its last
+checkpoint, which cures a hardware fault. If the weights break again before the job has got any
+further, it ends with code 93.
+"""
+
+import atexit
+import contextlib
+import itertools
+import os
+import sys
+import weakref
+from typing import NoReturn
+
+from everstep.core.memory.choice import Choice
+from everstep.core.memory.messages import ConfigErrorRaised, WeightsBroken
+from everstep.core.memory.parts import CheckpointId
+from everstep.core.status.conditions import ConditionKind
+from everstep.errors import ConfigError, Diverged, ReplicasDiffer
+from everstep.exit_codes import ExitCode
+from everstep.memory.checks.health import Defect, Finding, HealthCheck, WeightReport
+from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.saving.saver import Saver
+from everstep.monitor.error_file import is_failure, write_error
+from everstep.monitor.script_end import SCRIPT_END
+
+_FIND_NAN = (
+    "Look for a bad sample or a learning rate that is too high (`everstep help diverged`). If such "
+    "values are intended, pass check_weights=False"
+)
+_KEEP_EQUAL = (
+    "Every rank must load the same weights, call the DDP wrapper and not its module, and make the "
+    'same optimizer steps. If the ranks are meant to differ, as in local SGD, pass check_weights="finite"'
+)
+
+# This numbers the trainings of this process from 0.
+_trainings = itertools.count()
+
+
+class BrokenWeights:
+    """Makes the joint checks of one training, and raises their findings. Use it on the training thread."""
+
+    # This training has begun most recently, and its weights have not been checked at its end.
+    unchecked: "weakref.ref[BrokenWeights] | None" = None
+
+    def __init__(
+        self, agent: AgentClient, choice: Choice, health: HealthCheck, saver: Saver
+    ) -> None:
+        self._agent = agent
+        self._choice = choice
+        self._health = health
+        self._saver = saver
+        self._number = 0
+        self._step = 0
+        # The training has started or resumed, and its loop has neither raised nor been closed.
+        self._is_loop_open = False
+
+    def note_start(self) -> None:
+        self._health.note_start()
+        self._is_loop_open = True
+        self._number = next(_trainings)
+        BrokenWeights.unchecked = weakref.ref(self)
+
+    def note_loop_closed(self) -> None:
+        self._is_loop_open = False
+
+    def check_if_due(self, step: int) -> None:
+        """Call this between two steps. It raises if an earlier save's finding still holds."""
+        self._step = step
+        if self._saver.schedule.take_check(step) and (finding := self._saver.check(step)):
+            raise self._error(finding)
+
+    def check_at_end(self, step: int) -> None:
+        """Call this after the loop's last iteration. It raises if the weights are broken."""
+        if finding := self._final_finding(step):
+            raise self._error(finding)
+
+    def check_after_break(self, step: int) -> None:
+        """Call this where the script leaves its loop. A `break` cannot raise, so this may exit."""
+        if finding := self._final_finding(step):
+            self._exit(finding)
+
+    def check_at_exit(self) -> None:
+        """Check a loop that the script has left unseen, as by `sys.exit(0)`."""
+        # A sweep may have given up its last trial with an exception of its own.
+        may_be_trial = self._number > 0 and not self._is_loop_open
+        if not (may_be_trial or self._saver.has_stopped):
+            report = WeightReport(step=self._step, non_finite=self._health.find_non_finite())
+            if finding := report.own_finding():
+                self._exit(finding)
+
+    def _final_finding(self, step: int) -> Finding | None:
+        if not self._is_loop_open:
+            return None
+        BrokenWeights.unchecked = None
+        return self._saver.check(step, is_at_end=True)
+
+    def _error(self, finding: Finding) -> ConfigError | Diverged | ReplicasDiffer:
+        """Stop saving, tell the agent, and return what to raise."""
+        self._is_loop_open = False
+        BrokenWeights.unchecked = None
+        self._saver.stop()
+        if finding.defect is Defect.SCRIPT_DIFFERS:
+            self._agent.tell(ConfigErrorRaised())
+            return ConfigError(f"{finding}. {_KEEP_EQUAL}")
+        good_step = self._saver.committed.step
+        has_recurred = self._choice.history.has_broken_since(good_step)
+        if has_recurred:
+            start = f"step {good_step:,}" if good_step else "its start"
+            text = f"{finding}, again after the job has gone back to {start}"
+        elif good_step:
+            text = f"{finding}. The last good checkpoint has step {good_step:,}"
+        else:
+            text = f"{finding}. No checkpoint was saved before that"
+        error: Diverged | ReplicasDiffer
+        if finding.defect is Defect.NOT_FINITE:
+            self._agent.open_condition(ConditionKind.DIVERGED, f"the job has diverged: {text}")
+            error = Diverged(f"{text}. {_FIND_NAN}")
+        else:
+            error = ReplicasDiffer(f"{text}. {_KEEP_EQUAL}")
+        # An agent of release 0.9 would blame the checkpoint for the failure, so its job ends.
+        if self._agent.is_of_this_release:
+            found_at = CheckpointId(self._choice.generation, finding.step)
+            self._agent.tell(WeightsBroken(found_at, has_recurred))
+            if not has_recurred:
+                error.code = ExitCode.USER_CODE
+        return error
+
+    def _exit(self, finding: Finding) -> NoReturn:
+        error = self._error(finding)
+        write_error(error, trace=None)
+        for stream in (sys.stdout, sys.stderr):
+            # The script may have closed or replaced it.
+            with contextlib.suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        self._agent.warn(
+            f"the workers exit, since their loop has ended with broken weights: {finding}"
+        )
+        code = error.exit_code if isinstance(error, ConfigError) else error.code
+        assert isinstance(code, int)
+        os._exit(code)
+
+
+@atexit.register
+def _check_at_exit() -> None:
+    training = None if BrokenWeights.unchecked is None else BrokenWeights.unchecked()
+    if training is not None and not (SCRIPT_END.error and is_failure(SCRIPT_END.error)):
+        training.check_at_exit()
+
+
+# A forked child must not use its parent's GPU, or speak for its parent.
+os.register_at_fork(after_in_child=lambda: setattr(BrokenWeights, "unchecked", None))
