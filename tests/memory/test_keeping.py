@@ -29,7 +29,13 @@ def test_each_step_of_keep_every_is_stored_and_no_later_job_deletes_it(job, tmp_
     job(source.replace("t.train()", "t.train_at_once()"), options="--nproc-per-node 2").wait()
     job(script(keep=1, stop=14), options="--nproc-per-node 2").wait()
 
-    assert folders(tmp_path / "kept") == ["step-14-final", "step-3", "step-6", "step-9"]
+    assert folders(tmp_path / "kept") == [
+        "step-11-final",
+        "step-14-final",
+        "step-3",
+        "step-6",
+        "step-9",
+    ]
     for step in (3, 6, 9):
         (folder,) = tmp_path.glob(f"kept/step-{step}-*")
         assert es.MemoryCheckpointer.read(folder)["model"]["weight"].mean() == step

@@ -22,6 +22,9 @@ from everstep.storage.names import RECORD, Mark
 from everstep.storage.parallel import in_parallel
 from everstep.storage.stored_checkpoint import State, StoredCheckpoint, by_step
 
+# This many checkpoints have the mark START at a time.
+STARTS_KEPT = 2
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Pruner:
@@ -49,6 +52,7 @@ class Pruner:
         needed = [*complete[: self.keep], *regular[:1], *milestones.values()]
         needed += [it for it in complete if listing.is_kept(it) and it.id.step not in milestones]
         needed += [it for it in complete if listing.has(Mark.KEPT, it)]
+        needed += [it for it in complete if listing.has(Mark.START, it)]
         needed += [it for pair in listing.inversions for it in pair]
         needed_folders = {it.folder for it in needed}
         for checkpoint in complete:
@@ -137,6 +141,17 @@ class Pruner:
         if self.is_interrupted():
             raise WriteCanceled
         self.directory.storage.delete(path)
+
+
+def keep_start(directory: Directory, folder: str) -> None:
+    """Mark the checkpoint from which a changed job begins, and unmark all but the newest of those."""
+    storage = directory.storage
+    storage.create_if_missing(Mark.START.of(folder))
+    marks = (it for it in storage.names() if it.startswith(Mark.START.value))
+    folders = {it.removeprefix(Mark.START.value) for it in marks} - {folder}
+    earlier = sorted(filter(None, map(names.parse_folder_name, folders)), reverse=True)
+    for checkpoint in earlier[STARTS_KEPT - 1 :]:
+        storage.delete(Mark.START.of(names.folder_name(checkpoint)))
 
 
 def _is_before(folder: str, limit: CheckpointId) -> bool:

@@ -169,3 +169,32 @@ def test_after_a_job_that_could_not_save_the_trainers_own_checkpoint_wins_if_it_
     jobs.run(**plan | own_resume)
 
     assert jobs.starts() == [0, start]
+
+
+def stop_job(jobs, step, **plan):
+    log = jobs.run(code=92, stop=step, **STORED, **plan)
+    # The script takes the mark of that stop for a sign that its checkpoint is torn.
+    (jobs.folder / f"job/failed-{step}").unlink()
+    return log
+
+
+def test_a_newly_named_older_checkpoint_is_resumed_once_and_the_latest_is_no_choice(jobs, trainer):
+    named = PLANS[trainer]["own_resume"]
+    stop_job(jobs, 8, args=named(4).get("args", {}))
+    stop_job(jobs, 10, **named(8))
+    stored = {it.name for it in jobs.folder.glob("job/resume/step-*")}
+    assert "newly names" in stop_job(jobs, 8, **named(4))
+    assert stored < {it.name for it in jobs.folder.glob("job/resume/step-*")}
+    jobs.run(**STORED, **named(4))
+
+    assert jobs.starts() == [0, 9, 4, 9]
+
+
+@EXTRA
+def test_the_latest_checkpoint_of_an_abandoned_training_is_not_resumed(jobs, trainer):
+    named = PLANS[trainer]["own_resume"]
+    stop_job(jobs, 12, args=named(4).get("args", {}))
+    stop_job(jobs, 5, **named(4))
+    jobs.run(**STORED, **named(12))
+
+    assert jobs.starts() == [0, 4, 6]

@@ -14,6 +14,7 @@ Read the files in this order:
     steps.py        drives the MemorySession of everstep.memory from a trainer's steps
     loader.py       takes the place of a training loader, so that its position is known
     start_hooks.py  keeps a setting that the next job's hooks set differently
+    named_checkpoint.py  whether the user has chosen one of the trainer's own checkpoints
     output_files.py follows the trainer's own files, such as its best checkpoint
     attributes.py   warns about state in subclasses and callbacks that is not saved
 

@@ -1,0 +1,154 @@
+"""Whether a new job continues the directory's training, and which checkpoints it leaves there."""
+
+import re
+import shlex
+import signal
+
+import pytest
+import torch
+
+from everstep.cli import main
+from everstep.memory.resuming.experiment import Experiment, is_chosen
+from tests.memory.jobs import spans
+from tests.memory.tiny_jobs import folders
+
+
+@pytest.mark.parametrize(
+    ("words", "environment", "expected"),
+    [
+        ("--seed 7", {}, True),
+        ("--seed=7", {"SLURM_ARRAY_TASK_ID": "7"}, True),
+        ("train.seed=7", {}, True),
+        ("7", {}, True),
+        ("--config run.yaml", {}, True),
+        ("", {"SEED": "7"}, True),
+        ("--seed 77 --workers 7", {}, False),
+        ("--config other.yaml", {"PL_GLOBAL_SEED": "7"}, False),
+        ("--seed 7", {"SLURM_JOB_ID": "7"}, False),
+        ("--seed 7", {"PBS_JOBID": "7.server"}, False),
+        ("--seed 7 --job-id 7", {}, False),
+    ],
+)
+def test_a_seed_is_chosen_if_it_is_named_and_is_not_the_jobs_id(
+    tmp_path, monkeypatch, words, environment, expected
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run.yaml").write_text("epochs: 3\nseed: 7\n")
+    (tmp_path / "other.yaml").write_text("seed: 3\nepochs: 7\n")
+
+    assert is_chosen(7, ["train.py", *words.split()], environment) is expected
+
+
+def experiment(word, seed=0, *, is_chosen=True, ranks=1, change=list, is_seeded_late=False):
+    torch.manual_seed(ord(word) if is_seeded_late else seed)
+    torch.randn(100)
+    layer = torch.nn.Linear(8, 8)
+    with torch.no_grad():
+        change(layer.weight)
+    job = Experiment(arguments=(word,), world_size=ranks, seed=seed, is_seed_chosen=is_chosen)
+    return job.with_weights([it.detach() for it in layer.parameters()])
+
+
+def halve(weight):
+    weight.mul_(0.5)
+
+
+def load_trained(weight):
+    weight.add_(1e-5 * torch.randn_like(weight))
+
+
+@pytest.mark.parametrize(
+    ("word", "settings", "proof"),
+    [
+        ("b", {"seed": 2}, "its seed was 0, and is 2"),
+        ("b", {"change": halve}, "other initial weights"),
+        ("b", {"change": torch.nn.init.normal_}, "other initial weights"),
+        ("b", {}, ""),
+        ("a", {"seed": 2}, ""),
+        ("a", {"change": halve}, ""),
+        ("b", {"seed": 2, "is_chosen": False}, ""),
+        ("b", {"change": halve, "ranks": 2}, ""),
+        ("b", {"change": load_trained}, ""),
+        ("b", {"is_seeded_late": True}, ""),
+    ],
+)
+def test_another_experiment_needs_other_arguments_and_proof(word, settings, proof):
+    why = experiment(word, **settings).why_other_than(experiment("a"))
+
+    assert (proof in why, bool(why)) == (True, bool(proof))
+
+
+def run_command(words):
+    with pytest.raises(SystemExit) as end:
+        main(words)
+    assert not end.value.code
+
+
+SEEDED = """
+    import argparse
+    parser = argparse.ArgumentParser()
+    for name in ("seed", "lr", "steps", "limit"):
+        parser.add_argument(f"--{name}", type=float)
+    args = parser.parse_args()
+    torch.manual_seed(int(args.seed))
+    t = Tiny(width=4, directory="kept", keep=1)
+    t.optimizer.param_groups[0]["lr"] = args.lr or 1.0
+    for step in t.memory.steps(int(args.steps or 99)):
+        t.train()
+        if step == args.limit: die()
+"""
+
+
+def test_another_seed_is_refused_until_the_advised_command_has_run(job, tmp_path):
+    job(SEEDED, *["--seed", "1", "--limit", "4"]).wait(1)
+    refused = job(SEEDED, *["--seed", "2", "--steps", "6"], options="--max-restarts 3").wait(90)
+    assert "its seed was 1, and is 2" in refused.log
+    assert (refused.steps, folders(tmp_path / "kept")) == ([], ["step-4"])
+
+    run_command(shlex.split(re.search("`everstep (rollback .*?)`", refused.log)[1]))
+    assert job(SEEDED, *["--seed", "2", "--steps", "6"]).wait().steps == [5, 6]
+
+
+def test_a_finished_training_stays_and_so_do_the_newest_two_starts_of_edited_jobs(job, tmp_path):
+    job(SEEDED, *["--seed", "1", "--steps", "3"]).wait()
+    for rate, limit in [(1, 4), (2, 6), (3, 8), (3, 10), (4, 12)]:
+        job(SEEDED, *f"--seed 1 --lr {rate} --limit {limit}".split()).wait(1)
+
+    assert folders(tmp_path / "kept") == ["step-10", "step-12", "step-3-final", "step-6"]
+
+
+OWN = """
+    t = Tiny(width=4, directory=sys.argv[1] or None)
+    for step in t.memory.steps(t.load(), int(sys.argv[2])):
+        t.train()
+        t.save()
+        if step + 1 == int(sys.argv[3]): die()
+"""
+
+
+def test_the_scripts_own_resume_stands_beyond_what_the_last_job_has_reached(job, tmp_path):
+    job(OWN, "kept", "3", "0").wait()
+    job(OWN, "", "8", "0").wait()
+    run = job(OWN, "kept", "10", "0").wait()
+
+    assert run.steps == [9, 10]
+    assert "starts at 8, which the directory's last job cannot have reached" in run.log
+    assert "step-3-final set aside" in folders(tmp_path / "kept")
+
+
+def test_the_directory_wins_over_a_file_that_its_last_job_may_have_written(job, tmp_path):
+    job(OWN, "kept", "10", "4").wait(1)
+    job(OWN, "", "8", "0").wait()
+
+    assert job(OWN, "kept", "10", "0").wait().steps == spans((3, 10))
+
+
+def test_a_rollback_is_not_undone_by_the_scripts_later_file(job, tmp_path):
+    job(OWN, "kept", "3", "0").wait()
+    job(OWN, "kept", "12", "0").wait()
+    run_command(["rollback", "3", "--folder", str(tmp_path / "kept")])
+    halts = OWN.replace("t.save()", "step == 4 and t.halt()")
+    stopped = job(halts, "kept", "14", "0").until_halted()
+    stopped.agent.kill(signal.SIGTERM)
+
+    assert stopped.wait(92).steps + job(halts, "kept", "14", "0").wait().steps == spans((4, 14))
