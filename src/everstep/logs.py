@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
+from everstep.settings.redaction import without_url_passwords
 from everstep.settings.worker_environment import group_and_rank
 
 LogFormat = Literal["text", "json"]
@@ -81,7 +82,9 @@ class _StderrFormatter(TextFormatter):
     def format(self, record: logging.LogRecord) -> str:
         if str(record.name).partition(".")[0] != "everstep":
             return logging.Formatter().format(record)
-        return for_stream(super().format(record), is_terminal=_is_stderr_a_terminal())
+        return for_stream(
+            without_url_passwords(super().format(record)), is_terminal=_is_stderr_a_terminal()
+        )
 
 
 def _is_stderr_a_terminal() -> bool:
@@ -150,7 +153,7 @@ class JsonFormatter(logging.Formatter):
             text = record.getMessage()
         elif record.args:
             text = text % record.args
-        line["message"] = text
+        line["message"] = without_url_passwords(text)
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 
@@ -147,7 +148,7 @@ def test_a_script_for_nvidias_wrapper_runs_with_its_import_changed(
 def test_with_min_healthy_the_others_continue_in_their_processes(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
+    lighthouse = spawn([*OPEN_LIGHTHOUSE, "--port", "0"], until_teardown=True)
     address = lighthouse.read_line().rpartition(" ")[2].strip()
     path = script(tmp_path, SURVIVOR)
     options = (

@@ -18,6 +18,7 @@ from everstep.exit_codes import ExitCode
 from everstep.link.websocket.auth import http_key
 from tests.link.parties import TOKEN, Member, Party
 from tests.support import proc
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
@@ -51,7 +52,7 @@ def test_it_says_where_it_listens_serves_and_ends_cleanly(
     token_file.write_bytes(TOKEN + b"\n")
     token_file.chmod(0o600)
     files = ["--state-dir", str(tmp_path / "state"), "--token-file", str(token_file)]
-    process = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0", *files], env=CLEAN)
+    process = spawn([*OPEN_LIGHTHOUSE, "--port", "0", *files], env=CLEAN)
     address = process.expect_line("listening on").rpartition(" ")[2]
     with urllib.request.urlopen(f"http://{address}/healthz", timeout=10.0) as response:
         assert response.read() == b"ok\n"
@@ -78,7 +79,7 @@ def test_it_ignores_a_sigterm_that_was_ignored_when_it_started(spawn: Spawner) -
 def test_a_taken_port_is_one_line_and_exit_90(spawn: Spawner) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        process = spawn(["-m", "everstep.cli", "lighthouse", "--port", str(port)], env=CLEAN)
+        process = spawn([*OPEN_LIGHTHOUSE, "--port", str(port)], env=CLEAN)
         assert process.wait() == ExitCode.CONFIGURATION
     lines = process.stderr_path.read_text().splitlines()
     assert len(lines) == 1
@@ -97,7 +98,7 @@ def test_a_taken_port_is_one_line_and_exit_90(spawn: Spawner) -> None:
 def test_a_wrong_setting_is_one_line_and_exit_90(
     spawn: Spawner, arguments: list[str], wrong: str
 ) -> None:
-    process = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0", *arguments], env=CLEAN)
+    process = spawn([*OPEN_LIGHTHOUSE, "--port", "0", *arguments], env=CLEAN)
     assert process.wait() == ExitCode.CONFIGURATION
     lines = process.stderr_path.read_text().splitlines()
     assert len(lines) == 1
@@ -136,9 +137,7 @@ def test_a_forked_child_does_not_keep_a_dead_lighthouses_port_and_links(spawn: S
 
 
 def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
-    server = spawn(
-        ["-m", "everstep.cli", "lighthouse", "--port", "0", "--log-format", "json"], env=CLEAN
-    )
+    server = spawn([*OPEN_LIGHTHOUSE, "--port", "0", "--log-format", "json"], env=CLEAN)
     address = server.expect_line("listening on").rpartition(" ")[2]
     where = ["--lighthouse", address, "--job", "job"]
     with Member(f"http://{address}", "a", expected_replicas=2) as a:
@@ -200,9 +199,7 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
 def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begin_anew(
     spawn: Spawner,
 ) -> None:
-    server = spawn(
-        ["-m", "everstep.cli", "lighthouse", "--port", "0"], env=CLEAN, until_teardown=True
-    )
+    server = spawn([*OPEN_LIGHTHOUSE, "--port", "0"], env=CLEAN, until_teardown=True)
     address = server.expect_line("listening on").rpartition(" ")[2]
     where = ["--lighthouse", address, "--job", "job"]
     unknown = spawn(["-m", "everstep.cli", "new-history", *where], env=CLEAN)

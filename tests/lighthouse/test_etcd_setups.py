@@ -12,6 +12,7 @@ import pytest
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd_client import Etcd
 from tests.support.etcd import READY_S, RUN, free_ports
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -30,7 +31,7 @@ def start_etcd(spawn: Spawner, folder: Path, scheme: str, *options: str) -> int:
 
 
 def start_lighthouse(spawn: Spawner, state: str, *, until_teardown: bool = False) -> Spawned:
-    command = ["-m", "everstep.cli", "lighthouse", "--port=0", f"--state={state}"]
+    command = [*OPEN_LIGHTHOUSE, "--port=0", f"--state={state}"]
     return spawn(command, until_teardown=until_teardown)
 
 

@@ -41,6 +41,8 @@ if sys.argv[3] == "asyncio":
     sys.modules["uvloop"] = None
 limit = int(sys.argv[1])
 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+from everstep.commands import separate_lighthouse as it
+it.serve_with_token = lambda settings, say: it.serve(settings, lambda ready: say(ready.address))
 from everstep.cli import main
 sys.argv[1:] = ["lighthouse", "--port", sys.argv[2]]
 main()

@@ -16,6 +16,7 @@ from tests.memory import jobs
 from tests.memory.jobs import DEADLINE_S, STEPS, spans, steps_run
 from tests.support import proc
 from tests.support.kit.agents import stderr_of
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.waiting import wait_until
 
 SOAK = pytest.mark.soak
@@ -73,7 +74,7 @@ def test_a_different_learning_rate_is_named_and_the_script_resumes_by_itself(spa
 def test_a_lighthouse_with_notify_reports_forgotten_state(spawn, tmp_path):
     alerts = tmp_path / "alerts"
     alerts.touch()
-    command = ["-m", "everstep.cli", "lighthouse", "--port", "0", "--notify", f"cat >> {alerts}"]
+    command = [*OPEN_LIGHTHOUSE, "--port", "0", "--notify", f"cat >> {alerts}"]
     url = spawn(command, until_teardown=True).expect_line("listening").split()[-1]
     options = ("--lighthouse", url, "--rdzv-id", "default")
     agent = jobs.start(

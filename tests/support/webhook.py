@@ -15,7 +15,9 @@ class Webhook(http.server.ThreadingHTTPServer):
 
     def __init__(self, statuses: tuple[int, ...], hangs: bool) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}/hooks/{SECRET}"
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        # A command line may not have this one.
+        self.secret_url = f"{self.url}/hooks/{SECRET}"
         self.posts: list[dict] = []
         self.statuses = list(statuses)
         self.retry_after = ""

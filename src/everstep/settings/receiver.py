@@ -14,6 +14,8 @@ from everstep.errors import ConfigError
 from everstep.settings import placeholders, shell_commands, spelling
 
 VARIABLE = "EVERSTEP_NOTIFY"
+# Messages name the option thus if it comes from the command line, and add its origin otherwise.
+OPTION = "--notify"
 HIDDEN = "(secret)"
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*)://")
 _URL_WITHOUT_SCHEME = re.compile(r"[\w-]+(\.[\w-]+)+(:\d+)?/\S*|[\w.-]+:\d+(/\S*)?")
@@ -57,6 +59,8 @@ def receiver(
     scheme = _SCHEME.match(url)
     if scheme is not None:
         _check_url(url, scheme[1].lower(), where)
+        if where == OPTION:
+            _check_shows_no_secret(spelling.unquoted(text))
         if placeholders.VARIABLE.search(url):
             log.warning(
                 "%s has a variable that is not set, so it stays unexpanded in the URL", where
@@ -79,6 +83,17 @@ def receiver(
     command = shell_commands.command(text)
     _warn_unless_runnable(placeholders.expanded(command, environ or {}), where)
     return Receiver(command=command)
+
+
+def _check_shows_no_secret(written: str) -> None:
+    """Refuse a URL of the command line that has more than a host. A variable shows nothing."""
+    after_scheme = placeholders.VARIABLE.sub("", written).partition("://")[2]
+    if re.search(r"[/?#@]", after_scheme.rstrip("/>")):
+        raise ConfigError(
+            f"every user of this machine can read the URL of {OPTION} with `ps`, and its path, query "
+            f"or login may be a secret: set {VARIABLE} instead, or `notify` in the configuration "
+            "file of `everstep run`"
+        )
 
 
 def _warn_unless_runnable(command: str, where: str) -> None:

@@ -20,12 +20,13 @@ _ENDING = (
 _NAME = re.compile(rf"[-+]*(?:[\w./@-]*{_ENDING}|token|pass)", re.IGNORECASE)
 # `--use-auth-token` has no value, so the word after it is the next option.
 _OPTION = re.compile(r"--[a-z][a-z\d_.-]*")
+# People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
+_URL_PASSWORD = r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)"
 # Each pattern's first group stays, and the rest of its match is the secret.
 _WITHIN_TEXT = tuple(
     re.compile(pattern, re.IGNORECASE)
     for pattern in (
-        # People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
-        r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)",
+        _URL_PASSWORD,
         # A token may stand in the place of the user.
         r"(rediss?://)[^\s:/@]+(?=@)",
         r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
@@ -47,6 +48,11 @@ def redacted(text: str) -> str:
     for pattern in _WITHIN_TEXT:
         text = pattern.sub(rf"\g<1>{SECRET}", text)
     return text
+
+
+def without_url_passwords(text: str) -> str:
+    """Hide only the passwords of URLs. The log must keep the key of a link to the dashboard."""
+    return re.sub(_URL_PASSWORD, rf"\g<1>{SECRET}", text)
 
 
 def redacted_words(words: Iterable[str]) -> list[str]:

@@ -9,6 +9,7 @@ from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
 from everstep.launcher.health.exclusion import NodeHealth
 from everstep.launcher.health.node_health import Finding, Subject
 from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
@@ -108,7 +109,7 @@ def test_an_ill_node_does_not_join_where_another_can_take_its_place(is_alone: bo
 def test_an_ill_node_is_excluded_and_named_until_it_is_admitted(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
+    lighthouse = spawn([*OPEN_LIGHTHOUSE, "--port", "0"], until_teardown=True)
     address = lighthouse.read_line().rpartition(" ")[2].strip()
     where = ("--lighthouse", address)
     fixed = tmp_path / "fixed"

@@ -12,6 +12,7 @@ import pytest
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.rendezvous.agents import DEADLINE_S, Agents, agents_on, check_all_rounds
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner
 
@@ -29,7 +30,7 @@ def agents(spawn: Spawner) -> Iterator[Agents]:
 
 
 def lighthouse_process(spawn: Spawner, port: int = 0) -> Spawned:
-    return spawn(["-m", "everstep.cli", "lighthouse", "--port", str(port)], until_teardown=True)
+    return spawn([*OPEN_LIGHTHOUSE, "--port", str(port)], until_teardown=True)
 
 
 def address_of(lighthouse: Spawned) -> str:

@@ -22,6 +22,7 @@ from tests.launcher.observed_job import (
 from tests.launcher.reports.unattended_job import TRAIN, everstep, told
 from tests.launcher.workers.plain_scripts import line_of
 from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import SECRET, webhook
@@ -121,7 +122,7 @@ def test_a_job_ends_though_a_group_that_came_back_hangs(spawn, tmp_path, lightho
 
 
 def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
-    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"])
+    server = spawn([*OPEN_LIGHTHOUSE, "--port", "0"])
     where = target(
         lighthouse=server.expect_line("listening", PATIENCE_S).split()[-1], job_id="plain"
     )
@@ -144,7 +145,7 @@ def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
 
 
 def test_notify_goodput_reaches_the_lighthouse_that_evaluates_the_hour(spawn, tmp_path):
-    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
+    server = spawn([*OPEN_LIGHTHOUSE, "--port", "0"], until_teardown=True)
     address = server.expect_line("listening", PATIENCE_S).split()[-1].removeprefix("http://")
     options = ("--notify", "cat", "--notify-goodput", "0.95", "--no-python", "true")
     with Relay(address) as relay:
@@ -155,9 +156,7 @@ def test_notify_goodput_reaches_the_lighthouse_that_evaluates_the_hour(spawn, tm
 
 def test_a_lighthouse_tells_of_a_job_whose_only_node_has_died(spawn, tmp_path):
     with webhook() as hook:
-        server = spawn(
-            ["-m", "everstep.cli", "lighthouse", "--port", "0"], env={"EVERSTEP_NOTIFY": hook.url}
-        )
+        server = spawn([*OPEN_LIGHTHOUSE, "--port", "0"], env={"EVERSTEP_NOTIFY": hook.secret_url})
         address = server.expect_line("listening", PATIENCE_S).split()[-1]
         path = script(tmp_path, "import signal; print('up'); signal.pause()")
         agent = start(spawn, tmp_path, target(lighthouse=address), "--no-standby", path)

@@ -29,7 +29,7 @@ def send(to: Receiver) -> None:
 
 def test_a_post_has_the_text_in_one_block_of_code_that_mentions_nobody():
     with webhook() as hook:
-        send(Receiver(url=hook.url))
+        send(Receiver(url=hook.secret_url))
     (text,) = hook.texts("group-given-up")
     assert text.startswith(
         "Everstep: a group is no longer restarted\n```\nwhy: ValueError: &lt;!channel&gt;"
@@ -71,14 +71,14 @@ def test_a_command_reads_the_text_and_runs_nothing_of_it(tmp_path, monkeypatch):
 
 def test_a_receiver_that_is_down_for_a_moment_gets_it_again():
     with webhook(503) as hook:
-        send(Receiver(url=hook.url))
+        send(Receiver(url=hook.secret_url))
     assert len(hook.posts) == 2
 
 
 def test_the_last_notification_waits_as_long_as_the_receiver_asks():
     with webhook(429) as hook:
         hook.retry_after = "2"
-        send(Receiver(url=hook.url))
+        send(Receiver(url=hook.secret_url))
     refused_at, accepted_at = hook.times
     assert accepted_at >= refused_at + 2
 
@@ -87,21 +87,23 @@ def test_the_last_notification_waits_as_long_as_the_receiver_asks():
 def test_a_pause_beyond_the_exit_is_not_waited_for(retry_after, caplog):
     with webhook(429) as hook:
         hook.retry_after = retry_after
-        send(Receiver(url=hook.url))
+        send(Receiver(url=hook.secret_url))
     assert len(hook.posts) == 1
     assert "returned HTTP 429" in caplog.text
 
 
 def test_a_password_in_the_message_of_an_exception_is_not_sent():
     with webhook() as hook:
-        deliver(Receiver(url=hook.url), Notification(ALARM, f"OSError: db://me:{SECRET}@host"))
+        deliver(
+            Receiver(url=hook.secret_url), Notification(ALARM, f"OSError: db://me:{SECRET}@host")
+        )
     assert "OSError: db://me:SECRET@host" in hook.posts[0]["text"]
 
 
 @pytest.mark.parametrize("status", [302, 404])
 def test_a_refusal_is_logged_without_the_url_and_no_redirect_is_followed(status, caplog):
     with webhook(status) as hook:
-        send(Receiver(url=hook.url))
+        send(Receiver(url=hook.secret_url))
     assert len(hook.posts) == 1
     assert f"the receiver of --notify returned HTTP {status}" in caplog.text
     assert SECRET not in caplog.text

@@ -23,6 +23,7 @@ from everstep.link.operate import ask
 from everstep.link.subscribe import target
 from tests.support.kit.job import Job, Running
 from tests.support.kit.worker.recording import HistoryFile
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 
 # How often each kind is drawn.
 KINDS = {
@@ -107,7 +108,7 @@ class Rain(Job):
     # ---- the lighthouse is a process
 
     def open_lighthouse(self) -> str:
-        command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--log-format", "json"]
+        command = [sys.executable, *OPEN_LIGHTHOUSE, "--log-format", "json"]
         command += [
             "--heartbeat-timeout",
             str(HEARTBEAT_TIMEOUT_S),

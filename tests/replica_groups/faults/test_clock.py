@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.support.open_lighthouse import OPEN_LIGHTHOUSE
 from tests.support.processes import Spawned, Spawner
 
 ROOT = Path(__file__).parents[3]
@@ -42,7 +43,7 @@ time_t time(time_t *out) {
     return now.tv_sec;
 }
 """
-LIGHTHOUSE = ["-m", "everstep.cli", "lighthouse", "--port", "0"]
+LIGHTHOUSE = [*OPEN_LIGHTHOUSE, "--port", "0"]
 
 
 def until_step(worker: Spawned, step: int) -> None:

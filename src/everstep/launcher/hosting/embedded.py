@@ -57,6 +57,8 @@ def with_token(settings: JobSettings) -> JobSettings:
     if endpoints.is_lighthouse_in_an_agent:
         is_local = is_loopback(endpoints.lighthouse_bind)
     else:
+        if settings.token is None:
+            local_lighthouses.wait_for_start(endpoints.lighthouse or "")
         is_local = local_lighthouses.find(endpoints.lighthouse or "") is not None
     if settings.token is not None or not is_local:
         return settings

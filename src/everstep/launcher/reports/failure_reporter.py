@@ -13,6 +13,7 @@ from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.restarts.restart_events import ReportFailure, Tally
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.report import Failure, last_words
+from everstep.settings.redaction import redacted
 
 # The number of recent incidents that are remembered, so that each is logged only once.
 INCIDENTS_MAX = 1024
@@ -45,19 +46,19 @@ class FailureReporter:
         what = f"{who} died ({self._cause_to_report(failure, first)})"
         return WorkersFailed(
             group=failure.group,
-            what=what,
-            then=failure.then,
+            what=redacted(what),
+            then=redacted(failure.then),
             exit_code=failure.exit_code,
             is_after_loop=failure.is_after_loop,
             groups=self._settings.replica_groups_total,
-            cause=failure.why,
+            cause=redacted(failure.why),
             host=self._settings.options.node_name or socket.gethostname(),
             is_restarted=failure.is_restarted,
             restarts=tally.restarts,
             restarts_max=tally.restarts_max,
             step=tally.step,
             log=first.files.log if first is not None else "",
-            last_words=last_words(first) if first is not None else "",
+            last_words=redacted(last_words(first)) if first is not None else "",
         )
 
     def _cause_to_report(self, failure: ReportFailure, first: Failure | None) -> str:

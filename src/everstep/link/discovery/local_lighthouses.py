@@ -1,6 +1,6 @@
 """Keeps track of the lighthouses that this user's agents run on this machine.
 
-An agent (`everstep run`) that starts a lighthouse protects it with a token. Otherwise every user of
+`everstep run` and `everstep lighthouse` protect a lighthouse with a token. Otherwise every user of
 the machine could end the job. The job's other agents and `everstep status` read the token from the
 folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
 
@@ -17,6 +17,7 @@ import secrets
 import socket
 import stat
 import tempfile
+import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -26,6 +27,7 @@ from everstep.errors import ConfigError
 from everstep.settings.hosts import is_loopback
 
 CONNECT_TIMEOUT_S = 1.0
+START_WAIT_S = 2.0
 REPORTS_MAX = 20
 
 
@@ -45,6 +47,8 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     token_file: str = ""
     # False if `url` belongs to another agent, which usually runs on another machine.
     is_hosted_here: bool = True
+    # True for `everstep lighthouse`, which serves any job. Its `job_id` is then "default".
+    is_separate: bool = False
 
 
 def own_token() -> str:
@@ -82,11 +86,27 @@ def forget(entry: LocalLighthouse) -> None:
 
 def find(url: str) -> LocalLighthouse | None:
     """Return the entry of this user's private (loopback only) lighthouse at `url`, or None."""
-    # Such a lighthouse has a single address, so a list of addresses means some other lighthouse.
-    if "," in url or not is_loopback(urlsplit(url).hostname or ""):
+    if "," in url:
+        # Only separate lighthouses can stand in for each other.
+        entries = filter(None, map(find, url.split(",")))
+        return next((entry for entry in entries if entry.is_separate), None)
+    if not is_loopback(urlsplit(url).hostname or ""):
         return None
     entry = _read_entry(_entry_path(url))
     return entry if entry is not None and entry.is_private else None
+
+
+def wait_for_start(url: str) -> None:
+    """Wait briefly for a lighthouse on this machine that was started together with the caller."""
+    if "," in url or not is_loopback(urlsplit(url).hostname or ""):
+        return
+    deadline = time.monotonic() + START_WAIT_S
+    while find(url) is None and time.monotonic() < deadline:
+        is_listening = _is_listening(url)
+        # A lighthouse writes its entry just after it has begun to listen.
+        time.sleep(0.05)
+        if is_listening:
+            return
 
 
 def token_for(url: str) -> bytes | None:
@@ -113,7 +133,7 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     # may begin with a digit too, but they end in ".html".
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
         entry = _read_entry(path)
-        if entry is None:
+        if entry is None or entry.is_separate:
             continue
         if not entry.is_hosted_here and not Path(f"/proc/{entry.pid}").exists():
             path.unlink(missing_ok=True)

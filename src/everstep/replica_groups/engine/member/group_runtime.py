@@ -51,6 +51,7 @@ from everstep.replica_groups.engine.member.leader_address import STARTUP_MARGIN_
 from everstep.replica_groups.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.replica_groups.engine.member.script_status import lingering_place
 from everstep.settings.config import ManagerSettings
+from everstep.settings.redaction import redacted
 
 # Once the script has ended on some rank, another rank waits this long for a step to advance.
 ABANDONED_S = 60.0
@@ -342,7 +343,9 @@ class LeaderRuntime(RankRuntime):
         detail = f"rank {rank} ended ({detail})"
         self._fail_group(detail)
         if self._client is not None:
-            goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True, death=self._death)
+            goodbye = Goodbye(
+                redacted(detail)[:DETAIL_CHARS_MAX], is_failure=True, death=self._death
+            )
             self._client.close(goodbye, timeout_s=0.2)
         assert self._channel is not None
         self._channel.send(GroupEnds(detail))

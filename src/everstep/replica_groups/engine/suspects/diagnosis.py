@@ -36,6 +36,7 @@ from everstep.replica_groups.engine.suspects.exchange import await_all, exchange
 from everstep.replica_groups.engine.suspects.probes import AttemptProbes, Probes
 from everstep.replica_groups.engine.suspects.resolution_log import ResolutionLog
 from everstep.replica_groups.engine.suspects.sources import StreamTracker, Tracker, Trackers
+from everstep.settings.redaction import redacted
 
 
 class _Shared(msgspec.Struct):
@@ -165,7 +166,7 @@ class Diagnosis:
             held = self._trackers.held(only_reduced=False)
             busy_with = [held[index] for index in blamed if index < len(held)] or held
             samples = {it for batch in busy_with for it in samples_of(batch)}
-        why = sendable_text(f"{type(error).__name__}: {error}")
+        why = sendable_text(redacted(f"{type(error).__name__}: {error}"))
         if samples:
             runtime.log.warning(
                 "this rank is exiting with %s: %s", self._trackers.describe(samples), why

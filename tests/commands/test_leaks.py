@@ -1,0 +1,84 @@
+"""By default, no secret reaches a report, `ps` or another user."""
+
+import logging
+
+import pytest
+
+from everstep import cli
+from everstep.errors import ConfigError
+from everstep.launcher.config_show import show
+from everstep.logs import JsonFormatter
+from everstep.settings.receiver import Receiver, receiver
+from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.waiting import wait_until
+
+FAILS = """
+import os, time, torch, everstep as es
+with es.Manager() as manager:
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    for step in manager.steps(int(os.environ["STEPS"])):
+        if step == 5 and manager.rank == 1:
+            raise OSError(f"403 Forbidden: {os.environ['DATA']}")
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        time.sleep(0.1)
+"""
+
+
+def everstep(spawn, folder, *words):
+    return spawn(["-m", cli.__name__, *words], env={"TMPDIR": str(folder)}, until_teardown=True)
+
+
+def test_a_plain_lighthouse_serves_only_those_who_can_read_its_users_token(spawn, tmp_path):
+    (other := tmp_path / "other").mkdir()
+    lighthouse = everstep(spawn, tmp_path, "lighthouse", "--port=0")
+    wait_until(lambda: "listening" in lighthouse.stdout_path.read_text(), 30)
+    option = f"--lighthouse={lighthouse.stdout_path.read_text().split()[-1]}"
+    command = (option, "--replica-groups=auto", script(tmp_path, FAILS))
+    assert start_agent(spawn, tmp_path, *command, STEPS="1").wait(60) == 0
+    stranger = everstep(spawn, other, "stop", option)
+    assert stranger.wait(30) != 0
+    assert "token" in stranger.output()
+
+
+def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
+    url = "https://me:pw0rd77@data.example/a.tar?X-Amz-Signature=51gn3d77"
+    options = ("--replica-groups=auto", "--nproc-per-node=2", script(tmp_path, FAILS))
+    agent = start_agent(spawn, tmp_path, *options, as_typed=True, STEPS="100000", DATA=url)
+    wait_until(lambda: "group 1 died" in stderr_of(agent), 60)
+    page = tmp_path / "job.html"
+    views = []
+    for words in (("report", str(page)), ("status", "--json"), ("why",)):
+        command = everstep(spawn, tmp_path, *words)
+        command.wait(30)
+        views.append(command.output())
+    shown = page.read_text() + "".join(views)
+    agent.process.terminate()
+    agent.wait(60)
+    assert "403 Forbidden" in shown
+    assert "pw0rd77" not in shown
+    assert "51gn3d77" not in shown
+
+
+@pytest.mark.parametrize("switches", [[], ["--json"]])
+def test_config_show_hides_a_secret_of_the_script(capsys, switches):
+    show([*switches, "train.py", "--hf-token", "hf_77"], {})
+    shown = capsys.readouterr().out
+    assert "--hf-token" in shown
+    assert "hf_77" not in shown
+
+
+@pytest.mark.parametrize("rest", ["a.example/hook", "a.example?key=7", "me:pw@a.example"])
+def test_a_url_with_more_than_a_host_is_refused_only_on_the_command_line(rest):
+    url = f"https://{rest}"
+    with pytest.raises(ConfigError, match=r"EVERSTEP_NOTIFY.*configuration file"):
+        receiver(url, "--notify")
+    assert receiver(url, "EVERSTEP_NOTIFY") == Receiver(url=url)
+    assert receiver("$HOOK", "--notify", {"HOOK": url}) == Receiver(url=url)
+
+
+def test_the_log_hides_the_password_of_a_url():
+    record = logging.makeLogRecord({"msg": "saved to %s", "args": ("sftp://me:pw0rd@host/run",)})
+    assert "saved to sftp://me:SECRET@host/run" in JsonFormatter().format(record)
