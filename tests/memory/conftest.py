@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import everstep as es
+from everstep import cli
 from tests.memory.jobs import DEADLINE_S
 from tests.memory.tiny_jobs import TinyJob
 from tests.support.waiting import wait_until
@@ -14,6 +15,23 @@ from tests.support.waiting import wait_until
 @pytest.fixture
 def job(spawn, tmp_path):
     return functools.partial(TinyJob, spawn, tmp_path)
+
+
+@pytest.fixture
+def everstep(capsys):
+    """Return a function that runs a command, checks its exit code, and returns its output."""
+
+    def run(*words, code=0):
+        try:
+            cli.main([str(word) for word in words])
+            exit_code = 0
+        except SystemExit as exited:
+            exit_code = exited.code or 0
+        output = "".join(capsys.readouterr())
+        assert exit_code == code, output
+        return output
+
+    return run
 
 
 @pytest.fixture

@@ -1,10 +1,8 @@
 """`everstep rollback` and `everstep new-history` for a job with a directory."""
 
 import os
+import re
 
-import pytest
-
-from everstep import cli
 from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import DirectoryClaim, Phase
 from everstep.storage.rollback import CONFIRM_S, StaleRequests
@@ -13,22 +11,6 @@ from tests.memory.stored_jobs import failed_at, script
 from tests.memory.stored_states import at, printed_command, resumable, store
 from tests.memory.tiny_jobs import DEADLINE_S, folders, joining
 from tests.support.waiting import wait_until
-
-
-@pytest.fixture
-def everstep(capsys):
-    """Return a function that runs a command, checks its exit code, and returns its output."""
-
-    def run(*words, code=0):
-        try:
-            cli.main([str(word) for word in words])
-            exit_code = 0
-        except SystemExit as exited:
-            exit_code = exited.code or 0
-        assert exit_code == code
-        return "".join(capsys.readouterr())
-
-    return run
 
 
 def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep, tmp_path):
@@ -64,6 +46,60 @@ def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthou
     assert "an operator rolled the job back to step 2" in why
     assert "stored checkpoint of step 12, " in why
     assert "fail" not in why.replace(str(tmp_path), "")
+
+
+def test_a_running_job_is_rolled_back_into_an_edited_script(job, everstep, lighthouse, tmp_path):
+    source = """
+        extra = {"factor": 1.0}
+        t = Tiny()
+        t.memory = es.MemoryCheckpointer(
+            t.objects | {"extra": extra}, directory="kept", every_steps=2, keep_every=2
+        )
+        for step in t.memory.steps(8):
+            t.train(extra["factor"])
+            if step == 6: t.halt()
+        t.finish()
+    """
+    run = job(source, options=f"--max-restarts 0 {joining(lighthouse)}").until_halted()
+    run.until(lambda: "checkpoint of step 6" in everstep("status", "--lighthouse", lighthouse.url))
+    file = tmp_path / "script0.py"
+    edited = file.read_text().replace('"factor": 1.0', '"factor": 1.0, "new": 10.0')
+    edited = edited.replace('extra["factor"]', 'extra["new"]')
+    file.write_text(
+        edited.replace("t = Tiny()", 't = Tiny(); t.optimizer.param_groups[0]["lr"] = 0.5')
+    )
+
+    everstep("rollback", "step-2", "--lighthouse", lighthouse.url)
+    assert run.wait().said("weight") == [str(2 + 6 * 10 * 0.5)]
+
+
+def test_a_checkpoint_that_does_not_fit_ends_only_a_new_job(job, everstep, lighthouse, tmp_path):
+    source = """
+        t = Tiny()
+        t.memory = es.MemoryCheckpointer(
+            t.objects | {"ema": {}}, directory="kept", every_steps=2, optional=sys.argv[1:]
+        )
+        for step in t.memory.steps(12):
+            t.train()
+            if step == 4 and sys.argv[1:]: die()
+            if step == 8: t.halt()
+    """
+    kept = tmp_path / "kept"
+    failed_at(job, 2)
+    job(source, "ema").wait(1)
+    said = everstep("rollback", 2, "--folder", kept)
+    assert "does not fit this script" in job(source).wait(90).log
+    assert (folders(kept), resumable(kept)) == (["step-2", "step-4"], [2])
+    everstep(*printed_command(said, "to undo this"))
+
+    run = job(source, options=f"--max-restarts 0 {joining(lighthouse)}").until_halted()
+    naming = ("--lighthouse", lighthouse.url)
+    run.until(lambda: "memory checkpoint of step 8" in everstep("status", *naming))
+    said = everstep("rollback", 2, *naming, code=1)
+    assert re.search("cannot resume from step 2: .*ema.* is withdrawn", said)
+    assert run.wait().steps == spans((5, 9), (9, 12))
+    assert "is withdrawn, and the job continues where it was" in run.log
+    assert not [it for it in folders(kept) if "set aside" in it]
 
 
 def test_a_new_history_says_what_it_sets_aside_and_can_be_undone(job, everstep, lighthouse):
@@ -107,7 +143,7 @@ def test_a_job_that_trains_on_withdraws_a_request_that_it_has_missed(everstep, t
         assert resumable(tmp_path) == expected
 
 
-def test_a_rollback_names_a_later_stage_that_would_load_its_own_checkpoint(everstep, tmp_path):
+def test_a_rollback_names_a_later_stage_that_has_not_recorded_how_it_began(everstep, tmp_path):
     for saved_at, name in enumerate(("first", "second")):
         (tmp_path / f"stage-{name}").mkdir()
         store(tmp_path / f"stage-{name}", at(1), saved_at=saved_at)

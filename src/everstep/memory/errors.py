@@ -27,9 +27,14 @@ def failing_with_peers() -> Iterator[None]:
         raise PeerLost(f"another rank failed while the training began ({error})") from error
 
 
-def directory_error(agent: AgentClient, options: Options, why: str) -> ConfigError:
-    """Tell the agent not to restart the job, and return the error for the caller to raise."""
-    agent.tell(messages.ConfigErrorRaised())
+def directory_error(
+    agent: AgentClient, options: Options, why: str, *, cause: str = ""
+) -> ConfigError:
+    """Tell the agent not to restart the job, and return the error for the caller to raise.
+
+    A running job that was rolled back restarts nevertheless, and reports `cause` or else `why`.
+    """
+    agent.tell(messages.ConfigErrorRaised(why_unusable=cause or why))
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
 
 
@@ -39,7 +44,7 @@ def mismatch_error(agent: AgentClient, options: Options, why: str) -> Exception:
     With a directory, that ends the job. Otherwise the script restarts, and resumes by itself.
     """
     if options.directory:
-        return directory_error(agent, options, _CANNOT_LOAD.format(why))
+        return directory_error(agent, options, _CANNOT_LOAD.format(why), cause=why)
     return own_resume_error(agent, why)
 
 
@@ -61,5 +66,5 @@ def report_failed_attempt(agent: AgentClient, rank: int, error: BaseException) -
 def finished_error(agent: AgentClient, options: Options, why: str) -> TrainingFinished:
     """Tell the agent to end the job with this message alone, and return the error to raise."""
     text = without_login(f"cannot use the directory {options.directory}: {why}")
-    agent.tell(messages.ConfigErrorRaised(plain_message=text))
+    agent.tell(messages.ConfigErrorRaised(plain_message=text, why_unusable=why))
     return TrainingFinished(text)

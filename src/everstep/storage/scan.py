@@ -5,10 +5,11 @@ made in core/memory/choice.py.
 """
 
 import dataclasses
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
-from everstep.core.memory.choice import Choice, ResumeAction, Stored
-from everstep.core.memory.lineage import Branch, Lineage
+from everstep.core.memory.choice import Choice, ResumeAction, Stored, present_basis
+from everstep.core.memory.history import Holdings
+from everstep.core.memory.lineage import Branch, Lineage, StageEnd
 from everstep.core.memory.messages import LogOnce
 from everstep.core.memory.parts import CheckpointId
 from everstep.errors import ConfigError, RecoveryFailed
@@ -17,6 +18,7 @@ from everstep.storage.directory import Directory
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import Listing
 from everstep.storage.locations import without_login
+from everstep.storage.selection import name_of
 from everstep.storage.stored_checkpoint import State, StoredCheckpoint
 from everstep.storage.trainings import Training
 
@@ -48,7 +50,10 @@ class Scan:
         except DamagedFile as error:
             raise ConfigError(f"{error}. Delete that file to resume the training") from None
         generations = [it.id.generation for it in listing.checkpoints]
+        tip = listing.current.tip if listing.current else None
         stored = Stored(
+            basis=tip.lineage.basis if tip else StageEnd(),
+            best_name=name_of(tip) if tip else "",
             checkpoints=tuple(it.id for it in listing.resumable),
             progress=progress,
             loop_numbers=tuple(
@@ -64,7 +69,9 @@ class Scan:
         """Return the folder from which a job loads one of `stored.checkpoints`."""
         return next(it for it in self.listing.resumable if it.id == checkpoint)
 
-    def lineage(self, choice: Choice, damaged: Collection[CheckpointId]) -> Lineage:
+    def lineage(
+        self, choice: Choice, holdings: Sequence[Holdings], damaged: Collection[CheckpointId]
+    ) -> Lineage:
         """Return what the checkpoints of the training that begins with this choice will record."""
         generation = choice.generation
         if choice.action is not ResumeAction.LOAD:
@@ -76,7 +83,7 @@ class Scan:
         usable = (it for it in self.listing.resumable if it.id >= rejected_before)
         tip = next(it for it in usable if it.id not in damaged)
         branches = tip.lineage.branches
-        unused = (State.SET_ASIDE, State.RENAMED, State.DAMAGED)
+        unused = (State.SET_ASIDE, State.DAMAGED)
         beyond = (
             it
             for it in self.listing.checkpoints
@@ -87,18 +94,27 @@ class Scan:
         elif not branches:
             # Each job that continues this checkpoint of an earlier release gets the same branch.
             branches = (Branch(tip.id.generation, parent=tip.id),)
-        return Lineage(generation=generation, branches=branches, basis=tip.lineage.basis)
+        basis = tip.lineage.basis
+        if self.listing.rollback is not None:
+            # The user has chosen this checkpoint, whatever the earlier stage has done since.
+            basis = present_basis(holdings, basis)
+        return Lineage(generation=generation, branches=branches, basis=basis)
+
+    def is_rollback_to(self, choice: Choice) -> bool:
+        """Return whether the choice loads the checkpoint that a pending rollback has chosen."""
+        return self.listing.rollback is not None and self.listing.rollback.folder == choice.folder
 
     def set_aside(self, choice: Choice, damaged: Iterable[CheckpointId]) -> list[LogOnce]:
-        """Mark what is rolled back, damaged or rejected. Return what to log."""
+        """Mark what is damaged or rejected. Return what to log.
+
+        If the chosen checkpoint of a rollback is to be loaded, `complete_rollback` must follow.
+        """
         directory = self.directory
         listing = self.listing
         lines = []
         if listing.rollback is not None:
-            if not rollback.is_pending(directory, listing.rollback):
-                raise RecoveryFailed("the rollback was withdrawn while its checkpoint was loaded")
-            later = rollback.carry_out(directory, listing)
-            lines += [LogOnce(without_login(f"the rollback sets {it} aside")) for it in later]
+            if not self.is_rollback_to(choice):
+                lines = complete_rollback(directory, listing.rollback.folder)
         elif listing.inversions:
             higher, later_one = listing.inversions[0]
             if choice.checkpoint is not None and choice.checkpoint.step < higher.id.step:
@@ -115,3 +131,13 @@ class Scan:
         if unused := [it.folder for it in listing.checkpoints[:3]]:
             text = f"{text}. It does not use {', '.join(unused)}: see `everstep checkpoints`"
         return [*lines, LogOnce(text, is_warning=bool(unused))]
+
+
+def complete_rollback(directory: Directory, folder: str) -> list[LogOnce]:
+    """Carry out the rollback to this folder, which all ranks have loaded. Return what to log."""
+    listing = directory.listing()
+    if listing.rollback is None or listing.rollback.folder != folder:
+        raise RecoveryFailed("the rollback was withdrawn while its checkpoint was loaded")
+    later = rollback.carry_out(directory, listing)
+    rollback.finish(directory, listing.rollback)
+    return [LogOnce(without_login(f"the rollback sets {it} aside")) for it in later]

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from everstep.storage.directory import Directory
 from everstep.storage.locations import STAGE_PREFIX, stage_path
+from everstep.storage.scan import Scan
 from everstep.storage.stored_checkpoint import StoredCheckpoint
 
 
@@ -22,7 +23,7 @@ def other_stages(directory: Directory) -> list[Directory]:
 def reopen_other_stages(directory: Directory) -> None:
     """Let the next job pass through the other stages, although the last job has finished them."""
     for stage in other_stages(directory):
-        progress = stage.read_progress(stage.listing(with_renamed=False))
+        progress = Scan.of(stage).stored.progress
         if progress.has_job_finished:
             stage.write_progress(replace(progress, has_job_finished=False))
 

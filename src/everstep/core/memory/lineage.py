@@ -28,17 +28,19 @@ class StageEnd(msgspec.Struct, frozen=True, order=True, kw_only=True):
     step: int = 0
     name: str = ""
     world_size: int = 0
-    # This is how far the script had asked the loop to go, in its own unit, or 0.
-    goal: float = 0
+    # If the loop has run to its end and counts epochs, it had this many.
+    epochs: float = 0
     # This branch has made the last step.
     branch: Branch = Branch()
 
     def differs_from(self, former: "StageEnd") -> bool:
         """Return whether the stage has trained further than it formerly did, or has trained anew."""
-        # On another number of ranks, the same epochs have another number of steps.
-        has_more_steps = self.world_size == former.world_size and self.step > former.step
-        has_higher_goal = self.goal > former.goal > 0 and self.step != former.step
-        return has_more_steps or has_higher_goal or self.branch != former.branch
+        if self.branch != former.branch:
+            return True
+        # With another global batch, the same epochs have another number of steps.
+        if self.epochs and former.epochs:
+            return self.epochs > former.epochs and self.step != former.step
+        return self.step > former.step and self.world_size == former.world_size
 
 
 class Lineage(msgspec.Struct, frozen=True, order=True, kw_only=True):

@@ -51,14 +51,13 @@ def begin(
     situation = with_first_directory(peers.all_reduce(situation, _merge), holdings)
     choice = choose(holdings, situation, Stored())
     if situation.directory and any(node.may_roll_back for node in holdings):
-        is_rolled_back = stored.DirectoryStart(
-            agent, peers, options, situation, choice
-        ).has_rollback()
-        situation = replace(situation, is_rolled_back=is_rolled_back)
+        start = stored.DirectoryStart(agent, peers, options, situation, choice)
+        if why := max(node.why_rollback_failed for node in holdings):
+            start.withdraw_rollback(why)
+        situation = replace(situation, is_rolled_back=start.has_rollback())
         choice = choose(holdings, situation, Stored())
 
     parts = []
-    start = None
     if choice.action is ResumeAction.RESUME:
         assert choice.checkpoint is not None
         parts = _parts_of_node(choice.checkpoint, peers, holdings)
@@ -85,8 +84,6 @@ def begin(
         )
         agent.tell(begin)
     peers.barrier()
-    if start is not None and choice.action is not ResumeAction.REFUSE:
-        start.finish()
     own_parts = parts_at([peers.rank], parts[0].checkpoint, peers.world_size) if parts else []
     return choice, own_parts + [part for part in parts if part.slices]
 
