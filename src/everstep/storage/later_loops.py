@@ -8,6 +8,8 @@ import re
 from everstep.storage.directory import Directory
 from everstep.storage.locations import stage_path
 
+_NUMBER = re.compile(r"loop-([0-9]+)$")
+
 
 def loop_name(name: str, number: int) -> str:
     """Return the name of the stage for a checkpointer's training loop. The first has number 1."""
@@ -21,12 +23,14 @@ def default_stage(location: str, name: str = "") -> str:
     """
     if first := re.fullmatch(r"(?:(.+)\.)?loop-1", name):
         return first[1] or ""
-    pattern = re.compile(re.escape(_prefix(name)) + "([0-9]+)")
     stages = Directory(location).listing(with_renamed=False).stages
-    numbers = [int(it[1]) for it in map(pattern.fullmatch, stages) if it]
+    paths = {stage_path(location, it) for it in stages}
+    # The listing has only the end of a very long name, so the stages are compared by their paths.
+    numbers = {int(it[1]) for it in map(_NUMBER.search, stages) if it}
     for number in sorted(numbers, reverse=True):
         stage = loop_name(name, number)
-        if any(it.record for it in Directory(stage_path(location, stage)).listing().checkpoints):
+        path = stage_path(location, stage)
+        if path in paths and any(it.record for it in Directory(path).listing().checkpoints):
             return stage
     return name
 

@@ -1,5 +1,6 @@
 """Checks the `directory` of an es.MemoryCheckpointer, and gives it one spelling."""
 
+import errno
 import hashlib
 import os
 import re
@@ -8,6 +9,11 @@ import urllib.parse
 from everstep.errors import ConfigError
 
 STAGE_PREFIX = "stage-"
+# A stage whose folder would have a longer name gets a hash between the two ends of its own name.
+# The end has room for the number of a later loop (later_loops.py). This is a stored format.
+FILE_NAME_BYTES_MAX = 255
+START_CHARS = 6
+END_CHARS = 12
 
 # `pathlib.Path("s3://bucket")` has only one slash left.
 _URL_AS_PATH = re.compile(r"(?P<parents>.*?/)??(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
@@ -49,11 +55,6 @@ def _restored_url(path: str) -> str:
     return url
 
 
-# A stage whose folder would have a longer name gets the start of its own name, and a hash.
-FILE_NAME_BYTES_MAX = 255
-SHORT_NAME_CHARS = 16
-
-
 def is_url(location: str) -> bool:
     return "://" in location
 
@@ -63,11 +64,20 @@ def stage_path(location: str, name: str) -> str:
     if not name:
         return location
     folder = STAGE_PREFIX + urllib.parse.quote(name, safe="")
-    # A bucket takes longer names, and earlier releases have stored them there.
-    if len(folder) > FILE_NAME_BYTES_MAX and not is_url(location):
-        digest = hashlib.sha256(name.encode()).hexdigest()[:16]
-        return stage_path(location, f"{name[:SHORT_NAME_CHARS]}~{digest}")
-    return os.path.join(location, folder)
+    path = os.path.join(location, folder)
+    # A bucket takes longer names, even if it is mounted. Earlier releases have stored them there.
+    if len(folder) <= FILE_NAME_BYTES_MAX or is_url(location) or _may_exist(path):
+        return path
+    digest = hashlib.sha256(name.encode()).hexdigest()[:16]
+    return stage_path(location, f"{name[:START_CHARS]}~{digest}~{name[-END_CHARS:]}")
+
+
+def _may_exist(path: str) -> bool:
+    try:
+        os.stat(path)
+    except OSError as error:
+        return error.errno not in (errno.ENOENT, errno.ENAMETOOLONG)
+    return True
 
 
 def without_login(text: str) -> str:
