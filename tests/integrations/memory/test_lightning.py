@@ -192,9 +192,10 @@ def test_a_hook_that_always_does_the_same_changes_nothing_in_the_next_job(jobs, 
     jobs.assert_undisturbed(hook=hook)
 
 
-def test_the_status_has_the_loss_of_the_steps_at_which_the_trainer_logs(jobs):
-    assert jobs.final_summary(trainer={"log_every_n_steps": 5})["loss"] > 0
-    assert jobs.final_summary(name="silent", trainer={"log_every_n_steps": 99})["loss"] is None
+def test_the_status_has_the_loss_only_if_the_trainer_logs_anyway(jobs):
+    trainer = {"log_every_n_steps": 5}
+    assert jobs.final_summary(trainer=trainer | {"logger": True})["loss"] > 0
+    assert jobs.final_summary(name="silent", trainer=trainer)["loss"] is None
 
 
 def test_broken_weights_make_the_job_go_back_once(jobs):
