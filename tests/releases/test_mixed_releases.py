@@ -98,6 +98,44 @@ def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthou
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
 
 
+@pytest.mark.parametrize(
+    ("release", "options"),
+    [
+        (LAST, ("--standalone", "--no-standby", "--max-restarts=1", "endless_in_memory.py")),
+        pytest.param(LAST, (*TWO_GROUPS, "endless_in_groups.py"), marks=pytest.mark.soak),
+        pytest.param(
+            BEFORE_LAST,
+            ("--standalone", "--max-restarts=1", "endless_in_memory.py"),
+            marks=pytest.mark.soak,
+        ),
+    ],
+)
+def test_todays_commands_show_and_stop_an_older_job_and_open_its_report(
+    start, tmp_path, release, options
+):
+    def said(*arguments):
+        command = start("today", *arguments)
+        assert command.wait(DEADLINE_S) == 0, command.output()
+        return command.stdout_path.read_text()
+
+    (tmp_path / "endless_in_memory.py").write_text(IN_MEMORY.replace("(12)", "(10**9)"))
+    (tmp_path / "endless_in_groups.py").write_text(IN_GROUPS.replace("break", "print('step 20')"))
+    job = start(release, "run", *options)
+    job.expect_line("step 20", DEADLINE_S)
+    # `everstep top` shows the same text as this.
+    assert "SIGKILL" in said("status")
+    assert "SIGKILL" in said("why")
+    said("report", "running.html")
+    said("stop")
+    job.wait(DEADLINE_S)
+
+    assert "STOPPED" in said("why")
+    assert "STOPPED" in said("report", "ended.html")
+    assert "STOPPED" in said("jobs")
+    for name in ("running.html", "ended.html"):
+        assert options[-1] in (tmp_path / name).read_text()
+
+
 @pytest.mark.soak
 def test_an_agent_of_the_last_release_hosts_the_lighthouse_for_todays_groups(start):
     job = start(LAST, "run", *TWO_GROUPS, "in_groups.py", workers="today")
