@@ -70,6 +70,9 @@ def test_a_key_to_read_shows_the_dashboard_and_operates_nothing() -> None:
         assert watched(running.url + "/api/v1/watch", operate)[0] == {"may_operate": True}
         drain = running.url + "/api/v1/drain?job=job&group=a"
         assert post(drain, Authorization=f"Bearer {read}") == 401
+        last_write = running.url + "/api/v1/last-write?job=job"
+        assert post(last_write, Authorization=f"Bearer {read}") == 401
+        assert post(last_write, Authorization=f"Bearer {operate}") == 400
         now = running.url + "/api/v1/log?job=job&group=a&now=1"
         assert get(now, {"Authorization": f"Bearer {read}"})[0] == 401
         assert get(now, {"Authorization": f"Bearer {operate}"}) == (

@@ -14,6 +14,26 @@ def shell_command(*words: object) -> str:
     return shlex.join(str(word) for word in words)
 
 
+def as_printable(line: str) -> str:
+    r"""Return a line from `shell_command` in a form that can be printed between backticks.
+
+    A backtick, a tab or any other unprintable character is within single quotes there. So the quotes
+    are closed around its bytes in the `$'...'` notation of bash and zsh.
+
+    >>> print(as_printable(shell_command("echo", "a\tb")))
+    echo 'a'$'\t''b'
+    """
+    return "".join(
+        char if char.isprintable() and char != "`" else f"'$'{_escaped(char)}''" for char in line
+    )
+
+
+def _escaped(char: str) -> str:
+    # Python gives each byte of an argument that is not UTF-8 a surrogate.
+    in_octal = "".join(f"\\{byte:03o}" for byte in char.encode(errors="surrogateescape"))
+    return {"\t": r"\t", "\n": r"\n"}.get(char, in_octal)
+
+
 def everstep_command(name: str, /, *arguments: object, **options: object) -> str:
     """Return the line for `everstep NAME` with these arguments and options.
 

@@ -5,9 +5,16 @@ from msgspec.structs import replace
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.losses import Loss
-from everstep.core.node_reports import AttemptReport, Launched, MemoryReport, NodeReport
+from everstep.core.node_reports import (
+    AttemptReport,
+    LastWrite,
+    Launched,
+    MemoryReport,
+    NodeReport,
+    StoredReport,
+)
 from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.status.conditions import Condition, ConditionKind
+from everstep.core.status.conditions import KINDS, Condition, ConditionKind
 from everstep.core.status.explanation import of_job
 from everstep.core.status.group_tracker import GroupTracker
 from everstep.core.status.incidents import Reason
@@ -143,7 +150,7 @@ def test_a_script_that_fails_before_any_step_is_restarting_until_it_outlives_tha
 
 
 @pytest.mark.parametrize("kind", list(ConditionKind))
-def test_one_nodes_condition_degrades_the_job_until_it_clears_or_the_node_is_gone(kind):
+def test_one_nodes_condition_degrades_the_job_until_there_is_proof_of_its_end(kind):
     world = World()
     world.launch(4)
     world.train()
@@ -154,8 +161,43 @@ def test_one_nodes_condition_degrades_the_job_until_it_clears_or_the_node_is_gon
     assert "\nDEGRADED: " in text
     assert "\non gpu3: this is why" in text
     assert "healthy" not in text
+
+    # That the node is lost shows nothing about the storage, or about the next save.
     world.launch(3)
+    world.train()
+    assert bool(world.shown["conditions"]) != KINDS[kind].clears_at_start
+    world.report_memory(0, step=9, age_s=1.0)
+    is_cleared = KINDS[kind].clears_at_start or KINDS[kind].clears_at_commit
+    assert bool(world.shown["conditions"]) != is_cleared
+    world.report_memory(0, step=9, stored=StoredReport(4, 9, 0, "/kept/9"), stored_age_s=1.0)
     assert world.shown["conditions"] == []
+
+
+def test_a_spares_report_of_its_last_round_does_not_displace_the_jobs_at_a_new_lighthouse():
+    world = World()
+    world.launch(3, round_age_s=60.0)
+    world.train()
+    old = MemoryReport(step=0, round_age_s=600.0)
+    world.registry.record_report(3, NodeReport(round="old", memory=old), world.now)
+    world.report_memory(0, conditions=(Condition(ConditionKind.DIVERGED, "why"),))
+    assert world.shown["headline"].startswith("DEGRADED: diverged")
+
+    # Nor does the job wait for that node's last write.
+    end = NodeReport(round="1", exit_code=0, has_last_write=True)
+    for link in range(3):
+        world.registry.record_report(link, end, world.now)
+    done = LastWrite(node_id="gpu0", round="1", memory=None, is_over=True)
+    world.registry.record_last_write(done, world.now)
+    world.registry.record_report(3, replace(end, round="old"), world.now)
+    assert world.registry.status(world.now + 3600)["why_not_stored"] == ""
+
+
+def test_a_lighthouse_without_any_earlier_report_takes_the_result_of_the_last_write():
+    world = World()
+    world.registry.record_report(0, NodeReport(round="1", exit_code=0, has_last_write=True), 10.0)
+    done = LastWrite(node_id="gpu0", round="1", memory=None, is_over=True)
+    world.registry.record_last_write(done, 11.0)
+    assert world.registry.status(3600.0)["why_not_stored"] == ""
 
 
 def test_a_warning_is_not_followed_by_no_action_is_needed():

@@ -91,6 +91,25 @@ def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint(
     assert stats.status(20.0)["save_failure"] == ""
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "is_kept"),
+    [("/kept", "/kept", True), ("", "", True), ("/kept", "/other", False), ("/kept", "", False)],
+)
+def test_a_failed_save_outlasts_restarts_of_the_job_until_its_folder_gets_a_checkpoint(
+    before, after, is_kept
+):
+    stats = TrainingStats("first")
+    stats.record_heartbeat(Heartbeat(step=9, saves_to=before, failed_save=(2.0, "full")), 10.0)
+    stats = stats.for_next_history("second", 20.0).for_next_history("third", 30.0)
+    # A member reports the checkpoint that it has loaded as one that it has saved.
+    stats.record_heartbeat(Heartbeat(step=5, saves_to=after, saved_s_ago=1.0), 30.0)
+    assert stats.status(30.0)["save_failure"] == "full"
+    stats.record_heartbeat(Heartbeat(step=6, steps=1, saves_to=after, saved_s_ago=11.0), 40.0)
+    assert stats.status(40.0)["save_failure"] == ("full" if is_kept else "")
+    stats.record_heartbeat(Heartbeat(step=7, steps=2, saves_to=after, saved_s_ago=1.0), 50.0)
+    assert stats.status(50.0)["save_failure"] == ""
+
+
 def minutes_overdue(saves, *, every_s=600, drift_s=0, stalled_during=range(0)):
     """Return the minutes of three hours in which the status misses a checkpoint.
 

@@ -1,8 +1,9 @@
 """A command or an exception of any length is reported exactly, or is visibly left out."""
 
+import os
 import re
-import shlex
 import signal
+import subprocess
 
 import pytest
 
@@ -18,13 +19,17 @@ def run(spawn, folder, source, *arguments):
     return start_agent(spawn, folder, *options, script(folder, source, "train.py"), *arguments)
 
 
+def words_in_bash(line):
+    output = subprocess.check_output(["bash", "-c", rf"printf '%s\0' {line}"])
+    return os.fsdecode(output).split("\0")[:-1]
+
+
 @pytest.mark.parametrize(
     ("arguments", "is_printed"),
     [
-        (FILES[:100], True),
+        ([*FILES[:100], "a\tb\nc", "`it's`  \\t", "\x1b[2J\u2028é\udcff1"], True),
         (FILES, False),
         pytest.param(FILES[:400], False, marks=pytest.mark.soak),
-        pytest.param(["a\tb\nc"], False, marks=pytest.mark.soak),
     ],
 )
 def test_the_command_to_paste_is_exact_or_is_not_printed(spawn, tmp_path, arguments, is_printed):
@@ -35,7 +40,7 @@ def test_the_command_to_paste_is_exact_or_is_not_printed(spawn, tmp_path, argume
     why = everstep(spawn, tmp_path, "why")
     assert re.search(r"ValueError: the start x+ … x+ the end, train.py:1", why)
     commands = re.findall(r"`[^`]* train\.py (.*)`", why.replace(f"{tmp_path}/", ""))
-    assert list(map(shlex.split, commands)) == [[*arguments, "--lr", "0.1"]] * is_printed
+    assert list(map(words_in_bash, commands)) == [[*arguments, "--lr", "0.1"]] * is_printed
     assert ("too long to print" in why) != is_printed
 
 

@@ -14,8 +14,8 @@ from everstep.core.commands import everstep_command, option_words, shell_command
 
 Advice = tuple[str, ...]
 
-# An agent reports "" in place of a command that cannot be printed exactly (`Launched.printable`).
-UNPRINTABLE = "the command that started it, which is too long to print or has special characters"
+# An agent reports "" in place of a command that is too long (`Launched.printable`).
+UNPRINTABLE = "the command that started it, which is too long to print"
 
 
 def advice(*parts: str | Sequence[str]) -> Advice:

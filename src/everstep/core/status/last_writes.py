@@ -30,6 +30,9 @@ class LastWrites:
             self._writing_at = now
             self._why_failed = ""
 
+    def is_expected(self, round_: str) -> bool:
+        return round_ == self._round
+
     def record(self, write: LastWrite, now: float) -> None:
         # The agent's announcement comes over its link, and may arrive after this report.
         self.expect(write.round, now)

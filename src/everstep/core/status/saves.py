@@ -45,6 +45,13 @@ class Saves:
         # have told an earlier lighthouse of them.
         self._first_heartbeat_at: float | None = None
         self._missing: _Missing | None = None
+        # The folder of the previous history and why its saves have failed, until this one steps.
+        self._inherited: tuple[str, str] | None = None
+
+    def inherit(self, previous: "Saves", now: float) -> None:
+        """Keep the previous history's failure, since a restart of the job repairs no storage."""
+        why = previous._failure_of_writer(now)
+        self._inherited = previous._inherited or ((previous.folder, why) if why else None)
 
     def record_heartbeat(self, beat: Heartbeat, now: float) -> None:
         """Keep the newest checkpoint and the newest failed save, whichever members report them."""
@@ -54,6 +61,7 @@ class Saves:
         # A group that waits to join does not know whether the job saves.
         if beat.steps:
             self._why_nobody_saves = beat.why_nobody_saves
+            self._adopt_inherited(beat, now)
         # An age of 0 means that the member knows of none.
         if beat.saved_s_ago:
             self._note_saved(now - beat.saved_s_ago, now)
@@ -65,6 +73,16 @@ class Saves:
             self._missing = _Missing(now - beat.save_expected_s_ago - TOLERANCE_S, since=now)
         if self._missing is not None and self._known_good_at >= self._missing.expected_at:
             self._missing = None
+
+    def _adopt_inherited(self, beat: Heartbeat, now: float) -> None:
+        """Date the inherited failure after the resume, which a member reports as if it were a save."""
+        if self._inherited is None:
+            return
+        folder, why = self._inherited
+        self._inherited = None
+        # Another script may have been started under the job's name, and may save nothing.
+        if beat.saves_to == folder and (folder or beat.saved_s_ago):
+            self._failure = _Failure(now, why)
 
     def _note_saved(self, saved_at: float, now: float) -> None:
         # Each heartbeat repeats the newest checkpoint, with a slightly different time.
@@ -80,12 +98,17 @@ class Saves:
 
     def failure(self, now: float) -> str:
         """Return why the job's newest checkpoint was not written, or "" if none is missing."""
+        return self._failure_of_writer(now) or self._why_nobody_saves
+
+    def _failure_of_writer(self, now: float) -> str:
+        if self._inherited is not None:
+            return self._inherited[1]
         failure = self._failure
         if failure is not None and (self.saved_at is None or failure.began_at > self.saved_at):
             return failure.why
         patience_s = PATIENCE_S + PATIENCE_FACTOR * self._longest_save_s
         if self._missing is None or now < self._missing.since + patience_s:
-            return self._why_nobody_saves
+            return ""
         return (
             "checkpoints are overdue, and none has been completed for "
             f"{span(now - self._known_good_at)}. Either the storage is slow, or the group that "

@@ -83,6 +83,12 @@ class TrainingStats:
         # The durations of the latest steps in seconds, as estimated from heartbeats.
         self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
 
+    def for_next_history(self, history: str, now: float) -> "TrainingStats":
+        """Return the stats of the history that follows. Only a failure to save carries over."""
+        stats = TrainingStats(history)
+        stats.saves.inherit(self.saves, now)
+        return stats
+
     def record_heartbeat(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
