@@ -6,7 +6,7 @@ import everstep as es
 from everstep.core.memory.history import StageHistory
 from everstep.core.memory.parts import CheckpointId
 from tests.memory.jobs import spans
-from tests.memory.tiny_jobs import folders
+from tests.memory.tiny_jobs import folders, joining
 
 SOAK = pytest.mark.soak
 RESTARTS = "--no-standby --max-restarts 3"
@@ -141,6 +141,22 @@ def test_ranks_that_differ_at_the_first_save_get_code_90_and_no_restart(job, mis
     assert len(run.said("started")) == 1
     assert "at step 1, model.module.0.weight differs between DDP's ranks from the start" in run.log
     assert 'pass check_weights="finite"' in run.log
+
+
+@SOAK
+@pytest.mark.parametrize("code", [0, 93])
+def test_all_nodes_go_back_or_end_together(job, lighthouse, code):
+    source = f"""
+        t = Tiny()
+        for step in t.memory.steps(16):
+            is_faulty = (step, RANK) == (4, 1) and ({code} or once("fault"))
+            t.train(torch.nan if is_faulty else 1.0)
+    """
+    options = f"{joining(lighthouse)} --nnodes 2 --no-standby --max-restarts auto"
+    nodes = [job(source, options=f"{options} --node-name node{it}") for it in range(2)]
+
+    steps = [step for it in nodes for step in it.wait(code).steps]
+    assert sorted(steps) == sorted(spans((1, 11), (5, 11 if code else 16)))
 
 
 @SOAK

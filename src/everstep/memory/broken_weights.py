@@ -87,7 +87,8 @@ class BrokenWeights:
         # A sweep may have given up its last trial with an exception of its own.
         may_be_trial = self._number > 0 and not self._is_loop_open
         if not (may_be_trial or self._saver.has_stopped):
-            report = WeightReport(step=self._step, non_finite=self._health.find_non_finite())
+            # The script has left the loop within the step after the last complete one.
+            report = WeightReport(step=self._step + 1, non_finite=self._health.find_non_finite())
             if finding := report.own_finding():
                 self._exit(finding)
 
