@@ -36,8 +36,7 @@ SCRIPT = """
             for _, batch in t.memory.enumerate(clips):
                 say("ended", batch)
                 t.train()
-            if sys.argv[1] == "fork":
-                say("ended", *clips)
+            say("ended", *clips)
             idle = iter(DataLoader(range(9), num_workers=1))
             next(idle)
         for worker in multiprocessing.active_children():
@@ -46,11 +45,23 @@ SCRIPT = """
 """
 
 
-@pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "start_method",
+    ["fork", *(pytest.param(it, marks=pytest.mark.soak) for it in ("spawn", "forkserver"))],
+)
 def test_the_programs_of_a_dataset_get_the_signals_that_its_worker_survives(job, start_method):
     run = job(SCRIPT, start_method, options="--no-standby").wait()
 
-    assert run.said("ended") == ["[15, 10, 15, 10]"] * (2 if start_method == "fork" else 1)
+    assert run.said("ended") == ["[15, 10, 15, 10]"] * 2
+
+
+@pytest.mark.extra
+def test_the_workers_of_a_stateful_loader_are_shielded_too(job):
+    pytest.importorskip("torchdata")
+    loader = "torchdata.stateful_dataloader import StatefulDataLoader as DataLoader"
+    run = job(SCRIPT.replace("torch.utils.data import DataLoader", loader), "fork").wait()
+
+    assert run.said("ended") == ["[15, 10, 15, 10]"] * 2
 
 
 @pytest.mark.soak

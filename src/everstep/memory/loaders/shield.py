@@ -19,6 +19,7 @@ import signal
 import sys
 import threading
 import traceback
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,8 @@ from torch.utils.data import DataLoader, get_worker_info
 from everstep.monitor.stop_signals import has_default_action, stop_signals
 from everstep.net.memory_file import memory_file
 
+_LOADER_PACKAGES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
+_LOADER_MODULES = (DataLoader.__module__, "torchdata.stateful_dataloader.stateful_dataloader")
 _TRAINING = b"1"
 _NOT_TRAINING = b"0"
 
@@ -49,24 +52,56 @@ def note_training(is_training: bool) -> None:
 
 @functools.cache
 def shield_loader_workers() -> None:
-    """Shield the workers of all DataLoaders that are forked from now on."""
-    os.register_at_fork(before=flag_path, after_in_child=_shield_if_loader_worker)
+    """Shield the workers of all DataLoaders that start from now on. torch has no hook for that."""
+    os.register_at_fork(before=lambda: _flag(os.getpid()), after_in_child=_shield_forked_worker)
+    # Each new Process copies this dict, and is pickled with it unless it is forked.
+    vars(multiprocessing.current_process())["_config"]["everstep"] = _ShieldForSpawnedWorker()
 
 
-def flag_path() -> str:
-    """Return the path at which workers read this rank's flag, or "" if they need no shield."""
-    if not shield_loader_workers.cache_info().currsize:
-        return ""
-    return f"/proc/{os.getpid()}/fd/{_flag(os.getpid())}"
+class _ShieldForSpawnedWorker:
+    """Shields the process that unpickles it, if that is to be a loader's worker."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if not _is_starting_worker():
+            return bool, ()
+        return _shield_once_started, (_flag_path(os.getpid()),)
 
 
-def shield_this_worker(flag: str) -> None:
-    """Handle SIGTERM, and the other stop signals that have no handler. `flag` is a `flag_path`.
+def _shield_forked_worker() -> None:
+    if _is_starting_worker():
+        # Until the shield is there, a signal waits.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
+        _shield_once_started(_flag_path(os.getppid()), mask)
 
-    Call this on the worker's main thread, after torch has installed its own handlers.
-    """
-    if _replaced:
-        return
+
+def _flag_path(rank: int) -> str:
+    return f"/proc/{rank}/fd/{_flag(rank)}"
+
+
+def _is_starting_worker() -> bool:
+    """Return whether a loader is starting this process, rather than a dataset or the script."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+    # A loader calls its dataset through another module of its package.
+    return next((it for it in modules if it.startswith(_LOADER_PACKAGES)), "") in _LOADER_MODULES
+
+
+def _shield_once_started(flag: str, mask: Iterable[int] | None = None) -> None:
+    """Shield this worker between torch's setup and the dataset's code, and then set this mask."""
+    profiler = sys.getprofile()
+
+    # torch installs its handler of SIGTERM, and then sets the worker's info.
+    def on_call(*_: object) -> None:
+        if get_worker_info() is not None:
+            sys.setprofile(profiler if callable(profiler) else None)
+            _shield_this_worker(flag)
+            if mask is not None:
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    sys.setprofile(on_call)
+
+
+def _shield_this_worker(flag: str) -> None:
+    """Handle SIGTERM, and the other stop signals that have no handler. `flag` is the flag's path."""
     for number in stop_signals() - {signal.SIGTERM}:
         if has_default_action(number):
             _replaced[number] = signal.signal(number, lambda *_: None)
@@ -82,27 +117,6 @@ def shield_this_worker(flag: str) -> None:
     os.set_blocking(writing, False)
     signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     threading.Thread(target=_watch, args=(reading, flag, _shutdown_event()), daemon=True).start()
-
-
-def _shield_if_loader_worker() -> None:
-    """Shield a worker of any of the script's loaders. torch has no hook for all workers."""
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
-    # If a dataset has forked, the frames that call the dataset come before those of the loader.
-    innermost = next((it for it in modules if it.startswith("torch.utils.data.")), "")
-    if innermost != DataLoader.__module__:
-        return
-    flag = f"/proc/{os.getppid()}/fd/{_flag(os.getppid())}"
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
-    profiler = sys.getprofile()
-
-    # torch installs its handler of SIGTERM, then sets the worker's info, and then runs the dataset.
-    def shield_once_started(*_: object) -> None:
-        if get_worker_info() is not None:
-            sys.setprofile(profiler if callable(profiler) else None)
-            shield_this_worker(flag)
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-    sys.setprofile(shield_once_started)
 
 
 def _remove_shield() -> None:
