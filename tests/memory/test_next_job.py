@@ -85,15 +85,14 @@ def test_optional_objects_may_come_and_go_and_a_checkpoint_with_more_is_never_de
 # ---- how the last job has ended
 
 
-@pytest.mark.parametrize("leave", ["break", pytest.param("sys.exit(0)", marks=SOAK)])
-def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(
-    job, tmp_path, caplog, leave
-):
-    source = script(f"if next(made) == 7: {leave}", setup="made = iter(range(1, 99))")
+def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(job, tmp_path):
+    source = script("if next(made) == 7: sys.exit(0)", setup="made = iter(range(1, 99))")
     first = job(source, "--lr", "1").wait()
     assert "left its loop at step 7, and the directory has step 6. The same command" in first.log
-    assert es.MemoryCheckpointer.read(tmp_path / "kept")["progress"] == {"step": 6}
-    assert "the training went on to step 7" in caplog.text
+    with pytest.raises(es.ConfigError, match=r"went on to step 7.*`--step 6`") as refusal:
+        es.MemoryCheckpointer.read(tmp_path / "kept")
+    folder = str(refusal.value).split()[-3]
+    assert es.MemoryCheckpointer.read(folder)["progress"] == {"step": 6}
 
     other = job(source, "--lr", "2").wait(90)
     assert "had other arguments" in other.log

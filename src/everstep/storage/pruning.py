@@ -49,11 +49,15 @@ class Pruner:
         regular = [it for it in complete if it.id.kind is CheckpointKind.REGULAR]
         # A step that was repeated after a failure is kept once.
         milestones = {it.id.step: it for it in regular[::-1] if it.record and it.record.is_kept}
-        needed = [*complete[: self.keep], *regular[:1], *milestones.values()]
+        resumable = [it for it in complete if not it.is_at_break]
+        needed = [*resumable[: self.keep], *regular[:1], *milestones.values()]
         needed += [it for it in complete if listing.is_kept(it) and it.id.step not in milestones]
         needed += [it for it in complete if listing.has(Mark.KEPT, it)]
         needed += [it for it in complete if listing.has(Mark.START, it)]
         needed += [it for pair in listing.inversions for it in pair]
+        # The weights at a `break` may be a training's result, until it has a later one.
+        ends = [it for it in complete if it.id.kind is not CheckpointKind.REGULAR]
+        needed += [it for it in ends[:1] if it.is_at_break]
         needed_folders = {it.folder for it in needed}
         for checkpoint in complete:
             if checkpoint.folder not in needed_folders:

@@ -95,6 +95,7 @@ def select(directory: Directory, listing: Listing, name: str) -> StoredCheckpoin
         current or matches,
         key=lambda it: (
             it != listing.rollback,
+            it.is_at_break,
             it.state is State.SET_ASIDE,
             it.state is State.RENAMED,
         ),

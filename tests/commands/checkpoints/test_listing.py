@@ -45,6 +45,7 @@ def test_the_table_and_the_json_describe_each_checkpoint(job, everstep, tmp_path
         "ranks": 2,
         "objects": ["model", "optimizer"],
         "is_final": True,
+        "is_at_break": False,
         "is_kept": False,
         "is_verified": False,
     }

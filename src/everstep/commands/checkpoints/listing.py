@@ -56,6 +56,8 @@ class Summary(msgspec.Struct, kw_only=True):
     objects: list[str] = []
     # It was saved after the training loop.
     is_final: bool = False
+    # It has the weights at a `break`, and serves only an export.
+    is_at_break: bool = False
     # No job deletes it, because of `keep_every` or a rollback.
     is_kept: bool = False
     # All of its data has just been read, and has its checksums.
@@ -135,6 +137,7 @@ def _summarize_memory(whole: of_memory.WholeCheckpoint, verifying: Progress | No
         bytes=whole.directory.size_of(checkpoint),
         ranks=checkpoint.id.world_size,
         is_final=checkpoint.id.kind is CheckpointKind.FINAL,
+        is_at_break=checkpoint.is_at_break,
     )
     if checkpoint.record is None:
         return summary
@@ -243,7 +246,12 @@ def _table(summaries: list[Summary], location: str) -> str:
 
 
 def _cells(summary: Summary) -> tuple[str, ...]:
-    flags = {"final": summary.is_final, "kept": summary.is_kept, "verified": summary.is_verified}
+    flags = {
+        "final": summary.is_final,
+        "at break": summary.is_at_break,
+        "kept": summary.is_kept,
+        "verified": summary.is_verified,
+    }
     objects = ",".join(summary.objects[:_OBJECTS_SHOWN_MAX])
     if (more := len(summary.objects) - _OBJECTS_SHOWN_MAX) > 0:
         objects += f" and {more} more"

@@ -10,7 +10,7 @@ import dataclasses
 import time
 
 from everstep.core.memory.messages import AbortCheckpoint, GetWriterState, WriterState
-from everstep.core.memory.parts import CheckpointId
+from everstep.core.memory.parts import CheckpointId, CheckpointKind
 from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
@@ -66,12 +66,23 @@ class BufferSets:
         self.next.checkpoint = checkpoint
         self.next, self._committed = self._committed, self.next
 
+    def lend(self, checkpoint: CheckpointId) -> None:
+        """Leave `next` to the agent with the weights at a `break`, until another save needs it."""
+        self.next.checkpoint = checkpoint
+
+    @property
+    def _is_next_lent(self) -> bool:
+        return self.next.checkpoint.kind is CheckpointKind.AT_BREAK
+
     def claim_next(self, *, may_wait: bool) -> bool:
         """Return whether `next` may be overwritten.
 
         `may_wait` is False for the last save, at a stop or at the end of the loop. If there is no
         room for a third set, the agent's write is then canceled at once.
         """
+        if self._is_next_lent:
+            self._agent.tell(AbortCheckpoint(self.next.checkpoint))
+            self.next.checkpoint = CheckpointId()
         writing = self._writing()
         for each in self._being_written:
             if each.checkpoint not in writing:
@@ -96,7 +107,7 @@ class BufferSets:
 
         `is_dropped` means that the job has discarded the committed checkpoint too.
         """
-        unused = [self.next, *self._being_written]
+        unused = [*self._being_written] if self._is_next_lent else [self.next, *self._being_written]
         if is_dropped:
             unused.append(self._committed)
         writing = self._writing()

@@ -59,6 +59,8 @@ class JointCheck:
         self._left_after = _NEVER
         self._request: _Request | None = None
         self._is_closed = False
+        # All ranks have taken part in the latest check that this rank has asked for.
+        self.have_all_come = False
 
     @property
     def is_requested(self) -> bool:
@@ -69,6 +71,7 @@ class JointCheck:
         request = _Request(self._health.report(step), concurrent.futures.Future())
         if is_at_end:
             self._left_after = self.iterations
+        self.have_all_come = False
         self._request = request
         self._changed.set()
         if not self._is_closed:
@@ -94,6 +97,7 @@ class JointCheck:
         assert request is not None
         # After a `break`, a script may continue with the same iterator.
         self._left_after = _NEVER
+        self.have_all_come = True
         try:
             merged = self._peers.all_reduce(request.report, WeightReport.merge)
             request.result.set_result(self._health.evaluate(self._peers, merged))
