@@ -136,6 +136,14 @@ def test_a_script_that_has_loaded_its_own_checkpoint_has_edited_nothing():
     assert (second.rates + third.rates, second.log + third.log) == ([0.05, 0.05], "")
 
 
+def test_a_rate_that_is_set_after_restore_is_not_scaled_even_if_it_was_loaded():
+    first = Job()
+    first.group["lr"] = 0.05
+    second = Job(None, first.train(1), change=lambda job: job.group.update(lr=0.05), lr=0.05)
+
+    assert second.group["lr"] == 0.05
+
+
 def lower(job):
     job.group["lr"] /= 10
     for it in getattr(job.schedulers[0], "_schedulers", job.schedulers):

@@ -112,6 +112,10 @@ class Training:
                 if is_last:
                     self.after_step(engine.global_steps, epoch, 0.0)
 
+    def own_scheduler(self, optimizer):
+        steps = EPOCHS * len(self.data) // self.size
+        return torch.optim.lr_scheduler.PolynomialLR(optimizer, steps)
+
     def trainer(self):
         training = self
 
@@ -142,6 +146,9 @@ class Training:
             **backend,
         )
         trainer = transformers.Trainer(self.net, args, train_dataset=self.data, callbacks=[Log()])
+        if self.get("own_length"):
+            trainer.optimizer = self.optimizer()
+            trainer.lr_scheduler = self.own_scheduler(trainer.optimizer)
         checkpoint_in_memory(trainer, **self.options)
         trainer.train()
         self.more["losses"] = [it["loss"] for it in trainer.state.log_history if "loss" in it]
@@ -166,6 +173,9 @@ class Training:
 
             def configure_optimizers(self):
                 optimizer = training.optimizer()
+                if training.get("own_length"):
+                    scheduler = training.own_scheduler(optimizer)
+                    return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
                 steps = 99 if training.get("is_stream") else self.trainer.estimated_stepping_batches
                 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda it: 1 - it / steps)
                 if training.get("has_one_cycle"):

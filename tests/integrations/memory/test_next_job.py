@@ -198,3 +198,13 @@ def test_the_latest_checkpoint_of_an_abandoned_training_is_not_resumed(jobs, tra
     jobs.run(**STORED, **named(12))
 
     assert jobs.starts() == [0, 4, 6]
+
+
+@EXTRA
+@pytest.mark.parametrize("trainer", ["lightning"], indirect=True)
+def test_the_last_jobs_last_checkpoint_is_no_choice(jobs):
+    stop_job(jobs, 12, dated_folder=True)
+    (last,) = jobs.folder.glob("job/runs/*/last.ckpt")
+    jobs.run(dated_folder=True, ckpt_path=str(last), **STORED)
+
+    assert jobs.starts() == [0, 13]

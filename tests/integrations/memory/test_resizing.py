@@ -151,6 +151,17 @@ def test_lightnings_schedule_follows_the_samples_through_other_global_batches(jo
         samples += sum(len(it["ids"]) for it in lines)
 
 
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_a_schedule_with_the_scripts_own_length_continues_at_the_same_sample(jobs, loop):
+    plan = {"loop": loop, "resizable": False, "accumulation": 1, "own_length": True}
+    run(jobs, {"size": 6, "stop": 4}, {"size": 3}, **plan)
+
+    steps = [lines[0] for lines in steps_of(jobs)]
+    before = itertools.accumulate((len(it["ids"]) for it in steps[:-1]), initial=0)
+    rates = [it["rate"] / steps[0]["rate"] for it in steps]
+    assert rates == pytest.approx([1 - it / (2 * SAMPLES) for it in before])
+
+
 def test_a_trainer_that_resumes_within_a_step_trains_on_the_epochs_last_batches_or_warns(jobs):
     plan = {"loop": "trainer", "resizable": False, "size": 6}
     logs = run(jobs, {"accumulation": 1, "stop": 2}, {"accumulation": 5}, **plan)

@@ -75,3 +75,12 @@ def test_a_checkpoint_of_release_0_8_has_no_record_and_gets_only_a_warning():
 
     assert rate == SAVED_RATE
     assert "lr from 0.125 to 0.5, and the resume undoes that" in warnings
+
+
+def test_the_settings_that_the_last_jobs_hooks_have_set_are_known():
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    hooks = StartHooks(print)
+    hooks.objects = lambda: {"optimizer": optimizer}
+    hooks.expect_resume(run_job(None, Hook.FIT, sets(0.5))[0], is_same_job=False)
+
+    assert [it.key for it in hooks.set_by_last_job()] == ["lr"]

@@ -110,6 +110,12 @@ class StartHooks:
             elif name in found and differ(after, found[name]):
                 setting.write(found[name])
 
+    def set_by_last_job(self) -> list[Setting]:
+        """Before `finish_resume`, return the settings that the last job's hooks have set."""
+        effects = () if self._last_job is None else self._last_job.effects.values()
+        names = {name for each in effects for name, it in each.items() if it.is_set}
+        return [it for name, it in self._settings().items() if name in names]
+
     def finish_resume(self) -> list[Setting]:
         """Apply the changes after the last load, and log them. Return the settings that are kept."""
         settings = self._settings()

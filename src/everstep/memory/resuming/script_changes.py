@@ -34,16 +34,22 @@ class ScriptChanges:
         # The settings after `restore()`, and later only the changed ones, by table and key.
         self._settings: dict[tuple[str, object], Any] = {}
         self._changed_objects: list[str] = []
+        # The learning rates after `restore()`, and later only those that the script has replaced.
+        # A rate counts as set even if the new value is equal.
+        self._rates: dict[str, object] = {}
 
     def note_restored(self, state: Mapping[str, object]) -> None:
         self._checksums = _checksums_of(state)
         self._settings = self._read_settings()
+        self._rates = self._read_rates()
 
     def find(self, state: Mapping[str, object]) -> bool:
         """Note the changes since `note_restored`. Return whether any object's state differs."""
         before = self._checksums
         self._checksums = _checksums_of(state)
         self._changed_objects = [it for it in before if before[it] != self._checksums.get(it)]
+        rates = self._read_rates().items()
+        self._rates = {path: it for path, it in rates if it is not self._rates.get(path)}
         self._settings = {
             place: value
             for place, value in self._read_settings().items()
@@ -63,9 +69,13 @@ class ScriptChanges:
         return phrases
 
     def settings(self) -> list[Setting]:
-        """Return the places of the changed settings, as the objects have them now."""
+        """Return the places of the settings that the script has set, as the objects have them now."""
         tables = self._tables()
-        return [Setting(tables[path], key) for path, key in self._settings if path in tables]
+        places = [*self._settings, *((path, "lr") for path in self._rates)]
+        return [Setting(tables[path], key) for path, key in places if path in tables]
+
+    def _read_rates(self) -> dict[str, object]:
+        return {path: table["lr"] for path, table in self._tables().items() if "lr" in table}
 
     def warnings(self, kept: list[str], state: Mapping[str, object]) -> Iterator[str]:
         """Say what has become of the changes, given the result of `put_back`."""

@@ -17,10 +17,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.errors import StateMismatch, first_line
-from everstep.memory.contents import deepspeed
 from everstep.memory.resuming import schedules
+from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.resuming.schedules import RATE_KEYS, Replay, Snapshot
-from everstep.state.object_settings import Setting, differ, is_scheduler, settings_in
+from everstep.state.object_settings import Setting, differ, settings_in
 from everstep.state.optimizer_settings import Settings, describe, scheduled_keys
 from everstep.state.optimizers import steps_made_by
 from everstep.state.param_groups import groups_of
@@ -84,7 +84,7 @@ class SettingEdits:
 
         With `may_be_positioned`, a count of steps does not show a checkpoint of the script.
         """
-        for it in _tuned(objects).values():
+        for it in optimization_in(objects).values():
             if id(it) not in self._built:
                 built = self._built[id(it)] = Snapshot(it)
                 steps = steps_made_by(it) if isinstance(it, Optimizer) else built.count
@@ -343,11 +343,11 @@ class SettingEdits:
 
     def _objects(self) -> dict[str, Any]:
         """Return the optimizers and schedulers that the script has built before its loop."""
-        objects = _tuned({**self.passed(), **self.found()})
+        objects = optimization_in({**self.passed(), **self.found()})
         return {name: it for name, it in objects.items() if id(it) in self._built}
 
     def _found_schedulers(self) -> dict[str, Any]:
-        passed = _tuned(self.passed())
+        passed = optimization_in(self.passed())
         objects = self._objects().items()
         return {
             name: it for name, it in objects if name not in passed and isinstance(it, LRScheduler)
@@ -358,7 +358,7 @@ class SettingEdits:
         first = groups_of(optimizer)[0]
         return {
             name: it
-            for name, it in _tuned({**self.passed(), **self.found()}).items()
+            for name, it in optimization_in({**self.passed(), **self.found()}).items()
             if not isinstance(it, Optimizer)
             if any(group is first for group in groups_of(getattr(it, "optimizer", None)))
         }
@@ -371,39 +371,6 @@ class SettingEdits:
         ((name, it),) = schedulers.items()
         built = self._built.get(id(it))
         return name if built and schedules.can_replay(self._built[id(optimizer)], built) else None
-
-
-def _tuned(objects: Mapping[str, object]) -> dict[str, Any]:
-    """Return the optimizers and schedulers among and within these objects, each under one name."""
-    named: list[tuple[str, Any]] = []
-    of_engines: list[tuple[str, Any]] = []
-    for name, it in objects.items():
-        if deepspeed.is_engine(it):
-            scheduler = getattr(it, "lr_scheduler", None)
-            of_engines += [(name, deepspeed.optimizer_of(it)), (f"{name}.lr_scheduler", scheduler)]
-        else:
-            named += _unwrapped(name, it)
-    tuned: dict[int, tuple[str, Any]] = {}
-    for name, it in (*named, *of_engines):
-        if isinstance(it, Optimizer) and groups_of(it):
-            tuned.setdefault(id(groups_of(it)[0]), (name, it))
-        elif is_scheduler(it) and hasattr(it, "optimizer"):
-            tuned.setdefault(id(it), (name, it))
-    inner = {id(each) for _, it in tuned.values() for each in _within(it)}
-    return dict(entry for key, entry in tuned.items() if key not in inner)
-
-
-def _unwrapped(name: str, it: Any) -> list[tuple[str, Any]]:
-    """Return the object, or the schedulers that accelerate or torchtitan has wrapped in it."""
-    if isinstance(it, LRScheduler) or not is_scheduler(it) or not (inner := _within(it)):
-        return [(name, it)]
-    return [(f"{name}[{at}]" if at else name, each) for at, each in enumerate(inner)]
-
-
-def _within(it: object) -> list[Any]:
-    attributes = getattr(it, "__dict__", {})
-    items = (each if type(each) in (list, tuple) else [each] for each in attributes.values())
-    return [each for some in items for each in some if isinstance(each, LRScheduler)]
 
 
 def _name_of(name: str, path: str) -> str:
