@@ -139,7 +139,8 @@ def _kind_in_library(kind: type) -> Kind:
     # timm's meters and its CheckpointSaver are part of many scripts.
     if kind.__module__.startswith("timm.utils.") or dataclasses.is_dataclass(kind):
         return Kind.OPEN
-    if issubclass(kind, collections.UserDict):
+    # An autocast has `__exit__` like a resource, but the training depends on it.
+    if issubclass(kind, collections.UserDict | torch.autocast):
         return Kind.LIBRARY
     is_standard = kind.__module__.partition(".")[0] in sys.stdlib_module_names
     is_resource = any(hasattr(kind, it) for it in _METHODS_OF_RESOURCES)

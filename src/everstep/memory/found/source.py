@@ -20,6 +20,7 @@ Loop = ast.For | ast.While
 
 # A call of these methods changes its receiver.
 _MUTATORS = {"append", "add", "extend", "insert", "put", "fill"}
+_MUTATORS |= {"pop", "popleft", "remove", "discard", "clear"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,6 +36,8 @@ class Context:
     block: tuple[ast.stmt, ...] = ()
     # Its function declares these names as global.
     globals: frozenset[str] = frozenset()
+    # It is within `try`, `match` or `suppress`, so it may not run although its conditions hold.
+    may_be_skipped: bool = False
 
     @property
     def function_name(self) -> str:
@@ -65,6 +68,25 @@ class Assignment:
         """The assigned constant, or else the expression's node."""
         return self.value.value if isinstance(self.value, ast.Constant) else self.value
 
+    @property
+    def tracks_change(self) -> bool:
+        """Whether this is `last = new` directly within `if new != last`."""
+        for node in (it for test in self.context.conditions[-1:] for it in ast.walk(test)):
+            match node:
+                case ast.Compare(left=left, ops=[ast.NotEq()], comparators=[right]):
+                    last, new = (left, right) if chain_of(left) == self.chain else (right, left)
+                    if chain_of(last) == self.chain and ast.dump(new) == ast.dump(self.value):
+                        return True
+        return False
+
+
+@dataclasses.dataclass(frozen=True)
+class Read:
+    """An expression that reads a name."""
+
+    line: int
+    context: Context
+
 
 class Source:
     """The index of one file. It is empty if the source is missing. Create it with `source_of`."""
@@ -73,14 +95,15 @@ class Source:
         self.file = file
         self.text = "".join(linecache.getlines(file))
         self.assignments: dict[str, list[Assignment]] = collections.defaultdict(list)
-        # For the key of each attribute, these are the functions and lines that read it.
-        self.reads: dict[str, list[tuple[Function | None, int]]] = collections.defaultdict(list)
+        self.reads: dict[str, list[Read]] = collections.defaultdict(list)
         self.functions: list[Function] = []
         # Each `break`, `return`, `raise` and call of `exit()`.
         self.exits: list[tuple[ast.AST, Context]] = []
         self.calls: list[ast.Call] = []
         # The keys that are tested for having a value, as in `if loader is None`.
         self.optional_keys: set[str] = set()
+        # The conditions of the assignments that track a change.
+        self.tracking_tests: set[ast.expr] = set()
         self._loops: list[tuple[Loop, Context]] = []
         try:
             self._visit_block(ast.parse(self.text).body, Context())
@@ -100,6 +123,16 @@ class Source:
     def functions_around(self, line: int) -> list[Function]:
         """Return the functions that contain this line, the outermost first."""
         return [it for it in self.functions if contains(it, line)]
+
+    def reads_of_variable(self, name: str, line: int) -> list[Read]:
+        """Return the reads of a variable of the function at this line. Line 0 stands for a global."""
+        scope = tuple(self.functions_around(line))
+        return [
+            it
+            for it in self.reads.get(name, ())
+            if it.context.functions[: len(scope)] == scope
+            and not any(name in _locals_of(each) for each in it.context.functions[len(scope) :])
+        ]
 
     def _visit_block(self, block: list[ast.stmt], context: Context) -> None:
         context = dataclasses.replace(context, block=tuple(block))
@@ -135,6 +168,11 @@ class Source:
         if isinstance(node, Loop):
             self._loops.append((node, context))
             return dataclasses.replace(context, loops=(*context.loops, node))
+        is_suppressing = isinstance(node, ast.With) and any(
+            "suppress" in chain for it in node.items for chain in chains_in(it)
+        )
+        if isinstance(node, ast.Try | ast.match_case) or is_suppressing:
+            return dataclasses.replace(context, may_be_skipped=True)
         return context
 
     def _note(self, node: ast.AST, context: Context) -> None:
@@ -167,8 +205,9 @@ class Source:
             case ast.Call():
                 self._note_call(node, context)
             case ast.Attribute(attr=name, ctx=ast.Load()):
-                function = context.functions[-1] if context.functions else None
-                self.reads[f".{name}"].append((function, node.lineno))
+                self.reads[f".{name}"].append(Read(node.lineno, context))
+            case ast.Name(id=name, ctx=ast.Load()):
+                self.reads[name].append(Read(node.lineno, context))
             case (
                 ast.Compare(left=tested, comparators=[ast.Constant(value=None)])
                 | ast.UnaryOp(op=ast.Not(), operand=tested)
@@ -214,9 +253,22 @@ class Source:
 
     def _add(self, assignment: Assignment) -> None:
         self.assignments[key_of(assignment.chain)].append(assignment)
+        if assignment.tracks_change:
+            self.tracking_tests.add(assignment.context.conditions[-1])
 
 
 source_of = functools.cache(Source)
+
+
+@functools.cache
+def _locals_of(function: Function) -> set[str]:
+    """Return the names that the function surely does not take from outside."""
+    names = {it.arg for it in ast.walk(function.args) if isinstance(it, ast.arg)}
+    for statement in function.body if isinstance(function.body, list) else ():
+        if isinstance(statement, ast.Assign):
+            names.update(it.id for it in statement.targets if isinstance(it, ast.Name))
+    declared = (it.names for it in ast.walk(function) if isinstance(it, ast.Global | ast.Nonlocal))
+    return names.difference(*declared)
 
 
 def _negated(context: Context) -> Context:
