@@ -35,6 +35,8 @@ def directory_error(
     A running job that was rolled back restarts nevertheless, and reports `cause` or else `why`.
     """
     agent.tell(messages.ConfigErrorRaised(why_unusable=cause or why))
+    if not options.directory:
+        return ConfigError(f"cannot use the in-memory checkpoint: {why}")
     return ConfigError(f"cannot use the directory {options.directory}: {why}")
 
 
@@ -48,10 +50,12 @@ def mismatch_error(agent: AgentClient, options: Options, why: str) -> Exception:
     return own_resume_error(agent, why)
 
 
-def own_resume_error(agent: AgentClient, why: str) -> RecoveryFailed:
+def own_resume_error(
+    agent: AgentClient, why: str, *, may_start_over: bool = True
+) -> RecoveryFailed:
     """Return what to raise so that the workers restart, and leave the resume to the script."""
     if agent.is_of_this_release:
-        agent.tell(messages.TryOwnResume(why))
+        agent.tell(messages.TryOwnResume(why, may_start_over))
     return RecoveryFailed(why)
 
 
