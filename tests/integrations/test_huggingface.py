@@ -201,6 +201,8 @@ def test_the_samples_of_a_group_that_dies_in_an_epochs_short_last_step_are_made_
     """Each group has 60 batches in an epoch: eight steps of seven, and a ninth of four."""
     os.mkfifo(tmp_path / "pipe")
     settings = {"num_train_epochs": EPOCHS, "gradient_accumulation_steps": 7}
+    # A schedule with an end would end the training before the samples are made up for.
+    settings["lr_scheduler_type"] = "constant"
     agent = start(spawn, tmp_path, dies_in=9, min_replicas=1, eval_strategy="epoch", **settings)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     drawn = Counter(it for own in told(tmp_path, "step") for line in own for it in line["samples"])
@@ -265,7 +267,7 @@ def test_the_example_tunes_a_pretrained_model_through_a_kill_and_has_nothing_lef
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     (checkpoint,) = tuned.glob("checkpoint-*")
     state = json.loads((checkpoint / "trainer_state.json").read_text())
-    assert state["epoch"] >= 1.0
+    assert state["global_step"] == state["max_steps"]
     assert state["log_history"][-1]["loss"] < first / 2
     assert (tuned / "final/model.safetensors").exists()
     again = start_agent(spawn, tmp_path, *command, **environment)

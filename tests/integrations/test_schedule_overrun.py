@@ -1,26 +1,21 @@
-"""A trainer that loses one of two groups says that its epochs will outlast the schedule."""
-
-import re
+"""A trainer that loses one of two groups ends with its schedule, and says what is left."""
 
 import pytest
 
 from tests.support.kit.agents import script, start_agent, stderr_of
-from tests.support.waiting import wait_until
-from tests.support.webhook import webhook
 
 DEADLINE_S = 240.0
 
-# The plan has 40 steps. Group 1 fails for good in the fifth, and group 0 waits for the notification.
+# The plan has 40 steps. Group 1 fails for good in the fifth.
 DATA = """
-import os, sys, time, torch
+import os, sys, torch
 os.chdir(sys.argv[1])
 x = torch.randn(160, 4)
 
 def loss_of(net, x, step):
     if step == 4 and os.environ["REPLICA_GROUP_ID"] == "1":
         os.kill(os.getpid(), 9)
-    while step == 20 and not os.path.exists("notified"):
-        time.sleep(0.01)
+    open("last", "w").write(str(step + 1))
     return net(x).square().mean()
 """
 
@@ -80,28 +75,26 @@ accelerator.end_training()
 """
 
 
+def run(spawn, tmp_path, source):
+    options = ["--no-standby", "--replica-groups", "2", "--max-restarts", "0"]
+    command = [*options, script(tmp_path, DATA + source), str(tmp_path)]
+    job = start_agent(spawn, tmp_path, *command, as_typed=True, HF_HUB_OFFLINE="1")
+    job.wait(DEADLINE_S)
+    return stderr_of(job)
+
+
 @pytest.mark.extra
 @pytest.mark.parametrize(
-    ("source", "remedy"),
-    [
-        (HUGGING_FACE, "pass max_steps=40 to end with the schedule, or exact=True"),
-        (LIGHTNING, "pass max_steps=40 to the Trainer"),
-        (ACCELERATE, "leave the loop once manager.current_step() is 40"),
-    ],
-    ids=["huggingface", "lightning", "accelerate"],
+    "source", [HUGGING_FACE, LIGHTNING, ACCELERATE], ids=["huggingface", "lightning", "accelerate"]
 )
-def test_the_log_and_a_notification_give_the_steps_and_the_remedy(spawn, tmp_path, source, remedy):
-    with webhook() as receiver:
-        options = ["--no-standby", "--replica-groups", "2", "--max-restarts", "0"]
-        command = [*options, "--notify", receiver.url, script(tmp_path, DATA + source)]
-        job = start_agent(
-            spawn, tmp_path, *command, str(tmp_path), as_typed=True, HF_HUB_OFFLINE="1"
-        )
-        wait_until(lambda: receiver.texts("schedule-overrun") or not job.is_alive(), DEADLINE_S)
-        (tmp_path / "notified").touch()
-        job.wait(DEADLINE_S)
+def test_the_training_ends_at_its_planned_step(spawn, tmp_path, source):
+    log = run(spawn, tmp_path, source)
+    assert "ends at step 40 with its learning rate schedule. 144 samples" in log, log
+    assert (tmp_path / "last").read_text() == "40"
 
-    (warning,) = re.findall(r"with 1 of 2 replica groups, the epochs will .*", stderr_of(job))
-    assert re.search(r"take 7[67] steps instead of 40\.", warning), warning
-    assert remedy in warning
-    assert remedy in receiver.texts("schedule-overrun")[0]
+
+@pytest.mark.extra
+def test_a_gather_in_lightnings_training_step_is_refused(spawn, tmp_path):
+    source = LIGHTNING.replace("loss_of(self.net, x,", "loss_of(self.net, self.all_gather(x),")
+    assert "would not reach the other processes" in run(spawn, tmp_path, source)
+    assert not (tmp_path / "last").exists()

@@ -25,7 +25,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
+from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     FiniteWeights,
@@ -386,9 +386,7 @@ class _TrainingLoader(ReplicaGroupLoader):
         self._accelerator = accelerator
         self._is_in_epoch = False
         self._epoch_count = 0
-        self._schedule = ScheduleWatch(
-            group.manager, "leave the loop once manager.current_step() is {planned}"
-        )
+        self._has_schedule_ended = False
         # accelerate reads this to learn that a batch is the last of its epoch.
         self.end_of_dataloader = False
 
@@ -402,6 +400,8 @@ class _TrainingLoader(ReplicaGroupLoader):
             self._is_in_epoch = True
             yield epoch
             self._is_in_epoch = False
+            if self._has_schedule_ended:
+                return
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of the epoch, and tell accelerate which is the last.
@@ -422,9 +422,16 @@ class _TrainingLoader(ReplicaGroupLoader):
         try:
             for batch in self._sampler.batches(self._dataloader):
                 self.end_of_dataloader = self.is_at_end
-                accumulation = accelerator.gradient_accumulation_steps
-                self._schedule.check(self, accelerator._schedulers, self._epoch_count, accumulation)
                 yield batch if to_device is None else to_device(batch, accelerator.device)
+                self._has_schedule_ended = ends_with_schedule(
+                    self._group.manager,
+                    self,
+                    accelerator._schedulers,
+                    self._epoch_count,
+                    accelerator.gradient_accumulation_steps,
+                )
+                if self._has_schedule_ended:
+                    return
         finally:
             self.end_of_dataloader = False
             accelerator.gradient_state._remove_dataloader(self)

@@ -17,5 +17,5 @@ class Anomalies(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     diverged_at: int = 0
     # This group's own gradients were not finite in that step.
     is_origin: bool = False
-    # A trainer's warning that its epochs will outlast the learning rate schedule.
+    # A trainer's warning that its learning rate schedule has ended before its epochs.
     schedule_overrun: str = ""

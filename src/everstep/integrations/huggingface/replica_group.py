@@ -59,7 +59,7 @@ from everstep.integrations.huggingface.resume import (
 )
 from everstep.integrations.huggingface.stream import StreamLoader
 from everstep.integrations.overrides import override_methods
-from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
+from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
@@ -168,11 +168,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._do_all_save = False
         # Whether a callback has asked for the coming evaluation, perhaps in this group alone.
         self._may_evaluate_alone = False
-        self._schedule = ScheduleWatch(
-            manager,
-            "pass max_steps={planned} to end with the schedule, or exact=True to prepare() to keep "
-            "the size of a step",
-        )
         self._has_opened_loggers = False
         # The step of the latest checkpoint that this group has written, or has waited for.
         self._saved_step = 0
@@ -304,7 +299,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """
         assert self._loader is not None
         self._do_all_save = self._may_evaluate_alone = False
-        if self._max_steps() <= self._trainer.state.global_step:
+        if self._max_steps() <= self._trainer.state.global_step or self._ends_with_schedule():
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
@@ -515,14 +510,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).status.note_final_step(state.max_steps)
-        if (
-            args.max_steps <= 0
-            and self._exact is None
-            and isinstance(self._loader, ReplicaGroupLoader)
-        ):
-            schedulers = [self._trainer.lr_scheduler]
-            accumulation = args.gradient_accumulation_steps
-            self._schedule.check(self._loader, schedulers, args.num_train_epochs, accumulation)
+        if self._ends_with_schedule():
+            # The trainer stops, saves and evaluates as it does at any last step.
+            state.max_steps = state.global_step
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)
@@ -581,6 +571,18 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             del job_metrics["loss"]
             log_job_metrics(self._trainer, job_metrics, event_arguments=(args, state, control))
         return control
+
+    def _ends_with_schedule(self) -> bool:
+        args = self._trainer.args
+        if args.max_steps > 0 or self._exact is not None:
+            return False
+        return isinstance(self._loader, ReplicaGroupLoader) and ends_with_schedule(
+            self.manager,
+            self._loader,
+            [self._trainer.lr_scheduler],
+            args.num_train_epochs,
+            args.gradient_accumulation_steps,
+        )
 
     def _max_steps(self) -> int:
         """Return the step after which the training ends.

@@ -8,8 +8,9 @@ import math
 from typing import Any
 
 from everstep.integrations.lightning.package import import_lightning
-from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
+from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
+from everstep.replica_groups.manager import Manager
 
 # ---- in each step
 
@@ -57,12 +58,13 @@ def update_epoch_length(trainer: Any, loader: ReplicaGroupLoader) -> None:
     loop._data_fetcher.done = False
 
 
-def check_schedules(trainer: Any, loader: ReplicaGroupLoader, watch: ScheduleWatch) -> None:
-    """Warn if the steps will outlast a schedule. That needs whole epochs, and no limit of steps."""
+def stop_with_schedule(trainer: Any, loader: ReplicaGroupLoader, manager: Manager) -> None:
+    """Stop at the end of a schedule. That needs whole epochs, and no limit of steps."""
     epochs = trainer.max_epochs or 0
     if trainer.max_steps <= 0 < epochs and _is_whole_epoch(trainer.limit_train_batches):
         schedulers = (it.scheduler for it in trainer.lr_scheduler_configs if it.interval == "step")
-        watch.check(loader, schedulers, epochs, trainer.accumulate_grad_batches)
+        accumulation = trainer.accumulate_grad_batches
+        trainer.should_stop |= ends_with_schedule(manager, loader, schedulers, epochs, accumulation)
 
 
 def _is_whole_epoch(setting: Any) -> bool:

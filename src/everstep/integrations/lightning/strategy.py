@@ -38,13 +38,13 @@ from everstep.integrations.lightning.loggers import continue_logs, guard_logger
 from everstep.integrations.lightning.metrics import share_metrics
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.progress import (
-    check_schedules,
     correct_step_count,
     end_restart,
     is_between_batches,
     is_mid_accumulation,
     is_within_epoch,
     lacks_monitored_metric,
+    stop_with_schedule,
     update_epoch_length,
 )
 from everstep.integrations.lightning.saves import (
@@ -54,7 +54,6 @@ from everstep.integrations.lightning.saves import (
 )
 from everstep.integrations.lightning.state import TrainerState
 from everstep.integrations.overrides import wrap_methods
-from everstep.integrations.replica_groups.schedule_watch import ScheduleWatch
 from everstep.integrations.replica_groups.trainer import (
     ReplicaGroupLoader,
     announced_workers,
@@ -69,7 +68,11 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.optimizer import Optimizer
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 
-_ENDS_WITH_SCHEDULE = "pass max_steps={planned} to the Trainer to end with the schedule"
+_GATHERS = (
+    "self.all_gather() in training_step() would not reach the other processes of the job. Use "
+    "Lightning's DDP strategy with in-memory checkpoints for a loss that gathers (`everstep help "
+    "lightning`)"
+)
 _SYNC_BATCHNORM = (
     "sync_batchnorm=True computes its statistics within each replica group, and only on GPUs. So "
     "here each process normalizes by its own batch"
@@ -110,7 +113,6 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # These take back our changes to the Trainer and its callbacks, which may be used again.
         self._undos: list[Callable[[], None]] = []
         self._loader: ReplicaGroupLoader | None = None
-        self._schedule: ScheduleWatch | None = None
         # How many parameter groups each optimizer had when it was made.
         self._first_groups: list[int] = []
         # The checkpoint that the job resumes from, until the loader's position is restored from it.
@@ -480,9 +482,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self.lightning_module.zero_grad()
         assert self._loader is not None
         update_epoch_length(self._trainer, self._loader)
-        if self._schedule is None:
-            self._schedule = ScheduleWatch(self._manager, _ENDS_WITH_SCHEDULE)
-        check_schedules(self._trainer, self._loader, self._schedule)
+        stop_with_schedule(self._trainer, self._loader, self._manager)
         return result
 
     # ---- what all groups must do alike
@@ -524,6 +524,14 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             assert self._saves is not None
             self._saves.note(Outcome.REFUSED)
         return answer
+
+    def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+        """Raise ConfigError in the training step of a job with several processes."""
+        if self._manager is not None and self.lightning_module._current_fx_name == "training_step":
+            settings = engine_of(self._manager).settings()
+            if settings.announced_groups * settings.group.size > 1:
+                raise ConfigError(_GATHERS)
+        return super().all_gather(tensor, *args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the first group's value for a bool, and this group's own for anything else.
@@ -613,7 +621,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             if manager is not None:
                 manager.__exit__(None, self._error, None)
         finally:
-            self._saves = self._state = self._schedule = None
+            self._saves = self._state = None
             while self._undos:
                 self._undos.pop()()
         super().teardown()
