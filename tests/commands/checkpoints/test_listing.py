@@ -46,7 +46,7 @@ def test_the_table_and_the_json_describe_each_checkpoint(job, everstep, tmp_path
         "objects": ["model", "optimizer"],
         "is_final": True,
         "is_at_break": False,
-        "is_kept": False,
+        "is_kept": True,
         "is_verified": False,
     }
     assert (final["step"], copy["state"]) == (3, "renamed")
