@@ -54,7 +54,9 @@ class Tiny:
     def halt(self, name="halt"):
         """The first time, wait until the test removes the file `name`, or the ranks are to stop."""
         if once(name):
-            Path(name).write_text(str(os.getpid()))
+            # A second rank must not empty the file while the test reads it.
+            Path(f"{name}.{RANK}").write_text(str(os.getpid()))
+            os.replace(f"{name}.{RANK}", name)
             schedule = self.memory._session.saver.schedule
             until(lambda: not Path(name).exists() or schedule.stop_step < float("inf"))
 
