@@ -21,7 +21,9 @@ def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep
 
     said = everstep("rollback", 4, "--folder", kept)
     assert "it sets step 8 aside, and deletes none\n" in said
-    assert "the job's next start resumes from it" in everstep("checkpoints", kept)
+    table = everstep("checkpoints", kept)
+    assert "the job's next start resumes from it" in table
+    assert re.search(r"abandoned-1 .* step-8-final.*\n.* current .* step-4-", table)
     assert job(script("if step == 6: die()", stop=8)).wait(1).steps == spans((5, 7))
     assert folders(kept) == ["step-4", "step-6", "step-8-final set aside"]
 

@@ -100,6 +100,16 @@ def test_a_training_that_early_stopping_has_ended_has_finished(jobs, trainer):
 
 
 @EXTRA
+def test_a_smaller_batch_does_not_extend_a_training_that_has_stopped_early(jobs, trainer):
+    if trainer != "huggingface":
+        pytest.skip("Lightning's limit is what the script has set")
+    arguments = PLANS[trainer]["early_stopping"]["args"]
+    jobs.run(**STORED, args=arguments)
+    smaller = arguments | {"per_device_train_batch_size": 1}
+    assert "this training has finished" in jobs.run(code=90, **STORED, args=smaller)
+
+
+@EXTRA
 def test_a_training_that_is_past_the_new_limit_can_be_ended_there(jobs, trainer):
     shorter = PLANS[trainer]["five_steps"]
     jobs.run(code=92, stop=6, **STORED)

@@ -12,6 +12,9 @@ import msgspec
 
 from everstep.core.memory.parts import CheckpointId
 
+# On another number of ranks, the same epochs may differ by this share, through their last batches.
+ROUNDING = 0.08
+
 
 class Branch(msgspec.Struct, frozen=True, order=True, array_like=True):
     """A stretch of a training. The first two fields only make it unique."""
@@ -40,7 +43,10 @@ class StageEnd(msgspec.Struct, frozen=True, order=True, kw_only=True):
         # With another global batch, the same epochs have another number of steps.
         if self.epochs and former.epochs:
             return self.epochs > former.epochs and self.step != former.step
-        return self.step > former.step and self.world_size == former.world_size
+        # The script may also compute its number of steps from the length of its loader.
+        ratio = self.step * self.world_size / max(1, former.step * former.world_size)
+        is_converted = self.world_size != former.world_size and abs(ratio - 1) < ROUNDING
+        return self.step > former.step and not is_converted
 
 
 class Lineage(msgspec.Struct, frozen=True, order=True, kw_only=True):
