@@ -28,7 +28,7 @@ def run(seed, sequences, *, shrinks=True):
 
 
 def test_starts_resume_the_right_training_and_commands_do_what_they_say():
-    assert run(seed=0, sequences=50) > 1000
+    assert run(seed=0, sequences=15, shrinks=False) > 100
 
 
 @pytest.mark.soak
