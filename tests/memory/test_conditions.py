@@ -8,9 +8,8 @@ import pytest
 
 import everstep as es
 from everstep.core.status.explanation import of_job
-from everstep.link.operate import job_status
-from everstep.link.subscribe import target
 from tests.lighthouse.server import get
+from tests.memory.summaries import summary_when
 from tests.memory.tiny_jobs import joining
 from tests.support.webhook import webhook
 
@@ -82,17 +81,6 @@ EVENTS = [
         "in-memory checkpoints are saved again",
     ),
 ]
-
-
-def summary_when(run, lighthouse, is_wanted):
-    found = {}
-
-    def is_there():
-        found.update(job_status(target(lighthouse=lighthouse.address, job_id="default"))["summary"])
-        return is_wanted(found)
-
-    run.until(lambda: (found and is_wanted(found)) or is_there())
-    return found
 
 
 def cases():

@@ -11,7 +11,7 @@ from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import CLAIMS, DirectoryClaim, Phase
 from everstep.storage.directory_writer import DirectoryWriter
 from tests.memory.stored_states import at, node_write
-from tests.memory.test_conditions import summary_when
+from tests.memory.summaries import summary_when
 from tests.memory.tiny_jobs import joining
 from tests.support.waiting import wait_until
 

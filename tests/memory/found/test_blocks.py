@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.memory.found.rehearsal import Job, resumed
+from tests.support.kit.agents import ROOT
 
 HEALTHY = {
     "loader_for_each_size": """
@@ -219,7 +220,8 @@ def test_an_autocast_that_the_loop_makes_once_is_a_late_object(tmp_path):
     assert "`precision`" in obstacle
 
 
-def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(tmp_path):
+@pytest.mark.cold
+def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(spawn, tmp_path):
     source = """
     class Watched(list):
         def __len__(self):
@@ -230,8 +232,16 @@ def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(tmp_path):
         train(epoch), repr(watched)
         result.append(len(LOOKS))
     """
-    counts = Job(tmp_path, source, LOOKS=[]).result[1]
+    # In this process, the other tests' modules would count as the script's, with their loops.
+    run = (
+        "import pathlib, sys; sys.path.insert(0, sys.argv[1])\n"
+        "from tests.memory.found.rehearsal import Job\n"
+        "print(*Job(pathlib.Path(sys.argv[2]), sys.argv[3], LOOKS=[]).result[1])"
+    )
+    process = spawn(["-c", run, str(ROOT), str(tmp_path), source])
+    counts = list(map(int, process.read_line().split()))
 
+    assert process.wait() == 0
     assert counts[0] == counts[-1] > 0
 
 

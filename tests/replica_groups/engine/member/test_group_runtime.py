@@ -195,7 +195,7 @@ def is_saved_before_the_drain(manager, _group, folder):
     make_step(model, optimizer, torch.ones(1, 2))
     dist.barrier()
     manager.drain()
-    wait_until(lambda: manager._engine.participant.has_been_drained(), DEADLINE_S)
+    wait_until(lambda: manager._engine.participant.session.runtime.view().has_left, DEADLINE_S)
     calls.clear()
     with pytest.raises(es.GroupDrained):
         manager.start_step()
