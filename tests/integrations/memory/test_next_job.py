@@ -71,7 +71,9 @@ def test_a_training_that_a_time_budget_has_stopped_continues_and_then_has_finish
     assert (jobs.starts(), weights(jobs)) == ([0, 6, 12], expected)
 
     refusal = jobs.run(code=90, **STORED, **plan)
-    assert re.search("has finished.* allow_finished=True.* (`max_epochs`|number of steps)", refusal)
+    assert re.search(
+        "has finished.* allow_finished=True.* (`max_epochs`|number of epochs)", refusal
+    )
     (jobs.folder / "job/result-0").unlink()
     jobs.run(**STORED, **ALLOWED, **plan)
     assert (jobs.starts(), weights(jobs)) == ([0, 6, 12], expected)
