@@ -74,7 +74,9 @@ def test_restarts_store_the_first_stage_once_and_the_last_can_be_rolled_back(
 
 
 @pytest.mark.soak
-def test_a_final_checkpoint_that_is_lost_is_named_and_the_next_job_stores_it(job, tmp_path):
+def test_a_final_checkpoint_that_is_lost_is_named_and_the_next_job_stores_it(
+    job, everstep, tmp_path
+):
     # Only the first stage's writes fail, so the last stage's checkpoint is stored.
     gone = 'if (name, step) == ("pre", 3) and once("gone"): os.rename("kept/stage-pre", "away")'
     run = job(stages(body=gone)).wait(96)
@@ -82,6 +84,8 @@ def test_a_final_checkpoint_that_is_lost_is_named_and_the_next_job_stores_it(job
     assert run.said("weight") == ["8.0"]
 
     (tmp_path / "away").rename(tmp_path / "kept/stage-pre")
+    # The first stage has stored nothing, so it trains anew, and the second no longer builds on it.
+    everstep(*printed_command(job(stages()).wait(90).log, "To start this one anew"))
     assert job(stages()).wait().said("weight") == ["8.0"]
     assert es.MemoryCheckpointer.read(tmp_path / "kept", name="pre")["progress"] == {"step": 4}
 
