@@ -128,7 +128,7 @@ def _differing(merged: DdpChecksums) -> set[int]:
 
 def _find_replicated(objects: Objects) -> dict[int, _Parameter]:
     # The script may have passed the module within the wrapper.
-    candidates = [*find_objects((DistributedDataParallel,)).values()]
+    candidates = [*find_objects((DistributedDataParallel,), is_thorough=True).values()]
     candidates += (layer for module in objects.modules.values() for layer in module.modules())
     ranks_of: dict[int, int] = {}
     for wrapper in candidates:

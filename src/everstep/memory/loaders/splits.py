@@ -78,7 +78,8 @@ class _Mark:
 def _find_splits() -> dict[int, dict[str, Subset[Any]]]:
     """Return the Subsets by their dataset's length and by name, the largest first."""
     splits: dict[int, dict[str, Subset[Any]]] = collections.defaultdict(dict)
-    found = {name: it for name, it in find_objects((Subset,)).items() if _may_be_drawn(it)}
+    subsets = find_objects((Subset,), is_thorough=True)
+    found = {name: it for name, it in subsets.items() if _may_be_drawn(it)}
     for name in sorted(found, key=lambda name: (-len(found[name].indices), name)):
         splits[len(cast(Sized, found[name].dataset))][name] = found[name]
     return splits
