@@ -64,6 +64,26 @@ def test_a_break_from_two_loops_is_stored_even_before_the_first_save(job, tmp_pa
     assert stored_weight(tmp_path / "resume") == limit
 
 
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "sys.exit(0)",
+        pytest.param("exit()", marks=SOAK),
+        pytest.param("raise SystemExit", marks=SOAK),
+    ],
+)
+def test_an_exit_with_code_0_stores_the_weights_as_a_break_does(job, tmp_path, ending):
+    loop = f"""def train_epoch():
+        for _ in t.memory.steps(3):
+            t.train()
+            if t.progress["step"] >= 7: {ending}
+    for epoch in t.memory.epochs(9):
+        train_epoch()"""
+    job(script(loop), options="--nproc-per-node 2").wait()
+
+    assert stored_weight(tmp_path / "resume") == 7
+
+
 @SOAK
 def test_a_job_that_fails_after_its_break_stores_no_such_weights(job, tmp_path):
     job(script(NESTED, end="raise KeyError")).wait(1)

@@ -83,6 +83,78 @@ def test_weights_that_break_again_end_the_job_with_its_good_checkpoint_stored(
     assert "saved step 4; the same command resumes from there" in run.log
 
 
+@pytest.mark.parametrize(
+    ("amount", "ending", "repetitions"),
+    [
+        ("torch.nan", "sys.exit(1)", 1),
+        pytest.param("torch.nan", "raise RuntimeError('the loss is not finite')", 1, marks=SOAK),
+        pytest.param("1.0", "raise RuntimeError('the weights are not the cause')", 2, marks=SOAK),
+    ],
+)
+def test_a_script_that_fails_with_broken_weights_goes_back_once_and_keeps_its_good_checkpoint(
+    job, tmp_path, amount, ending, repetitions
+):
+    source = f"""
+        def main():
+            t = Tiny(directory="kept")
+            for step in t.memory.steps(20):
+                t.train({amount} if step == 4 else 1.0)
+                if step == 4: {ending}
+        main()
+    """
+    run = job(source, options="--no-standby --max-restarts 2").wait(93)
+
+    assert run.steps == spans((1, 5), *[(5, 5)] * repetitions)
+    assert ("model.weight is no longer finite" in run.log) == (amount == "torch.nan")
+    assert folders(tmp_path / "kept")[-1] == "step-4"
+
+
+def test_found_modules_the_optimizers_state_and_weights_that_begin_broken_are_checked(job):
+    source = """
+        import copy
+        def trial(name, model):
+            optimizer = torch.optim.Adam(model.parameters())
+            average = copy.deepcopy(model[0]).requires_grad_(False)
+            ignore = ["average"] if name == "ignored" else []
+            objects = {"model": model, "optimizer": optimizer}
+            memory = es.MemoryCheckpointer(objects, every_steps=2, name=name, ignore=ignore)
+            for step in memory.steps(4):
+                wait_for_save(memory)
+                model[:2](torch.randn(4, 2)).sum().backward()
+                optimizer.step()
+                average.bias.lerp_(model[0].bias.data, 0.1)
+                if step == 3 and name in ("average", "ignored"):
+                    average.bias.fill_(torch.nan)
+                if step == 3 and name in ("moment", "overflow"):
+                    value = torch.nan if name == "moment" else torch.inf
+                    optimizer.state[model[0].bias]["exp_avg_sq"].fill_(value)
+                if step == 3 and name == "statistics":
+                    model[1].running_mean.fill_(torch.nan)
+
+        for name in sys.argv[1:]:
+            if name != "next_stage":
+                layers = torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2)
+                model = torch.nn.Sequential(*layers)
+            for it in {"loaded": model, "unused": model[2]}.get(name, model[:0]).parameters():
+                it.data.fill_(torch.nan)
+            try:
+                trial(name, model)
+            except es.Diverged as error:
+                say("raised", name, str(error).split()[3])
+    """
+    broken = ["average", "moment", "loaded", "statistics", "next_stage"]
+    run = job(source, "ignored", "overflow", "unused", *broken).wait()
+
+    assert run.said("raised") == [
+        "average average.bias",
+        "moment optimizer.state[1].exp_avg_sq",
+        "loaded model.0.weight",
+        "statistics model.1.running_mean",
+        "next_stage model.1.running_mean",
+    ]
+    assert run.log.count("the weights are finite again") == 2
+
+
 def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(job):
     source = f"""{DDP}
     def trial(name):

@@ -4,6 +4,8 @@ A save that finds broken weights is not committed. If they are still broken a fe
 the end of the loop, all ranks raise. Unless the script catches that, the job goes back to its last
 checkpoint, which cures a hardware fault. If the weights break again before the job has got any
 further, it ends with code 93.
+
+Many scripts test their loss, and fail by themselves first. The same rule applies then.
 """
 
 import atexit
@@ -11,10 +13,12 @@ import contextlib
 import itertools
 import os
 import sys
+import traceback
 import weakref
 from typing import NoReturn
 
 from everstep.core.memory.choice import Choice
+from everstep.core.memory.history import FailureKind, kind_of_exception
 from everstep.core.memory.messages import ConfigErrorRaised, WeightsBroken
 from everstep.core.memory.parts import CheckpointId
 from everstep.core.status.conditions import ConditionKind
@@ -58,7 +62,8 @@ class BrokenWeights:
         self._is_loop_open = False
 
     def note_start(self) -> None:
-        self._health.note_start()
+        if self._health.note_start():
+            self._agent.clear_condition(ConditionKind.DIVERGED)
         self._is_loop_open = True
         self._number = next(_trainings)
         BrokenWeights.unchecked = weakref.ref(self)
@@ -83,14 +88,27 @@ class BrokenWeights:
             self._exit(finding)
 
     def check_at_exit(self) -> None:
-        """Check a loop that the script has left unseen, as by `sys.exit(0)`."""
+        """Check a loop that the script has left unseen, as by an exception that it has caught."""
         # A sweep may have given up its last trial with an exception of its own.
         may_be_trial = self._number > 0 and not self._is_loop_open
-        if not (may_be_trial or self._saver.has_stopped):
-            # The script has left the loop within the step after the last complete one.
-            report = WeightReport(step=self._step + 1, non_finite=self._health.find_non_finite())
-            if finding := report.own_finding():
-                self._exit(finding)
+        if not may_be_trial and (finding := self._own_finding()):
+            self._exit(finding)
+
+    def check_after_failure(self) -> None:
+        """If the script fails with broken weights, tell the agent that they are the cause."""
+        # The error may have left the GPU unusable, and must not be replaced by another.
+        with contextlib.suppress(RuntimeError, OSError):
+            if finding := self._own_finding():
+                self._agent.warn(
+                    f"the script has failed with broken weights: {self._error(finding)}"
+                )
+
+    def _own_finding(self) -> Finding | None:
+        """Check this rank alone. The script has left its loop in the step after the last complete one."""
+        if self._saver.has_stopped:
+            return None
+        non_finite = self._health.find_non_finite()
+        return WeightReport(step=self._step + 1, non_finite=non_finite).own_finding()
 
     def _final_finding(self, step: int) -> Finding | None:
         if not self._is_loop_open:
@@ -144,12 +162,27 @@ class BrokenWeights:
         os._exit(code)
 
 
+def check_after_failure(error: BaseException | None) -> None:
+    """Call this with the exception that ends the script, while its objects still exist."""
+    training = _unchecked()
+    if training is None or not isinstance(error, Exception | SystemExit) or not is_failure(error):
+        return
+    # A failed collective or a broken GPU leaves arbitrary values, and may block a read of them.
+    if kind_of_exception("".join(traceback.format_exception(error))) is FailureKind.RAISED:
+        training.check_after_failure()
+
+
 @atexit.register
 def _check_at_exit() -> None:
-    training = None if BrokenWeights.unchecked is None else BrokenWeights.unchecked()
+    training = _unchecked()
     if training is not None and not (SCRIPT_END.error and is_failure(SCRIPT_END.error)):
         training.check_at_exit()
 
 
+def _unchecked() -> BrokenWeights | None:
+    return None if BrokenWeights.unchecked is None else BrokenWeights.unchecked()
+
+
+SCRIPT_END.listeners.append(check_after_failure)
 # A forked child must not use its parent's GPU, or speak for its parent.
 os.register_at_fork(after_in_child=lambda: setattr(BrokenWeights, "unchecked", None))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
-from everstep.monitor.breaks import is_left_on_purpose
+from everstep.monitor.breaks import is_left_by_exit, is_left_on_purpose
 
 T = TypeVar("T")
 
@@ -12,11 +12,12 @@ class ScriptLoop(Generic[T]):
     """An iterator with the length of the whole loop, for progress bars."""
 
     def __init__(
-        self, items: Iterator[T], whole: Any, on_break: Callable[[], object] = bool
+        self, items: Iterator[T], whole: Any, on_leave: Callable[[bool], object] = bool
     ) -> None:
+        """`on_leave` is called with False at a `break`, and with True at an exit with code 0."""
         self._items = items
         self._whole = whole
-        self._on_break = on_break
+        self._on_leave = on_leave
 
     def __iter__(self) -> Iterator[T]:
         """Return an iterator that only the `for` statement holds.
@@ -29,7 +30,9 @@ class ScriptLoop(Generic[T]):
                 yield item
         except GeneratorExit:
             if is_left_on_purpose():
-                self._on_break()
+                self._on_leave(False)
+            elif is_left_by_exit():
+                self._on_leave(True)
             raise
 
     def __next__(self) -> T:

@@ -6,6 +6,7 @@ them apart.
 """
 
 import sys
+from collections.abc import Callable
 
 
 class ScriptEnd:
@@ -15,8 +16,12 @@ class ScriptEnd:
         # Whether the launcher has seen the end. Otherwise a SystemExit is missing from `error`.
         self.is_known = False
         self._error: BaseException | None = None
+        # These get the exception while its traceback still keeps the script's variables alive.
+        self.listeners: list[Callable[[BaseException | None], None]] = []
 
     def note(self, error: BaseException | None) -> None:
+        for listener in self.listeners:
+            listener(error)
         self.is_known = True
         # The traceback would keep the script's local variables alive, such as its open files and
         # its loader's workers. Python frees those of a SystemExit before the exit handlers run.

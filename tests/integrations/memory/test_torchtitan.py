@@ -47,3 +47,12 @@ def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
 def test_broken_weights_make_the_job_go_back_once(jobs):
     # Before the last step, torchtitan itself raises for a loss that is not finite.
     jobs.assert_broken_weights_end_the_attempt(late_step=11)
+
+
+def test_a_newly_named_load_step_stands_once(jobs):
+    jobs.run(directory="resume")
+
+    assert "the script newly names" in jobs.run(directory="resume", load_step=5, steps=13)
+    assert jobs.starts()[-1] == 5
+    assert "the last job has named it too" in jobs.run(directory="resume", load_step=5, steps=14)
+    assert jobs.starts()[-1] == 13

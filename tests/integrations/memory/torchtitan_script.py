@@ -86,6 +86,8 @@ def recipe():
     attempt = Failing.attempt
     config = (config_of_0_4 if HAS_ENGINE else config_of_0_3)(attempt.get("saves", True))
     config.training.steps = attempt.get("steps", 12)
+    if step := attempt.get("load_step"):
+        (config.checkpointer if HAS_ENGINE else config.checkpoint).load_step = step
     config = Failing.Config(
         **{it.name: getattr(config, it.name) for it in dataclasses.fields(config)}
     )

@@ -62,7 +62,6 @@ KINDS = {
         opened="the job has diverged",
         cleared="the weights are finite again",
         clears_at_commit=True,
-        clears_at_start=True,
     ),
     ConditionKind.CLAIM_LOST: Kind(
         "another job has the directory",

@@ -16,8 +16,11 @@ import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
+import torch
+
 from everstep.errors import ConfigError
 from everstep.integrations.memory.loader import Pass
+from everstep.integrations.memory.named_checkpoint import Named
 from everstep.integrations.memory.steps import Arguments, Ending, TrainerSteps
 from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.versions import require
@@ -95,7 +98,7 @@ def checkpoint_in_memory(
 
         def train(self) -> None:
             with contextlib.ExitStack() as undo:
-                steps = TrainerSteps.open(arguments)
+                steps = TrainerSteps.open(arguments, _named_by(self))
                 if steps is not None:
                     undo.callback(steps.close)
                     _Training(self, steps, undo).install()
@@ -113,10 +116,30 @@ def _generator_of(trainer: Any) -> str:
     return "microbatch_generator" if hasattr(trainer, "engine_cls") else "batch_generator"
 
 
+def _checkpointer_of(trainer: Any) -> Any:
+    """Return what writes the trainer's checkpoints on disk, or None if those are off."""
+    checkpointer = getattr(getattr(trainer, "engine", trainer), "checkpointer", None)
+    return checkpointer if getattr(checkpointer, "enable", True) else None
+
+
 def _states_of(trainer: Any) -> dict[str, Any]:
     """Return the objects of the trainer's checkpoints on disk, or none if those are off."""
-    checkpointer = getattr(getattr(trainer, "engine", trainer), "checkpointer", None)
-    return getattr(checkpointer, "states", {})
+    return getattr(_checkpointer_of(trainer), "states", {})
+
+
+def _named_by(trainer: Any) -> Named | None:
+    """Return the checkpoint that `load_step` names, or else the latest, if there is one."""
+    if (checkpointer := _checkpointer_of(trainer)) is None:
+        return None
+    config = (
+        trainer.config.checkpointer if hasattr(trainer, "engine") else trainer.config.checkpoint
+    )
+    is_latest = config.load_step < 0
+    # Only rank 0 compares the steps, so the others need not list the folder.
+    is_listing = is_latest and torch.distributed.get_rank() == 0
+    step = checkpointer._find_load_step() if is_listing else config.load_step
+    path = f"{checkpointer.folder}/step-{step}"
+    return Named(path, lambda _: step, is_latest) if step >= 0 else None
 
 
 class _Training:
@@ -140,6 +163,13 @@ class _Training:
         undo.callback(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
         undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
         undo.callback(wrap_methods(trainer.metrics_processor, self._log, "log"))
+        if (checkpointer := _checkpointer_of(trainer)) is not None:
+            undo.callback(wrap_methods(checkpointer, self._save, "save"))
+
+    def _save(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        if has_saved := original(*args, **kwargs):
+            self._steps.named.note_save(self._step())
+        return has_saved
 
     def _log(
         self, original: Original, step: int, global_avg_loss: float, *args: Any, **kwargs: Any
