@@ -3,6 +3,8 @@
 import os
 import re
 
+import pytest
+
 from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import DirectoryClaim, Phase
 from everstep.storage.rollback import CONFIRM_S, StaleRequests
@@ -102,6 +104,39 @@ def test_a_checkpoint_that_does_not_fit_ends_only_a_new_job(job, everstep, light
     assert run.wait().steps == spans((5, 9), (9, 12))
     assert "is withdrawn, and the job continues where it was" in run.log
     assert not [it for it in folders(kept) if "set aside" in it]
+
+
+def test_a_rollback_whose_folder_was_moved_is_not_ignored(job, everstep, tmp_path):
+    kept = tmp_path / "kept"
+    failed_at(job, 2)
+    job(script(stop=8)).wait()
+    everstep("rollback", 2, "--folder", kept)
+    (chosen,) = kept.glob("step-2-*")
+    chosen.rename(kept / "good")
+
+    refused = job(script(stop=10)).wait(90)
+    assert f"has chosen {chosen.name}, which is missing" in refused.log
+    everstep(*["good" if it == "STEP" else it for it in printed_command(refused.log, "Choose")])
+    assert job(script(stop=10)).wait().steps == spans((3, 10))
+
+
+@pytest.mark.soak
+def test_no_older_step_is_named_as_the_undo_while_the_last_is_being_written(
+    job, everstep, lighthouse, tmp_path
+):
+    failed_at(job, 2)
+    failed_at(job, 4)
+    (tmp_path / "slow").touch()
+    run = job(script("if step == 6: t.halt()"), options=joining(lighthouse)).until_halted()
+    naming = ("--lighthouse", lighthouse.url)
+    run.until(lambda: "memory checkpoint of step 6" in everstep("status", *naming))
+
+    said = everstep("rollback", 2, *naming)
+    assert "the job has not finished writing step 6" in said
+    assert "everstep rollback" not in said
+    (tmp_path / "slow").unlink()
+    assert run.wait().steps == spans((5, 7), (3, 12))
+    assert "step-6 set aside" in folders(tmp_path / "kept")
 
 
 def test_a_new_history_says_what_it_sets_aside_and_can_be_undone(job, everstep, lighthouse):

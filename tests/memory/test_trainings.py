@@ -1,6 +1,7 @@
 """Which checkpoint a step's number or a name means, without a training script."""
 
 import os
+import shutil
 
 import pytest
 
@@ -71,3 +72,13 @@ def test_only_more_epochs_extend_a_trainer_whose_steps_follow_from_its_epochs():
 
     assert "raise the number of epochs above 9" in why_finished(choice, Bounds(stop=180, epochs=9))
     assert not why_finished(choice, Bounds(stop=50, epochs=10))
+
+
+def test_a_backup_of_an_abandoned_checkpoint_does_not_bring_its_training_back(everstep, tmp_path):
+    folder = store(tmp_path, at(5))
+    everstep("new-history", "--folder", tmp_path)
+    shutil.copytree(tmp_path / folder, tmp_path / "backup")
+    assert resumable(tmp_path) == []
+
+    everstep("rollback", "backup", "--folder", tmp_path)
+    assert resumable(tmp_path) == [5]

@@ -18,6 +18,7 @@ from everstep.storage.directory import Directory
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import Listing
 from everstep.storage.locations import without_login
+from everstep.storage.names import Mark
 from everstep.storage.selection import name_of
 from everstep.storage.stored_checkpoint import State, StoredCheckpoint
 from everstep.storage.trainings import Training
@@ -54,6 +55,7 @@ class Scan:
         stored = Stored(
             basis=tip.lineage.basis if tip else StageEnd(),
             best_name=name_of(tip) if tip else "",
+            lost_rollback=listing.lost_rollback,
             checkpoints=tuple(it.id for it in listing.resumable),
             progress=progress,
             loop_numbers=tuple(
@@ -115,6 +117,9 @@ class Scan:
         if listing.rollback is not None:
             if not self.is_rollback_to(choice):
                 lines = complete_rollback(directory, listing.rollback.folder)
+        elif listing.lost_rollback:
+            # `choose` has refused the start if the request could still matter.
+            directory.storage.delete(Mark.ROLLBACK.of(listing.lost_rollback))
         elif listing.inversions:
             higher, later_one = listing.inversions[0]
             if choice.checkpoint is not None and choice.checkpoint.step < higher.id.step:

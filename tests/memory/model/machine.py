@@ -511,7 +511,7 @@ class DirectoryMachine(RuleBasedStateMachine):
     def change_a_folder(self, which, at, change):
         stage = self.stages[which % len(self.stages)]
         self._stop()
-        if not (folders := [it for it in stage.folders() if it != stage.pending]):
+        if not (folders := stage.folders()):
             return
         folder = folders[at % len(folders)]
         path = f"{stage.path}/{folder.name}"
@@ -522,3 +522,20 @@ class DirectoryMachine(RuleBasedStateMachine):
             self.bucket.remove_at(path)
             stage.permanent.discard(folder.weights)
             self.is_disturbed = True
+            if folder == stage.pending:
+                self._choose_again(stage, at)
+
+    def _choose_again(self, stage, at):
+        """Check that no job ignores a rollback whose folder is gone, and follow the error."""
+        stage.pending = None
+        self.undo = None
+        if stage.usable():
+            self.jobs += 1
+            job = Job(self.clock, self.jobs, 1)
+            self._end_outage()
+            choice = job.begin(stage.name, Bounds(stop=stage.stop + 1))
+            job.exit(has_finished=False)
+            assert "is missing or damaged" in choice.reason, "the rollback was ignored"
+        if folders := stage.folders():
+            name = folders[at % len(folders)].name
+            self._command(stage, ["rollback", name, "--folder", stage.path])
