@@ -537,5 +537,6 @@ class DirectoryMachine(RuleBasedStateMachine):
             job.exit(has_finished=False)
             assert "is missing or damaged" in choice.reason, "the rollback was ignored"
         if folders := stage.folders():
-            name = folders[at % len(folders)].name
-            self._command(stage, ["rollback", name, "--folder", stage.path])
+            # A job may have been killed within the lost rollback, so no training is sure to be current.
+            stage.pending = folders[at % len(folders)]
+            self._command(stage, ["rollback", stage.pending.name, "--folder", stage.path])

@@ -51,6 +51,8 @@ class Stage:
         self.abandoned = set()
         # This is the Folder that a rollback has chosen, until a start has loaded it.
         self.pending = None
+        # A rollback has gone back to these folders, so a start uses them whatever their names.
+        self.chosen = set()
         # The directory must always have these weights, unless the user deletes them.
         self.permanent = set()
         # For each experiment, the weights of the earlier stage from which it descends.
@@ -74,7 +76,7 @@ class Stage:
         if self.pending is not None:
             return [self.pending]
         folders = (it for it in self.folders() if it.name not in self.abandoned)
-        own = (it for it in folders if it.name == it.own_name)
+        own = (it for it in folders if it.name == it.own_name or it.name in self.chosen)
         return sorted(own, key=lambda it: (it.step, it.is_final))
 
     def note_kept(self):
@@ -98,6 +100,7 @@ class Stage:
         is_undo = chosen.name in self.abandoned
         self.abandon_after(chosen)
         self.abandoned.discard(chosen.name)
+        self.chosen.add(chosen.name)
         self.begin_experiment(chosen.weights)
         earlier = (it for it in self.folders() if leads_to(it.weights, chosen.weights[:-1]))
         recorded = (it for it in earlier if it.name == it.own_name not in self.unrecorded)
