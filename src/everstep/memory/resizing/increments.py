@@ -1,7 +1,13 @@
-"""Notices counters that advance differently once the batches or the number of ranks have changed.
+"""Finds counters that mean something different after a resize, or with a different batch size.
 
-A count of one rank's batches is equal on all ranks, and yet depends on their number. Nothing in a
-checkpoint shows that, except that its *increment* in each step changes.
+Suppose that a script counts its batches, and takes four of them in each step on two ranks. On four
+ranks it takes two in each step. The counter is equal on all ranks, so a resize copies it. But it
+now grows half as fast, and whatever the script derives from it goes wrong.
+
+The counter's value does not show this. Its *increment* does, which is the amount by which it grows
+in one step. So each checkpoint records the increments, and they are compared with those of the
+first steps after the resume. A scheduler with a different increment is an error. Any other counter
+gets a warning, unless it has changed in proportion to the global batch.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,14 @@
-"""Divides the flat buffers of DeepSpeed's ZeRO anew, by the table in contents/partitions.py."""
+"""Resizes the optimizer state of DeepSpeed's ZeRO.
+
+ZeRO keeps no tensor for each parameter. Each rank has a few flat *buffers*, which hold slices of
+many parameters one after another: the float32 master weights, and the optimizer's moments in the
+same layout. On a different number of ranks, the slices are cut at different places.
+
+A checkpoint has a table that says which rank holds which elements of each parameter
+(contents/partitions.py), and the same table can be made for the running engine. For each parameter,
+`repartition` finds the elements that this rank needs in the new table, finds their former holders
+in the old table, and copies those ranges.
+"""
 
 import itertools
 from collections.abc import Callable
