@@ -72,6 +72,7 @@ nav:
       - In-memory checkpoints:
           - docs/reference/memory-resume.md
           - docs/reference/memory-objects.md
+          - docs/reference/export.md
           - docs/reference/memory-variables.md
           - docs/reference/memory-broken-weights.md
           - docs/reference/memory-loaders.md

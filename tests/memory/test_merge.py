@@ -10,7 +10,9 @@ import torch
 from torch import nn
 
 from everstep.errors import ConfigError
+from everstep.memory.contents import tags
 from everstep.memory.merge import merge_ranks
+from everstep.state.manifest import Tagged
 from tests.memory import sharded_states
 from tests.memory.states import saved, views
 from tests.support.kit.agents import ROOT
@@ -107,3 +109,14 @@ def test_a_tensor_is_read_from_the_place_that_the_file_names():
         merge_ranks(lambda _: views(moved[:2]), 1)
     with pytest.raises(ConfigError, match="have version 3"):
         merge_ranks(lambda _: views([redescribed(own, version=3), slice_]), 1)
+
+
+def test_shards_whose_keys_release_0_9_has_not_recognized_are_refused():
+    def stored(value):
+        tag = tags.ModuleTag(parameters=("module.weight",))
+        return {"all": {"model": Tagged(tag, {"weight": torch.tensor(value)})}}
+
+    with pytest.raises(ConfigError, match="ranks have different values"):
+        merged(stored(0), stored(1))
+    assert merged(stored(0), stored(1), rank=1) == {"all": {"model": {"weight": 1}}}
+    assert merged(stored(5), stored(5)) == {"all": {"model": {"weight": 5}}}

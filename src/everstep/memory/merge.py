@@ -48,7 +48,8 @@ def merge_ranks(
     the CPU, and share no memory with the files. `names` selects objects. With `rank`, only that
     rank is read, and each sharded tensor is its local shard. `plain_names` removes the prefixes
     of DDP and torch.compile from the modules' keys. An `export` provides the tensors' memory, and
-    reads only one of the replicas of a DTensor's shard, where otherwise they are compared.
+    reads only one of the replicas of a DTensor's shard, where otherwise they are compared. It also
+    compares the tensors of objects that are not modules, since those may hold a model's weights.
 
     Raise ConfigError for an unknown name or rank, and for a state that cannot be put together.
     """
@@ -58,9 +59,15 @@ def merge_ranks(
         raise ConfigError(f"rank={rank!r} must be an integer from 0 to {world_size - 1}")
     allocate = whole_state.allocate_in_memory if export is None else export.allocate
     engines = {it.removesuffix(_OF_ENGINE) for it in names or () if it.endswith(_OF_ENGINE)}
+    is_module_only = rank is None or export is not None
     reader = HostReader(
-        names, allocate, is_merged=rank is None, skips_replicas=export is not None, engines=engines
+        names,
+        allocate,
+        is_module_only=is_module_only,
+        skips_replicas=rank is None and export is not None,
+        engines=engines,
     )
+    rule = _Rule.UNION if export is None else _Rule.EQUAL
     merged: dict[str, Any] = {}
     for each in range(world_size) if rank is None else [rank]:
         if export is not None:
@@ -70,12 +77,12 @@ def merge_ranks(
             engine = objects[name] if name in (names or ()) else objects.pop(name)
             objects.setdefault(name + _OF_ENGINE, _optimizer_of_engine(engine, each, name))
         for name, saved in objects.items():
-            if rank is None and isinstance(tags.tag_of(saved), tags.EngineTag):
+            if is_module_only and isinstance(tags.tag_of(saved), tags.EngineTag):
                 saved = _module_of_engine(saved)
             if plain_names and isinstance(tags.tag_of(saved), tags.ModuleTag):
                 saved = _with_plain_names(saved)
             if rank is None:
-                saved = _merge(merged.get(name, _ABSENT), saved, name, _Rule.UNION, allocate)
+                saved = _merge(merged.get(name, _ABSENT), saved, name, rule, allocate)
             merged[name] = saved
     if unknown := sorted(set(names or ()) - merged.keys()):
         raise ConfigError(
@@ -185,11 +192,13 @@ def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule, allocate: Al
         content.add(tag, new.content)
     elif isinstance(tag, tags.ModuleTag) and type(new.content) in DICTS:
         rules = dict.fromkeys(tag.parameters, _Rule.EQUAL)
-        content = _merge_dict(
-            content, new.content, path, lambda it: rules.get(it, _Rule.UNION), allocate
-        )
+        # If the tag's names are not the module's keys, any key may be a parameter.
+        other = _Rule.UNION if rules.keys() <= new.content.keys() else _Rule.EQUAL
+        content = _merge_dict(content, new.content, path, lambda it: rules.get(it, other), allocate)
+    elif isinstance(tag, tags.ModuleTag):
+        content = _merge(content, new.content, path, _Rule.EQUAL, allocate)
     else:
-        inner_rule = _Rule.FIRST if tag == tags.DataTag() else rule
+        inner_rule = _Rule.FIRST if tag == tags.DataTag() and rule is _Rule.UNION else rule
         content = _merge(content, new.content, path, inner_rule, allocate)
     return Tagged(merged.tag, content)
 

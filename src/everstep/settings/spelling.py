@@ -275,6 +275,18 @@ def _with_units(text: str) -> float:
     return total
 
 
+def size(text: str) -> int:
+    """Parse a number of bytes above 0, such as 5GB or 512MiB."""
+    parts = re.fullmatch(r"(\d{1,20}(?:\.\d{1,20})?) ?(?:([KMGT])(I?))?B?", unquoted(text).upper())
+    if parts is None:
+        raise ValueError(text)
+    amount, prefix, is_binary = parts.groups()
+    value = int(float(amount) * (1024 if is_binary else 1000) ** " KMGT".index(prefix or " "))
+    if not value:
+        raise ValueError(text)
+    return value
+
+
 def limit(text: str) -> float | None:
     """Read a time above 0, or None for the words that mean no limit."""
     if word(text) in ("null", "none", ""):
@@ -332,6 +344,7 @@ PATH = Kind("a path", path, warning_for=warning_about_path)
 FLAG = Kind("1 or 0", flag)
 COUNT = Kind("an integer, 0 or more", count)
 NUMBER = Kind("a number, 0 or more", number)
+SIZE = Kind("a size such as 5GB or 500MB", size)
 SECONDS = Kind("a number of seconds", seconds)
 LIMIT = Kind("a number of seconds, or null", limit)
 ITEMS = listed("a list", items)

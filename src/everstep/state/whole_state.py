@@ -36,6 +36,8 @@ class Export(NamedTuple):
     on_rank: Callable[[int, int], None]
     # This gets the size of each read, on any thread.
     on_read: Callable[[int], None]
+    # Only this rank's state is exported.
+    rank: int | None = None
 
 
 def cannot_merge(path: str, why: str) -> CannotMerge:

@@ -13,7 +13,8 @@ TRAIN = """
     memory = es.MemoryCheckpointer(objects, directory=DIRECTORY)
     for _ in memory.steps(STEPS):
         for parameter in model.parameters():
-            parameter.grad = torch.ones_like(parameter)
+            if parameter.requires_grad:
+                parameter.grad = torch.ones_like(parameter)
         optimizer.step()
 """
 
@@ -40,6 +41,28 @@ class Net(nn.Module):
         self.head.weight = self.embedding.weight
         self.register_buffer("transposed", torch.rand(2, 3).t())
         self.register_buffer("empty", torch.zeros(0, 2, dtype=torch.bool))
+
+
+class Transparent(nn.Module):
+    """Like Megatron's wrappers, this has the keys of the module within it."""
+
+    def __init__(self, module):
+        super().__init__()
+        self.module = module
+
+    def state_dict(self, **options):
+        return self.module.state_dict(**options)
+
+    def load_state_dict(self, state, **options):
+        return self.module.load_state_dict(state, **options)
+
+
+def with_adapters(*names):
+    """Return a frozen layer with LoRA adapters, which has the keys that PEFT gives it."""
+    layer = nn.ModuleDict({"base_layer": nn.Linear(1, 1).requires_grad_(False)})
+    for kind in ("lora_A", "lora_B"):
+        layer[kind] = nn.ModuleDict({name: nn.Linear(1, 1, bias=False) for name in names})
+    return layer
 
 
 def flip_byte(path, at):

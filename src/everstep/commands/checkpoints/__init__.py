@@ -6,6 +6,9 @@ Neither changes anything in the directory, so both may run beside the training.
     listing.py    finds the checkpoints, verifies them, and prints the table
     export.py     chooses a checkpoint and its objects, and reads them
     formats.py    writes them as safetensors, a torch file or a DCP checkpoint
-    scratch.py    keeps large tensors in temporary files, so that the model need not fit in memory
+    shards.py     divides them among several safetensors files
+    casting.py    changes their dtype
+    lora.py       finds the LoRA adapters in a model's state
+    scratch.py    keeps the tensors in temporary files, so that the model need not fit in memory
     progress.py   shows how far a long read or write has come
 """

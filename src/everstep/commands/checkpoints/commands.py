@@ -53,6 +53,28 @@ def checkpoints(args: Namespace) -> int:
     ),
     option("--stage", default="", metavar="NAME", help="The `name` of an es.MemoryCheckpointer."),
     option(
+        "--rank",
+        kind=spelling.COUNT,
+        help="Export this rank's state alone, such as its shard of a tensor-parallel model.",
+    ),
+    option(
+        "--dtype",
+        choices=("bfloat16", "float16", "float32"),
+        help="Cast the floating-point tensors. Default: as they were saved.",
+    ),
+    option(
+        "--max-shard-size",
+        kind=spelling.SIZE,
+        metavar="SIZE",
+        help="Write safetensors files of at most this size, such as `5GB`, and their index. "
+        "Default: one file.",
+    ),
+    option(
+        "--adapter-only",
+        action="store_true",
+        help="Write a LoRA training's adapter without its base model.",
+    ),
+    option(
         "--import",
         dest="modules",
         kind=spelling.ITEMS,

@@ -45,14 +45,8 @@ def tensor_bytes(state: Mapping[str, object]) -> int:
     return sum(tensor.nbytes for tensor in tensors)  # type: ignore[attr-defined]
 
 
-def write_safetensors(
-    storage: Storage, name: str, state: Mapping[str, object], progress: Progress
-) -> None:
-    """Write the state's tensors under their dotted paths.
-
-    Tied weights are written under each of their names. So `load_state_dict()` misses no key, and
-    `from_pretrained()` ties them again.
-    """
+def named_tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:
+    """Return what safetensors can hold of a state, by dotted paths. Warn of any other value."""
     leaves = _named_leaves(state)
     tensors = {key: it for key, it in leaves.items() if isinstance(it, torch.Tensor)}
     if not tensors:
@@ -61,8 +55,19 @@ def write_safetensors(
         shown = ", ".join(omitted[:_NAMES_SHOWN_MAX])
         text = "safetensors holds only tensors, so %s values are omitted, such as %s. --format torch keeps them"
         log.warning(text, f"{len(omitted):,}", shown)
+    return tensors
+
+
+def write_safetensors(
+    storage: Storage, name: str, state: Mapping[str, object], progress: Progress
+) -> None:
+    """Write the state's tensors under their dotted paths.
+
+    Tied weights are written under each of their names. So `load_state_dict()` misses no key, and
+    `from_pretrained()` ties them again.
+    """
     # With the largest elements first, each tensor is aligned.
-    tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
+    tensors = dict(sorted(named_tensors(state).items(), key=lambda item: -item[1].element_size()))
     header = _safetensors_header(tensors)
 
     def blocks() -> Iterator[bytes]:

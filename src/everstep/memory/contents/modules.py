@@ -3,7 +3,7 @@
 The state is a `Tagged`: its `content` is a state dict, and its `tag` lists the parameters' keys.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ from everstep.errors import ConfigError, StateMismatch
 from everstep.memory.contents import tags
 from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.in_place import overwrite
+from everstep.state.inspection.parameter_bytes import plain_tensors
 from everstep.state.layout import join
 from everstep.state.manifest import Tagged
 from everstep.state.module_state import ModuleState
@@ -36,8 +37,8 @@ class ModuleAdapter:
 
     def state(self) -> Tagged:
         state = self._module.state_dict()
-        names = tuple(without_wrappers(name) for name, _ in self._module.named_parameters())
-        return Tagged(tags.ModuleTag(names, wrapped_paths(self._module)), state)
+        keys = _parameter_keys(self._module, state)
+        return Tagged(tags.ModuleTag(keys, wrapped_paths(self._module)), state)
 
     def load(self, saved: Tagged, path: str) -> None:
         try:
@@ -102,6 +103,26 @@ def module_adapter(module: torch.nn.Module) -> ModuleAdapter | FlatModuleAdapter
 def is_partitioned(parameter: torch.Tensor) -> bool:
     """Return whether ZeRO-3 has emptied the parameter, and keeps this rank's part beside it."""
     return getattr(parameter, "ds_tensor", None) is not None
+
+
+def _parameter_keys(module: torch.nn.Module, state: Any) -> tuple[str, ...]:
+    """Return the keys under which the module's state dict has its parameters."""
+    names = tuple(without_wrappers(name) for name, _ in module.named_parameters())
+    if not isinstance(state, Mapping) or all(name in state for name in names):
+        return names
+    # The module renames its keys, as Megatron's wrappers do, and may copy its parameters too. So
+    # each tensor counts that is not a buffer's.
+    buffers = set(map(_memory_of, module.buffers()))
+    return tuple(
+        key
+        for key, value in state.items()
+        if isinstance(key, str) and not key.endswith(EXTRA_STATE)
+        if not isinstance(value, torch.Tensor) or _memory_of(value) not in buffers
+    )
+
+
+def _memory_of(tensor: torch.Tensor) -> tuple[tuple[int, int], ...]:
+    return tuple((it.data_ptr(), it.numel()) for it in plain_tensors(tensor))
 
 
 def _held_of(parameter: Any) -> object:

@@ -40,6 +40,13 @@ class WholeCheckpoint:
         self.subfolder, _, name = checkpoint.folder.rpartition("/")
         self.step = next(iter(files.steps_among([name])), None)
 
+    @property
+    def ranks(self) -> int:
+        try:
+            return self.checkpoint.ranks
+        except Damaged as damage:
+            raise self._unusable(damage) from None
+
     def objects(self) -> dict[str, bool]:
         """Return the names of rank 0's objects, and for each whether it is known to be a module."""
         try:
@@ -58,6 +65,26 @@ class WholeCheckpoint:
             if name not in own
         }
 
+    def trained_keys(self, name: str) -> set[str]:
+        """Return the plain keys of a module's parameters that rank 0 is known to have trained."""
+        try:
+            names = [name, name + _BUFFERS, name + _TRAINED]
+            state: dict[str, Any] = build(with_only(self.checkpoint.manifest(0), names))
+        except Damaged as damage:
+            raise self._unusable(damage) from None
+        if state.keys() != set(names):
+            return set()
+        # The flags are in the order of the parameters, in which tied weights count once. Under FSDP2
+        # that order differs, and the DTensors are not counted here.
+        keys: dict[object, str] = {}
+        for key, node in state[name].items():
+            if isinstance(node, TensorNode) and key not in state[name + _BUFFERS]:
+                keys.setdefault((node.region, node.offset), whole_state.plain_name(key, ()))
+        flags = state[name + _TRAINED]["which"]
+        if len(flags) != len(keys):
+            return set()
+        return {key for key, flag in zip(keys.values(), flags, strict=True) if flag == "1"}
+
     def export(self, names: Collection[str], export: Export) -> dict[str, Any]:
         """Return these objects' states, with whole tensors and plain names."""
         merged: dict[str, Any] = {}
@@ -65,7 +92,7 @@ class WholeCheckpoint:
         tensors: dict[str, torch.Tensor] = {}
         wrapped_by_us = set()
         try:
-            for rank in range(self.checkpoint.ranks):
+            for rank in range(self.checkpoint.ranks) if export.rank is None else [export.rank]:
                 export.on_rank(rank, self.checkpoint.ranks)
                 wanted = [*names, *(name + _BUFFERS for name in names)]
                 state = self._read(self.checkpoint.manifest(rank), wanted, tensors, export)
