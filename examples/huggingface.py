@@ -39,6 +39,6 @@ trainer = Trainer(
     train_dataset=dataset,
     data_collator=DataCollatorForLanguageModeling(tokenizer, mlm=False),
 )
-prepare(trainer, skip_nonfinite=True)  # the line that Everstep needs
+prepare(trainer)  # the line that Everstep needs
 trainer.train(resume_from_checkpoint=True)
 trainer.save_model(f"{folder}/final")

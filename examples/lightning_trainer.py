@@ -36,7 +36,7 @@ loader = torch.utils.data.DataLoader(
     (torch.arange(4096)[:, None] + torch.arange(16)) % 64, batch_size=16, shuffle=True
 )
 trainer = pl.Trainer(
-    strategy=EverstepStrategy(skip_nonfinite=True),  # the line that Everstep needs
+    strategy=EverstepStrategy(),  # the line that Everstep needs
     max_epochs=2,
     default_root_dir=folder,
     callbacks=[ModelCheckpoint(folder, save_last=True, every_n_train_steps=50)],

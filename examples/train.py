@@ -124,7 +124,7 @@ def main() -> None:
         model = es.DistributedDataParallel(manager, make_model())
         sgd = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, gamma=0.9995)
-        optimizer = es.Optimizer(manager, sgd, skip_nonfinite=True)
+        optimizer = es.Optimizer(manager, sgd)
         sampler = es.DistributedSampler(manager, training_set, batch_size=args.batch_size)
         batches = sampler.batches(DataLoader(training_set, batch_sampler=sampler), endless=True)
         es.Checkpointer(manager, args.checkpoints, every_steps=args.save_every)

@@ -20,18 +20,17 @@ import torch
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.replica_groups import optimizer as optimizer_module
 from everstep.replica_groups.data.exactness import Exactness
 from everstep.replica_groups.engine.suspects.diagnosis import Diagnosis
 from everstep.replica_groups.engine.suspects.divergence_watch import DivergenceWatch
-from everstep.replica_groups.engine.suspects.probes import Probes
+from everstep.replica_groups.engine.suspects.probes import GradientCheck, Probes
 from everstep.state.generators import TemporarySeed
 
 WATCHING = {
     Probes: ("note_sent", "note_average", "pass_ended", "end_attempt"),
     Diagnosis: ("step_decided",),
     DivergenceWatch: ("step_committed",),
-    optimizer_module: ("are_finite",),
+    GradientCheck: ("fails",),
 }
 BEING_EXACT = {TemporarySeed: ("seed", "restore"), Exactness: ("objection", "step_decided")}
 watched_s: list[float] = []
@@ -56,7 +55,9 @@ def prepare_process() -> None:
                 setattr(owner, name, timed(getattr(owner, name), times))
 
 
-def percents(group: int, address: str, size: str, steps: int, skips: bool) -> tuple[float, float]:
+def percents(
+    group: int, address: str, size: str, steps: int, skips: bool | None
+) -> tuple[float, float]:
     """Return the share of the watching, and that of `isfinite().all()` for each gradient."""
     with es.Manager(lighthouse=address, replica_group_id=str(group), replica_groups=2) as manager:
         model = es.DistributedDataParallel(manager, steady_state.make_model(size, "cpu"))
@@ -110,7 +111,7 @@ def main() -> None:
     found: dict[str, dict[str, float]] = {size: {} for size in options.sizes}
     with multiprocessing.get_context("spawn").Pool(2, prepare_process) as pool:
         for size, row in found.items():
-            for name, skips in (("default", False), ("skip_nonfinite", True)):
+            for name, skips in (("default", None), ("skip_nonfinite", True)):
                 with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
                     jobs = [
                         (group, lighthouse.address, size, options.steps, skips) for group in (0, 1)

@@ -18,19 +18,24 @@ data[18] = torch.nan
 with es.Manager(backend="nccl") as manager:
     model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1).to("cuda", data.dtype))
     sgd = torch.optim.SGD(model.parameters())
-    optimizer = es.Optimizer(manager, sgd, skip_nonfinite=sys.argv[2] == "skip")
+    optimizer = es.Optimizer(manager, sgd, skip_nonfinite=False if sys.argv[2] == "commit" else None)
     sampler = es.DistributedSampler(manager, data, batch_size=2, shuffle=False)
     for x in sampler.batches(torch.utils.data.DataLoader(data, batch_sampler=sampler)):
         optimizer.zero_grad()
         model(x.cuda()).sum().backward()
+        if sys.argv[2] == "die" and x.isnan().any() and not os.path.exists("died"):
+            open("died", "w").close()
+            os.kill(os.getpid(), 9)
         optimizer.step()
+    assert sys.argv[2] == "commit" or model.module.weight.isfinite().all()
 """
 
 
 def log_of(spawn, folder, ranks, *arguments):
     options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--no-standby"]
+    options += ["--max-restarts", "1"] if "die" in arguments else []
     job = start_agent(spawn, folder, *options, script(folder, SCRIPT), *arguments, as_typed=True)
-    assert job.wait(DEADLINE_S) == 0, job.output()
+    assert job.wait(DEADLINE_S) == 0, stderr_of(job)
     return stderr_of(job)
 
 
@@ -39,6 +44,12 @@ def test_its_batch_is_skipped(spawn, tmp_path, dtype, ranks):
     log = log_of(spawn, tmp_path, ranks, dtype, "skip")
     assert log.count("skipped at step") == 1
     assert ": samples 18, 19, which failed on group" in log
+    assert "diverged" not in log
+
+
+def test_its_step_is_skipped_although_its_group_dies_before_the_vote(spawn, tmp_path):
+    log = log_of(spawn, tmp_path, 1, "float32", "die")
+    assert "step 5 not committed" in log
     assert "diverged" not in log
 
 

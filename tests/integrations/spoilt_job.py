@@ -58,7 +58,7 @@ def with_huggingface(net, data):
         use_cpu=True,
     )
     trainer = Trainer(model=net, args=args, train_dataset=data)
-    prepare(trainer, skip_nonfinite=True)
+    prepare(trainer)
     trainer.train()
 
 
@@ -78,7 +78,7 @@ def with_lightning(net, data):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
-    strategy = EverstepStrategy(skip_nonfinite=True)
+    strategy = EverstepStrategy()
     trainer = lightning.Trainer(
         strategy=strategy, max_epochs=1, accumulate_grad_batches=ACCUMULATION
     )
@@ -91,7 +91,7 @@ def with_accelerate(net, data):
     from everstep.integrations.accelerate import prepare
 
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION)
-    prepare(accelerator, skip_nonfinite=True)
+    prepare(accelerator)
     adam = torch.optim.AdamW(net.parameters())
     model, optimizer, loader = accelerator.prepare(net, adam, DataLoader(data, batch_size=BATCH))
     for _ in loader.epochs(1):

@@ -28,7 +28,7 @@ class Net(torch.nn.Linear):
 
 args = TrainingArguments("out", use_cpu=True, max_steps=10, save_steps=2, save_total_limit=1)
 trainer = Trainer(model=Net(4, 1), args=args, train_dataset=[{"x": row} for row in x])
-prepare(trainer)
+prepare(trainer, skip_nonfinite=False)
 trainer.train(resume_from_checkpoint=True)
 """
 
@@ -47,7 +47,8 @@ class Net(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters())
 
 checkpoints = ModelCheckpoint("out", save_last=True, every_n_train_steps=2)
-trainer = lightning.Trainer(strategy=EverstepStrategy(), callbacks=[checkpoints], max_steps=10)
+strategy = EverstepStrategy(skip_nonfinite=False)
+trainer = lightning.Trainer(strategy=strategy, callbacks=[checkpoints], max_steps=10)
 trainer.fit(Net(), torch.utils.data.DataLoader(x, batch_size=4), ckpt_path="last")
 """
 
@@ -58,7 +59,7 @@ from everstep.integrations.accelerate import prepare
 
 saves = ProjectConfiguration("out", automatic_checkpoint_naming=not folder, total_limit=1)
 accelerator = Accelerator(cpu=True, project_config=saves)
-manager = prepare(accelerator)
+manager = prepare(accelerator, skip_nonfinite=False)
 net = torch.nn.Linear(4, 1)
 loader = torch.utils.data.DataLoader(x, batch_size=100)
 net, optimizer, loader = accelerator.prepare(net, torch.optim.AdamW(net.parameters()), loader)

@@ -126,8 +126,9 @@ def main():
             optimizer.zero_grad()
             model(**batch).loss.backward()
             optimizer.step()
-        # The copy of the step header directly follows another wait, so the GPU is idle already.
-        idle = [wait for wait in waits if wait.place != "header.py: read"]
+        # The copies of the flags and the header directly follow another wait, so the GPU is idle.
+        after_wait = ("reduction_log.py: read_flags", "header.py: read")
+        idle = [wait for wait in waits if wait.place not in after_wait]
         counts.update(waits=len(idle), nccl_calls=fakegpu.nccl_calls() - calls_before)
         # The leader also waits for the ballots of its group.
         counts["exchanges"] += layout == "several"

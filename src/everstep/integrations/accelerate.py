@@ -48,7 +48,7 @@ POSITION_FILE = "everstep.json"
 log = logging.getLogger("everstep")
 
 
-def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -> Manager:
+def prepare(accelerator: Any, *, skip_nonfinite: bool | None = None, **manager: Any) -> Manager:
     """Make an `accelerate.Accelerator` train as one replica group, and return its Manager.
 
     Call this on every rank, before `accelerator.prepare(...)`. The first loader that the
@@ -80,7 +80,7 @@ class Accelerated:
     Hugging Face's Trainer has an Accelerator too, so huggingface/ also builds on this.
     """
 
-    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
+    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool | None) -> None:
         self.manager = manager
         self._skip_nonfinite = skip_nonfinite
         self._accelerator = accelerator
@@ -176,7 +176,7 @@ class Accelerated:
 class _ReplicaGroup(Accelerated):
     """Adds what a script's own loop needs: the training loader, checkpoints and trackers."""
 
-    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
+    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool | None) -> None:
         super().__init__(accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._loader: _TrainingLoader | None = None
         self._saves = TrainerSaves(manager)

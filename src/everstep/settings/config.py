@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from everstep.core.batches.suspect_batches import SKIPS_MAX
 from everstep.core.types import REPLICA_GROUPS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
@@ -370,12 +369,13 @@ def join_mode(join: str | None) -> JoinMode:
     return JoinMode(join)
 
 
-def skips_max(max_skips: int | None) -> int:
-    """Return `max_skips`, or else EVERSTEP_MAX_SKIPS, or else the default. Raises ConfigError."""
+def skips_max(max_skips: int | None) -> int | None:
+    """Return `max_skips`, or else EVERSTEP_MAX_SKIPS, or else None. Raises ConfigError."""
     name = "max_skips" if max_skips is not None else "EVERSTEP_MAX_SKIPS"
     if max_skips is None:
-        is_set = spelling.unquoted(os.environ.get("EVERSTEP_MAX_SKIPS", ""))
-        max_skips = count_in(os.environ, name) if is_set else SKIPS_MAX
+        if not spelling.unquoted(os.environ.get(name, "")):
+            return None
+        max_skips = count_in(os.environ, name)
     check_count(name, max_skips, 0, 1 << 31)
     return max_skips
 

@@ -1,4 +1,4 @@
-"""A script with `skip_nonfinite` and short epochs. Its arguments choose the source, and mistakes."""
+"""A script with short epochs. Its arguments choose the source, and mistakes."""
 
 import itertools
 import math
@@ -40,7 +40,7 @@ with es.Manager() as manager:
     torch.manual_seed(0)
     model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 8))
     sgd = torch.optim.SGD(model.parameters(), lr=0.01)
-    optimizer = es.Optimizer(manager, sgd, skip_nonfinite="unguarded" not in words)
+    optimizer = es.Optimizer(manager, sgd, skip_nonfinite=False if "unguarded" in words else None)
     is_first_life = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
     is_odd = os.environ["REPLICA_GROUP_ID"] == "1" and is_first_life
 

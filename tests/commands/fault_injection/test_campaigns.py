@@ -124,7 +124,7 @@ def test_a_bad_sample_costs_one_batch_and_a_bad_gpu_one_restart(meet_nan, source
 def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(meet_nan):
     results = meet_nan("unguarded", code=1)
     assert claims(results, False) == {checks.RECOVERS}
-    assert "skip_nonfinite=True" in details(results)[checks.RECOVERS]
+    assert "skip_nonfinite=False" in details(results)[checks.RECOVERS]
 
 
 def test_a_script_with_its_own_loader_survives_and_is_told_what_it_lacks(meet_nan):

@@ -87,7 +87,7 @@ def test_a_full_disk_does_not_cost_the_last_finite_checkpoint(tmp_path, faulty):
 def test_an_emergency_save_that_is_not_finite_is_skipped(tmp_path):
     def train():
         with es.Manager() as manager:
-            model, optimizer = wrap(manager, make_net())
+            model, optimizer = wrap(manager, make_net(), skip_nonfinite=False)
             es.Checkpointer(manager, tmp_path, every_steps=2)
             if began_at := manager.current_step():
                 return began_at

@@ -38,8 +38,8 @@ WRITE_EVERY_S = 60.0
 # the worker has time to do so.
 FINAL_SAVE_STEPS = 3
 _RUINED = (
-    "one worker's NaN reached the weights, so fault injection stopped. Skip such steps with "
-    "skip_nonfinite=True, in es.Optimizer or the trainer's adapter (`everstep help bad-data`)"
+    "one worker's NaN reached the weights, so fault injection stopped. es.Optimizer skips such "
+    "steps, unless it has skip_nonfinite=False (`everstep help bad-data`)"
 )
 
 

@@ -108,8 +108,9 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What one rank knows of the latest attempt, and of the open cases."""
 
     member: MemberId
-    # The rank's setting. The lowest one counts, so that all members come to one resolution.
-    max_skips: int
+    # The rank's setting, or None for the default. The lowest number counts, so that all members
+    # come to one resolution.
+    max_skips: int | None
     # The `checksum_of` the members with which the attempt has begun.
     begun_among: bytes = b""
     objection: Objection = Objection.NONE

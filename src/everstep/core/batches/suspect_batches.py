@@ -42,8 +42,10 @@ from everstep.core.batches.evidence import (
 from everstep.core.batches.strikes import STRIKE_STEPS, STRIKES_KEPT_MAX, Strike, beyond_chance
 from everstep.core.types import MemberId
 
-# The default of the Manager's `max_skips`.
+# Without `max_skips`, a job may skip this often within this many committed steps. A limit on the
+# total would end every job that is long enough.
 SKIPS_MAX = 100
+SKIP_WINDOW_STEPS = 1000
 # A group is excluded once it has kept the job from its next step this often. Chance does that in
 # one of 10**9 steps, even if it spoils every tenth batch.
 FAILURES_IN_A_ROW_MAX = 10
@@ -79,6 +81,8 @@ class Resolution:
     # Why the latest attempt has aborted, or "" if nothing was wrong with it.
     abort: str = ""
     skips: list[Skip] = dataclasses.field(default_factory=list)
+    # The gradients of batches from the script's own loader were not finite. Nobody can retry those.
+    skips_own_batches: bool = False
     # What is postponed or skipped, of the streams' data that cannot be read.
     unreadable: list[Unreadable] = dataclasses.field(default_factory=list)
     # All samples that nobody may draw for now. This replaces the set of earlier resolutions.
@@ -103,6 +107,8 @@ class SuspectBatches(msgspec.Struct):
     strikes: list[Strike] = []
     # How many inquiries have skipped something. A step in which all groups fail counts once.
     skips: int = 0
+    # The steps of the latest SKIPS_MAX of those, the oldest first.
+    skip_steps: list[int] = []
     aborts_in_a_row: int = 0
     # The member that alone has failed in the latest attempts, and in how many.
     sole_failer: MemberId | None = None
@@ -118,7 +124,7 @@ class SuspectBatches(msgspec.Struct):
 
     def for_new_history(self) -> "SuspectBatches":
         """Return what still holds for a job that resumes, perhaps on other machines."""
-        return SuspectBatches(cases=self.cases, skips=self.skips)
+        return SuspectBatches(cases=self.cases, skips=self.skips, skip_steps=self.skip_steps)
 
     def resolve_reports(
         self,
@@ -148,7 +154,8 @@ class SuspectBatches(msgspec.Struct):
             # a sole group must not risk them.
             self._skip_untried(resolution, members)
         self._count_abort(resolution, rank_reports)
-        self._count_skips(resolution, min((each.max_skips for each in rank_reports), default=0))
+        limits = (each.max_skips for each in rank_reports if each.max_skips is not None)
+        self._count_skips(resolution, step, min(limits, default=None))
         resolution.excluded = self._bad_machines(members, step)
         groups = len(members) - len(resolution.excluded)
         waiting = [] if keeps_order else self._cases_to_set_aside(groups)
@@ -327,17 +334,31 @@ class SuspectBatches(msgspec.Struct):
                 "rollback STEP` to restore an earlier checkpoint"
             )
 
-    def _count_skips(self, resolution: Resolution, max_skips: int) -> None:
+    def _count_skips(self, resolution: Resolution, step: int, max_skips: int | None) -> None:
         """Count an inquiry that skips data, or set the resolution's `stop` if none is allowed."""
-        if not (resolution.skips or resolution.skipped_unreadable) or resolution.stop:
+        if resolution.stop:
             return
-        if self.skips < max_skips:
-            self.skips += 1
-            return
-        resolution.stop = (
-            f"a batch is bad, and max_skips={max_skips} allows no further skip. Repair the data, "
-            "or raise es.Manager(max_skips=...) or EVERSTEP_MAX_SKIPS"
+        # A GradScaler's overflow yields no Fault, and so is not counted.
+        resolution.skips_own_batches = any(
+            fault.is_measured and not fault.samples for fault in resolution.faults
         )
+        if not (resolution.skips or resolution.skipped_unreadable or resolution.skips_own_batches):
+            return
+        recent = [it for it in self.skip_steps if step - it < SKIP_WINDOW_STEPS]
+        if max_skips is None and len(recent) >= SKIPS_MAX:
+            resolution.stop = (
+                f"a batch is bad, and the job has already skipped {SKIPS_MAX} times within "
+                f"{SKIP_WINDOW_STEPS} steps. Repair the data, lower the learning rate, or set a "
+                "limit for the whole job with EVERSTEP_MAX_SKIPS"
+            )
+        elif max_skips is not None and self.skips >= max_skips:
+            resolution.stop = (
+                f"a batch is bad, and max_skips={max_skips} allows no further skip. Repair the "
+                "data, or raise es.Manager(max_skips=...) or EVERSTEP_MAX_SKIPS"
+            )
+        else:
+            self.skips += 1
+            self.skip_steps = [*recent, step][-SKIPS_MAX:]
 
 
 def _unreadable_in(rank_reports: Sequence[RankReport]) -> list[Unreadable]:

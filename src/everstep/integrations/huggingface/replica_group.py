@@ -78,7 +78,7 @@ from everstep.settings.checks import check_flag
 def prepare(
     trainer: Any,
     *,
-    skip_nonfinite: bool = False,
+    skip_nonfinite: bool | None = None,
     exact: bool = False,
     global_batch_size: int | None = None,
     **manager: Any,
@@ -145,7 +145,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     """
 
     def __init__(
-        self, trainer: Any, manager: Manager, exact: ExactSteps | None, *, skip_nonfinite: bool
+        self,
+        trainer: Any,
+        manager: Manager,
+        exact: ExactSteps | None,
+        *,
+        skip_nonfinite: bool | None,
     ) -> None:
         super().__init__(trainer.accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._trainer = trainer

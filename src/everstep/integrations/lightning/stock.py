@@ -24,8 +24,8 @@ _REPEATS_FIT = (
 _REFUSED = {"BatchSizeFinder": _REPEATS_FIT, "LearningRateFinder": _REPEATS_FIT}
 _REFUSED_WITH_GROUPS = {
     "SpikeDetection": (
-        "Lightning cannot load its state, so no group could recover it. Remove it. To skip "
-        "batches that produce NaN, write EverstepStrategy(skip_nonfinite=True)"
+        "Lightning cannot load its state, so no group could recover it. Remove it. "
+        "EverstepStrategy skips batches that produce NaN by itself"
     )
 }
 # This is not refused, since it trains as long as no group rejoins.

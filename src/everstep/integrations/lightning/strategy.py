@@ -98,7 +98,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     optimizers: list[torch.optim.Optimizer]
 
-    def __init__(self, *, seed: int = 0, skip_nonfinite: bool = False, **manager: Any) -> None:
+    def __init__(
+        self, *, seed: int = 0, skip_nonfinite: bool | None = None, **manager: Any
+    ) -> None:
         super().__init__()
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._layer_sync: Any = None  # the Trainer sets it for `sync_batchnorm`

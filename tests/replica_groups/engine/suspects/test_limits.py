@@ -74,7 +74,9 @@ def test_a_limit_that_is_no_count_is_refused_at_once(given, monkeypatch):
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_a_nan_that_commits_is_reported_with_its_step_and_group(is_repaired, steps, caplog):
     def script(manager, group):
-        model, optimizer = wrap(manager, nn.Linear(300, 300))
+        model, optimizer = wrap(
+            manager, nn.Linear(300, 300), skip_nonfinite=None if is_repaired else False
+        )
         for step in manager.steps(steps):
             optimizer.zero_grad()
             (

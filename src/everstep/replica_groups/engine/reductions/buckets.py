@@ -4,11 +4,13 @@ torch's DDP rearranges its buckets after the first iteration. If we did that, a 
 iteration would reduce other buckets than the older members. So the buckets here do not depend on
 the order in which gradients arrive. They do change if the script freezes or unfreezes parameters.
 
-A bucket is reduced as one flat tensor, which holds three things:
+A bucket is reduced as one flat tensor, which holds these things:
 
     gradients     those of all its parameters, one after another
     marks         one number for each parameter, which tells whether the member has a gradient for
                   it; their sums reveal unused parameters without a search of the autograd graph
+    flag          only on a GPU: a number that is 0 if all gradients are finite, and else NaN; its
+                  sum tells every member whether the average is finite, without a pass over that
     step header   which samples each member has put into the step (header.py); only the first
                   bucket of a backward pass may have one
 
@@ -129,19 +131,20 @@ class Bucket:
 
 
 class _Buffer:
-    """One flat tensor: the gradients, a mark for each parameter, and room for the step header."""
+    """One flat tensor: the gradients, the marks, the flag, and room for the step header."""
 
     def __init__(self, bucket: Bucket, header_numel: int) -> None:
         parts = [local_part(parameter.detach()) for parameter in bucket.parameters]
         *offsets, numel = itertools.accumulate((part.numel() for part in parts), initial=0)
-        # The gradients and the marks come before the header.
-        self._header_offset = numel + len(parts)
+        flag_offset = numel + len(parts)
+        self._header_offset = flag_offset if parts[0].is_cpu else flag_offset + 1
         self._flat = torch.zeros(
             self._header_offset + header_numel, dtype=bucket.dtype, device=parts[0].device
         )
         self._end = 0
         self.gradients = self._flat[:numel]
-        self.marks = self._flat[numel : self._header_offset]
+        self.marks = self._flat[numel:flag_offset]
+        self.flag = None if parts[0].is_cpu else self._flat[flag_offset]
         self.views = [
             view_like(part, self._flat, offset) for part, offset in zip(parts, offsets, strict=True)
         ]
@@ -240,7 +243,8 @@ def _copy_scaled(
 class GradientWatch(Protocol):
     """Inspects a bucket's flat gradients before and after averaging (suspects/probes.py)."""
 
-    def note_sent(self, gradients: torch.Tensor) -> None: ...
+    def note_sent(self, gradients: torch.Tensor) -> torch.Tensor:
+        """Return a number that, on a GPU, is finite only if all gradients are."""
 
     def note_average(self, gradients: torch.Tensor) -> None: ...
 
@@ -296,7 +300,9 @@ class GradientReduction:
         with torch.no_grad():
             self._fill(self._buffer, 1.0 / len(quorum.members))
             if self._watch is not None:
-                self._watch.note_sent(self._buffer.gradients)
+                probe = self._watch.note_sent(self._buffer.gradients)
+                if self._buffer.flag is not None:
+                    torch.mul(probe, 0, out=self._buffer.flag)
             if self._carries_header and self.header is not None:
                 self.header.write(self._buffer.header_room, quorum, group.rank)
         self._work = group.allreduce(self._buffer.reduced, ReduceOp.SUM, self.bucket.what)
@@ -314,6 +320,11 @@ class GradientReduction:
             buffer.marks.fill_(_DENSE)
         else:
             upload(buffer.marks, torch.tensor(list(map(_mark_of, gradients)), device="cpu"))
+
+    @property
+    def flag(self) -> torch.Tensor | None:
+        """The sum of the members' flags, if the bucket has one. Read it before `hand_over`."""
+        return None if self._buffer is None or self._watch is None else self._buffer.flag
 
     @property
     def has_ended(self) -> bool:

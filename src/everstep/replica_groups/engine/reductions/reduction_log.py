@@ -137,6 +137,17 @@ class Unit:
     # Whether the unit has gradients on the CPU, and so ends with a confirmation. On GPUs, the
     # process group confirms each operation (collectives/confirmation.py).
     needs_confirmation: bool = False
+    # Whether the flags of the unit's buckets prove that their averages are finite (buckets.py).
+    # This is None if the unit has no gradients, or has not been handed over.
+    is_proven_finite: bool | None = None
+
+    def read_flags(self) -> None:
+        """Set `is_proven_finite`. Call this right after the wait, while the GPU is still idle."""
+        buckets = [it for it in self.reductions if isinstance(it, GradientReduction)]
+        flags = [it.flag for it in buckets if it.flag is not None]
+        if buckets:
+            has_all_flags = len(flags) == len(buckets)
+            self.is_proven_finite = has_all_flags and not any(torch.stack(flags).tolist())
 
     def release(self) -> None:
         if not self.is_released:
@@ -213,6 +224,12 @@ class ReductionLog:
     def needed_units(self) -> list[Unit]:
         return [unit for unit in self.units if not unit.is_optional]
 
+    @property
+    def are_averages_proven_finite(self) -> bool:
+        """Whether the step has averaged gradients, and their flags show that all are finite."""
+        proofs = {unit.is_proven_finite for unit in self.units}
+        return True in proofs and False not in proofs
+
     def close(self, *, is_awaited: bool) -> None:
         """End the current unit. `Unit.is_awaited` explains the argument."""
         if self.units and not self.units[-1].is_closed:
@@ -253,6 +270,7 @@ class ReductionLog:
         """
         while self.given < unit_count:
             unit = self.units[self.given]
+            unit.read_flags()
             for reduction in unit.reductions:
                 reduction.hand_over()
             unit.works.clear()

@@ -66,7 +66,9 @@ class Diagnosis:
     It lives as long as the Engine. The training thread and autograd's use it, one at a time.
     """
 
-    def __init__(self, live_state: LiveState, max_skips: int, is_main: Callable[[], bool]) -> None:
+    def __init__(
+        self, live_state: LiveState, max_skips: int | None, is_main: Callable[[], bool]
+    ) -> None:
         self._live_state = live_state
         self._max_skips = max_skips
         self.probes = Probes()

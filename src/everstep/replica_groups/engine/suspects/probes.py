@@ -7,7 +7,7 @@ later.
 
 import cmath
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -61,9 +61,9 @@ class Probes:
     """Takes this rank's probes. It is the `GradientWatch` of buckets.py."""
 
     def __init__(self) -> None:
-        # Whether every gradient is looked at, as `skip_nonfinite` needs.
+        # Whether every gradient is looked at in every attempt, as with `skip_nonfinite=True`.
         self.are_exact = False
-        # Whether a suspect batch is being tried, so that each accumulating pass is looked at.
+        # Whether a suspect batch is being tried, so that every gradient of every pass is looked at.
         self.is_trial = False
         self._attempt = AttemptProbes()
         self._pass = 1
@@ -73,12 +73,18 @@ class Probes:
 
     def note_of_rank(self, gradients: Tensor) -> None:
         """Probe this rank's own gradients, before the ranks of its group average them."""
-        if self.are_exact:
-            self._attempt.of_rank.append((self._pass, _sum(gradients)))
+        self._attempt.of_rank.append((self._pass, self._probe(gradients)))
 
-    def note_sent(self, gradients: Tensor) -> None:
-        is_exact = self.are_exact and not self._attempt.of_rank
-        self._attempt.sent.append((self._pass, _sum(gradients, is_sampled=not is_exact)))
+    def note_sent(self, gradients: Tensor) -> Tensor:
+        """Probe what this rank sends, and return the probe. On a GPU it covers every gradient."""
+        probe = self._probe(gradients)
+        self._attempt.sent.append((self._pass, probe))
+        return probe
+
+    def _probe(self, gradients: Tensor) -> Tensor:
+        # If a sample misses a NaN, all batches of the step are suspected, and their trial finds it.
+        is_exact = self.are_exact or self.is_trial or not gradients.is_cpu
+        return _sum(gradients, is_sampled=not is_exact)
 
     def note_average(self, gradients: Tensor) -> None:
         self._attempt.averages.append((self._pass, _sum(gradients, is_sampled=True)))
@@ -92,6 +98,22 @@ class Probes:
         attempt, self._attempt = self._attempt, AttemptProbes()
         self._pass = 1
         return attempt
+
+
+@dataclasses.dataclass(frozen=True)
+class GradientCheck:
+    """Finds an optimizer's gradients that are not finite, before the vote on its step."""
+
+    gradients: Callable[[], list[Tensor]]
+    # Reading gradients on a GPU makes the host wait, but also finds what the script has added.
+    always_reads: bool
+
+    def fails(self, were_averages_finite: bool) -> bool:
+        """Return whether this rank must vote no. The argument is False if that is not known."""
+        if were_averages_finite and not self.always_reads:
+            return False
+        # The script may have repaired the gradients since.
+        return not are_finite(self.gradients())
 
 
 def _sum(values: Tensor, *, is_sampled: bool = False) -> Tensor:

@@ -50,6 +50,8 @@ class ResolutionLog:
             skipped += [
                 f"skipped at step {step}: {self._loss(it)}" for it in resolution.skipped_unreadable
             ]
+            if resolution.skips_own_batches:
+                skipped.append(f"skipped at step {step}: the script's batches ({resolution.abort})")
             self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
             lines += skipped
             postponed = [it for it in resolution.unreadable if it.remedy is Remedy.POSTPONE]
@@ -81,6 +83,8 @@ class ResolutionLog:
             for it in resolution.skips[:1]
         ]
         named += [f". The data: {self._loss(it)}" for it in resolution.skipped_unreadable[:1]]
+        if resolution.skips_own_batches:
+            named.append(f". Last error: {resolution.abort}")
         return f"the job cannot complete step {step}: {resolution.stop}{''.join(named)}"
 
     def script_ends(self, runtime: MemberRuntime) -> None:
