@@ -32,6 +32,7 @@ nav:
   - Guides:
       - Protect a script:
           - docs/guides/memory-checkpoints.md
+          - docs/guides/stored-checkpoints.md
           - docs/guides/resize.md
           - docs/guides/convert.md
           - docs/guides/training-loop.md
@@ -50,6 +51,7 @@ nav:
           - docs/guides/lighthouse.md
           - docs/guides/campaign.md
           - docs/guides/monitoring.md
+          - docs/guides/experiment-trackers.md
           - docs/guides/hangs.md
           - docs/guides/troubleshooting.md
   - Integrations:
@@ -84,7 +86,7 @@ nav:
           - docs/reference/process-groups.md
           - docs/reference/memory-and-traffic.md
           - docs/reference/torchft-names.md
-      - Every mode:
+      - Every job:
           - docs/reference/api.md
           - docs/reference/command-line.md
           - docs/reference/trainers.md

@@ -13,7 +13,8 @@ sed "1s,.*,#!$(pwd -P)/$venv/bin/python," "$base/bin/everstep" >"$venv/bin/evers
 chmod +x "$venv/bin/everstep"
 # LightningCLI does not support jsonargparse 5.
 "${install[@]}" transformers accelerate trl peft bitsandbytes lightning torchdata datasets webdataset tyro einops \
-  tensorboard triton wandb 'jsonargparse[signatures]<5' deepspeed expecttest torchao omegaconf diffusers
+  tensorboard triton wandb 'jsonargparse[signatures]<5' deepspeed expecttest torchao omegaconf diffusers \
+  mlflow-skinny sqlalchemy alembic
 # By the dependencies that they declare, these do not go with the others.
 "${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft
 "${install[@]}" --no-deps mosaicml-streaming brotli python-snappy cramjam zstd catalogue timm
