@@ -50,6 +50,14 @@ def mismatch_error(agent: AgentClient, options: Options, why: str) -> Exception:
     return own_resume_error(agent, why)
 
 
+def resume_error(agent: AgentClient, options: Options, why: str) -> Exception:
+    """Do as `mismatch_error`, if the script need not have changed. `why` has its own remedy."""
+    if options.directory:
+        text = f"{why}{'' if why.endswith('?') else '.'} Nothing was overwritten"
+        return directory_error(agent, options, text, cause=why)
+    return own_resume_error(agent, why)
+
+
 def own_resume_error(
     agent: AgentClient, why: str, *, may_start_over: bool = True
 ) -> RecoveryFailed:

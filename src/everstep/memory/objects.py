@@ -29,6 +29,8 @@ class Objects:
         """Raise ConfigError for an object of the wrong kind."""
         _check(objects)
         self.by_name: dict[str, Any] = dict(objects)
+        # While an object is asked for its state or loads one, these are its name and that method.
+        self.current_call: tuple[str, str] | None = None
         self._engines = [it for it in objects.values() if deepspeed.is_engine(it)]
         self.modules = {name: it for name, it in objects.items() if isinstance(it, torch.nn.Module)}
         optimizers = (it for it in objects.values() if isinstance(it, torch.optim.Optimizer))
@@ -55,7 +57,9 @@ class Objects:
                 or any(deepspeed.is_optimizer_of(engine, it) for engine in self._engines)
             )
             if not is_elsewhere:
+                self.current_call = (name, "state_dict")
                 state[name] = self._adapter_of(it).state()
+        self.current_call = None
         return state
 
     def load(
@@ -72,7 +76,9 @@ class Objects:
         for name, it in self.by_name.items():
             if name in state:
                 adapter = self._adapter_of(it, is_final=is_final, on_difference=on_difference)
+                self.current_call = (name, "load_state_dict")
                 load_completely(adapter, state[name], name, on_difference)
+        self.current_call = None
 
     def trained_parameters(self) -> list[torch.Tensor]:
         """Return this rank's values of what the optimizers train, as plain tensors without a copy.

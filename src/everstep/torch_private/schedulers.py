@@ -29,6 +29,11 @@ def last_rates(attributes: Mapping[str, Any]) -> Any:
     return attributes.get("_last_lr")
 
 
+def milestones_of(attributes: Mapping[str, Any]) -> Sequence[int]:
+    """Return the counts at which a SequentialLR goes on to its next scheduler."""
+    return attributes.get("_milestones") or ()
+
+
 def inner_schedulers(attributes: Mapping[str, Any]) -> Sequence[Any]:
     """Return the schedulers within a SequentialLR or a ChainedScheduler, or their states."""
     return attributes.get("_schedulers") or ()

@@ -175,12 +175,15 @@ def read_error(path: str) -> Raised | None:
             extra = {}
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
         stack = "\n".join(_cut(line, LINE_CHARS_MAX) for line in str(stack).split("\n"))
+        is_config_error = extra.get("everstep_is_config_error") is True
+        # The remedy of a ConfigError may be anywhere in its message.
+        chars_max = LINE_CHARS_MAX if is_config_error else CAUSE_CHARS_MAX
         return Raised(
-            cause=_cause_line(printed, where),
+            cause=_cause_line(printed, where, chars_max),
             type_and_line=f"{printed.partition(':')[0][:CAUSE_CHARS_MAX]}, {where}",
             # Only the worker has seen the exception itself. Another writer leaves just its text.
             kind=classify_error(str(stack)) if kind is None else kind,
-            is_config_error=extra.get("everstep_is_config_error") is True,
+            is_config_error=is_config_error,
             is_exit=extra.get("everstep_is_exit") is True,
             stack=str(stack),
             at=at,
@@ -228,11 +231,11 @@ def _last_exception(stack: str) -> tuple[str, str]:
     return printed, where
 
 
-def _cause_line(message: str, where: str) -> str:
+def _cause_line(message: str, where: str, chars_max: int = CAUSE_CHARS_MAX) -> str:
     """Return the line that tells people of an exception, and where in the script it was raised."""
     if message.isdigit():
         message = f"exit code {message}"
-    message = _cut(message, CAUSE_CHARS_MAX)
+    message = _cut(message, chars_max)
     return f"{message}, {where}" if where else message
 
 

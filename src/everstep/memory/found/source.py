@@ -305,3 +305,12 @@ def chains_in(node: ast.AST) -> Iterator[Chain]:
     else:
         for child in ast.iter_child_nodes(node):
             yield from chains_in(child)
+
+
+def assigned_keys(file: str) -> Iterator[str]:
+    """Yield the attributes that a file assigns, and its strings, which may be keys of dicts."""
+    for node in ast.walk(ast.parse(source_of(file).text)):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            yield node.attr
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value

@@ -20,8 +20,8 @@ _NO_ORDER = (
 NOT_OF_JOB = (
     "the position in a loader belongs to one rank, unless that is a map-style DataLoader with "
     "torch's DistributedSampler, or one from accelerate, which may need use_seedable_sampler=True. "
-    "For a stream, keep the position of the whole job in a dict, "
-    'open the stream there after memory.restore(), and pass seek="none"'
+    "For a stream, keep the position of the whole job in a dict among the objects. Open the stream "
+    'there between memory.restore() and the outermost loop, and pass seek="none"'
 )
 NOT_COUNTED = (
     "the trainer counts batches, while this loader has its position only in its state. Change the "

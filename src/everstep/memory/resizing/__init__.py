@@ -20,6 +20,8 @@ Read the files in this order:
     survey.py          compares the former ranks
     obstacles.py       objects that can never be resized
     per_rank.py        the rules of `per_rank`
+    rule_advice.py     suggests such rules, and finds their typos
+    rank_schedules.py  a scheduler that accelerate steps once for each rank
     resharding.py      reads this rank's shards
     shard_plan.py      which former shards overlap a new one
     zero_partitions.py does the same for DeepSpeed's flat buffers

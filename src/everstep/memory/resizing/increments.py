@@ -69,10 +69,20 @@ class Increments:
         """The number of samples in a step, or 0 if it is unknown."""
         return self.steady.get(_SAMPLES, 0)
 
-    def note_moved(self, scheduler: str, steps: int) -> None:
+    def note_moved(self, scheduler: object, steps: int) -> None:
         """Note that a resume has changed a scheduler's count by this much."""
-        if scheduler in self._values:
-            self._values[scheduler] += steps
+        for name in self._names_of(scheduler) & self._values.keys():
+            self._values[name] += steps
+
+    def note_converted(self, scheduler: object, former_ranks: int, ranks: int) -> None:
+        """Note that a scheduler rightly advances by the number of ranks."""
+        for name in self._names_of(scheduler) & self._unchecked:
+            self.steady[name] = self.steady[name] * ranks // former_ranks
+
+    def _names_of(self, scheduler: object) -> set[str]:
+        """A passed scheduler may also be found, as within an Accelerator."""
+        objects = (self.found_schedulers() | self._objects.by_name).items()
+        return {name for name, it in objects if getattr(it, "scheduler", it) is scheduler}
 
     def measure_again(self) -> None:
         self._steps_left = STEPS_MEASURED

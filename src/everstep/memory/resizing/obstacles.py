@@ -1,6 +1,6 @@
 """Names what can never move to another number of ranks, in a saved state or among the objects."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
@@ -16,10 +16,6 @@ _ENGINE_WITH = "is a DeepSpeed engine with {}"
 _ENGINE_OF_0_8 = (
     "is a DeepSpeed engine that release 0.8 has saved without its layout. Run the job on its "
     "earlier number of ranks until it has stored a new checkpoint"
-)
-_STEPS_PER_RANK = (
-    "is a scheduler that accelerate steps once for each rank. Pass "
-    "step_scheduler_with_optimizer=False to the Accelerator"
 )
 _OWN_POSITION = (
     "has the position of one rank in the data. Read it with memory.enumerate() or memory.iter()"
@@ -57,12 +53,7 @@ def obstacle_among(objects: Objects) -> str:
                 return f"{name} {_ENGINE_WITH.format(feature)}"
         elif name in objects.modules and flat_parameters(it):
             return f"{name} {_FSDP1}"
-    return obstacle_in_schedulers(objects.by_name)
-
-
-def obstacle_in_schedulers(objects: Mapping[str, object]) -> str:
-    names = (name for name, it in objects.items() if _steps_per_rank(it))
-    return next((f"{name} {_STEPS_PER_RANK}" for name in names), "")
+    return ""
 
 
 def unread_loader(objects: Objects, sources: Collection[object]) -> str:
@@ -75,8 +66,3 @@ def unread_loader(objects: Objects, sources: Collection[object]) -> str:
         if is_data and hasattr(it, "state_dict") and not any(it is other for other in sources):
             return f"{name} {_OWN_POSITION}"
     return ""
-
-
-def _steps_per_rank(value: Any) -> bool:
-    is_accelerates = type(value).__name__ == "AcceleratedScheduler"
-    return is_accelerates and value.step_with_optimizer and not value.split_batches

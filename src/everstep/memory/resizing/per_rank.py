@@ -100,11 +100,16 @@ def pack_first_values(state: Mapping[str, Any], rules: Rules, differing: Collect
 
     for owner, value in state.items():
         collect(value, (owner,))
-    manifest, sources = lay_out(values)
+    return pack_values(values)
+
+
+def pack_values(values: Mapping[str, Any]) -> bytes:
+    """Return encoded values as bytes."""
+    manifest, sources = lay_out(dict(values))
     return encode((encode(manifest), [memory_of(as_bytes(it)) for it in sources]))
 
 
-def unpack_first_values(packed: bytes) -> dict[str, Any]:
+def unpack_values(packed: bytes) -> dict[str, Any]:
     manifest, regions = msgspec.msgpack.decode(packed, type=tuple[bytes, list[bytes]])
 
     def tensor(node: TensorNode) -> torch.Tensor:
@@ -134,12 +139,12 @@ class Combination:
         if rule is Rule.FIRST:
             if name not in self._first_values:
                 return value
-            return _in_place_of(value, self._copied(self._first_values[name], 0))
+            return in_place_of(value, self._copied(self._first_values[name], 0))
         values = [self._copied(it, rank) for rank, it in saved.items()]
         if not values:
-            return _in_place_of(value, _zero(value)) if rule is Rule.SUM else value
+            return in_place_of(value, _zero(value)) if rule is Rule.SUM else value
         try:
-            return _in_place_of(value, functools.reduce(functools.partial(_combine, rule), values))
+            return in_place_of(value, functools.reduce(functools.partial(_combine, rule), values))
         except (RuntimeError, TypeError, ValueError) as error:
             raise StateMismatch(f"per_rank cannot combine the ranks' {name}: {error}") from None
 
@@ -245,7 +250,7 @@ def _extreme(rule: Rule, *values: Any) -> Callable[[Any, Any], Any]:
     return max if rule is Rule.MAX else min
 
 
-def _in_place_of(old: Any, new: Any) -> Any:
+def in_place_of(old: Any, new: Any) -> Any:
     """Return `new` with the tensors of `old` where they fit, since the script may refer to them."""
     if isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor):
         fits = (old.shape, old.dtype) == (new.shape, new.dtype)
@@ -256,7 +261,7 @@ def _in_place_of(old: Any, new: Any) -> Any:
     # The further items of a list go to the device of its first.
     like = olds.get(0) if is_collection(old) else None
     for key, member in members.items():
-        members[key] = _in_place_of(olds[key], member) if key in olds else _beside(like, member)
+        members[key] = in_place_of(olds[key], member) if key in olds else _beside(like, member)
     return trees.with_members(new, members)
 
 

@@ -5,8 +5,10 @@ of steps. This file joins them with a session, its log and its errors.
 """
 
 import contextlib
+import math
 import sys
 from collections.abc import Callable, Collection
+from typing import Any
 
 import msgspec
 import xxhash
@@ -19,6 +21,8 @@ from everstep.memory.errors import mismatch_error
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
 from everstep.memory.options import Options
+from everstep.memory.resizing import rank_schedules
+from everstep.memory.resizing.rank_schedules import RankSchedule
 from everstep.memory.resizing.sizes import Sizes
 from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition, Ratios
 from everstep.memory.resuming.setting_edits import SettingEdits, SettingsRecord
@@ -35,9 +39,23 @@ _UNKNOWN = (
     "the checkpoint does not show whether the script was edited or the training has changed these "
     "settings, so it takes precedence: {}. To change one, set it after memory.restore()"
 )
-_CONVERTED = "an epoch has another number of steps, so the count of {} is multiplied by {:.4g}"
+_CONVERTED = "{}, so the count of {} is multiplied by {:.4g}"
+_OTHER_EPOCH = "an epoch has another number of steps"
+_OTHER_RANKS = "accelerate steps a scheduler once for each rank"
 _NOT_REPLAYED = (
     "{} counts steps and cannot be replayed, and an epoch may get another number of them"
+)
+_PER_RANK = (
+    "accelerate steps {} once for each rank, and {}. Write each length of its schedule as a number "
+    "of steps times accelerator.num_processes"
+)
+_NOT_RECORDED = (
+    "accelerate steps {} once for each rank, and the checkpoint has not recorded its schedule. Run "
+    "the job on its earlier number of ranks until it has stored a new checkpoint"
+)
+_NO_FORMULA = (
+    "accelerate steps {} once for each rank, and its later rates cannot be computed. That needs the "
+    "optimizer's only scheduler to have a formula for each count, as a LambdaLR does"
 )
 
 
@@ -50,6 +68,8 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     # A checksum of the script, its arguments and its number of ranks, and the end of its loop.
     command: int | None = None
     stop: int | None = None
+    # These are of the schedulers that accelerate steps once for each rank.
+    per_rank: dict[str, RankSchedule] = {}
 
 
 class ScheduleResume:
@@ -80,6 +100,12 @@ class ScheduleResume:
         self._saved: EpochPosition | None = None
         self._ratios: dict[str, float] | None = None
         self._why_wrong = ""
+        # During a resize, these are the checkpoint's `per_rank`, and why one does not fit.
+        self._per_rank: dict[str, RankSchedule] = {}
+        self._why_not_resizable = ""
+        # The script seems to multiply the lengths of those schedules by the number of ranks.
+        self._follows_ranks: bool | None = None
+        self._counts_epochs = False
         self._rates: list[float] = []
         self._line = ""
         self._is_measured = False
@@ -95,6 +121,7 @@ class ScheduleResume:
     def begin(self, bounds: Bounds, *, is_beyond_start: bool) -> None:
         """Call this at the loop, before `adopt`. It may start later than the training once did."""
         self._stop = bounds.stop
+        self._counts_epochs = bounds.epochs is not None
         words = repr((redacted_words(sys.argv), bounds.stop, self._world_size))
         self._command = xxhash.xxh3_64_intdigest(words.encode())
         # A script that has loaded nothing may count from 0 or from 1.
@@ -113,12 +140,45 @@ class ScheduleResume:
         """Return the record for a save. Keep the job's size if another would end the training."""
         if self._may_change_batch and (why := self._why_size_is_fixed()):
             self._sizes.keep_size(why)
+        per_rank = {
+            name: rank_schedules.record_schedule(it, self._world_size, self._steps_left())
+            for name, it in self._stepped_per_rank().items()
+        }
+        if self._options.is_resizable and (why := self._why_ranks_are_fixed(per_rank)):
+            self._sizes.keep_size(why)
         return ScheduleRecord(
             settings=self.edits.record(),
             position=self.epochs.position,
             command=self._command,
             stop=self._stop,
+            per_rank=per_rank,
         )
+
+    def _stepped_per_rank(self) -> dict[str, Any]:
+        """Return the schedulers that accelerate steps once for each rank, by their names in `edits`."""
+        wrapped = rank_schedules.stepped_per_rank({**self.edits.passed(), **self.edits.found()})
+        schedulers = self.edits.schedulers().items() if wrapped else ()
+        return {name: it for name, it in schedulers if any(it is each for each in wrapped.values())}
+
+    def _steps_left(self) -> int:
+        """Return at least the number of steps that the loop has yet to make."""
+        position = self.epochs.position
+        if self._stop is not None and position is not None and position.length is not None:
+            batches = self._stop * position.length - position.batches
+            return max(math.ceil(batches / (position.accumulation or 1)), 1)
+        has_steps = self._stop is not None and not self._counts_epochs
+        return self._stop if self._stop and has_steps else rank_schedules.STEPS_UNKNOWN
+
+    def _why_ranks_are_fixed(self, per_rank: dict[str, RankSchedule]) -> str:
+        """Say why a resize would probably be refused, or return "". Only the resize can prove it."""
+        for name, schedule in per_rank.items():
+            if not schedule.rates or (schedule.count and self.edits.unconvertible([name])):
+                return _NO_FORMULA.format(name)
+            if self._follows_ranks is None:
+                self._follows_ranks = bool(self._script and self._script.lengths_follow_ranks())
+            if not (schedule.is_constant or self._follows_ranks):
+                return _PER_RANK.format(name, "the script does not seem to allow for that")
+        return ""
 
     # ---- resuming
 
@@ -140,11 +200,15 @@ class ScheduleResume:
         has_same_stop = saved is not None and saved.stop in (None, self._stop)
         keeps_schedulers = is_resized and has_same_stop and self.has_adapted_accumulation()
         self._rates = self.edits.rates()
+        if is_resized:
+            self._expect_per_rank(saved.per_rank if saved else {})
         if names := self.edits.describe_unknown():
             self._agent.warn(_UNKNOWN.format(names))
         try:
             self._line = self.edits.apply(
-                may_have_new_function=may_be_edited, keeps_schedulers=keeps_schedulers
+                may_have_new_function=may_be_edited,
+                keeps_schedulers=keeps_schedulers,
+                converted=self._per_rank,
             )
         except StateMismatch as error:
             raise mismatch_error(self._agent, self._options, str(error)) from None
@@ -160,6 +224,32 @@ class ScheduleResume:
         self.epochs.expect(may_be_edited=may_be_edited)
         hook = untraced(lambda *_: self._before_optimizer_step())
         self._hook.enter_context(register_optimizer_step_pre_hook(hook))
+
+    def _expect_per_rank(self, saved: dict[str, RankSchedule]) -> None:
+        for name, scheduler in self._stepped_per_rank().items():
+            if name not in saved:
+                raise self._sizes.refusal(_NOT_RECORDED.format(name))
+            if not saved[name].rates or self.edits.unconvertible([name]):
+                raise self._sizes.refusal(_NO_FORMULA.format(name))
+            self._per_rank[name] = saved[name]
+            self._sizes.increments.note_converted(scheduler, saved[name].ranks, self._world_size)
+
+    def _ratio_per_rank(self, name: str, steps_ratio: float) -> float:
+        """Return the factor for a count that grows by the number of ranks, or note why there is none.
+
+        The schedule may continue at the same sample, or at the same step if its length is in steps.
+        """
+        saved, scheduler = self._per_rank[name], self._stepped_per_rank()[name]
+        of_ranks = self._world_size / saved.ranks
+        why = ""
+        for ratio in (steps_ratio, 1.0):
+            why = rank_schedules.why_different(
+                saved, scheduler, ratio * of_ranks, is_rounded=ratio != 1
+            )
+            if not why:
+                return ratio * of_ranks
+        self._why_not_resizable = _PER_RANK.format(name, why)
+        return 1.0
 
     def _stepping(self) -> dict[str, int]:
         """Return the increments of the schedulers that step more often than once in an epoch."""
@@ -224,6 +314,8 @@ class ScheduleResume:
             name: ratios.batches if increment == accumulation != 1 else ratios.steps
             for name, increment in self._increments.items()
         }
+        self._why_not_resizable = ""
+        by_name |= {it: self._ratio_per_rank(it, ratios.steps) for it in self._per_rank}
         # A scheduler that an earlier estimate has converted must be put back.
         by_name = {
             name: it for name, it in by_name.items() if it != 1 or name in (self._ratios or ())
@@ -238,10 +330,12 @@ class ScheduleResume:
         except StateMismatch as error:
             self._why_wrong = str(error)
         for name, count in self.edits.counts().items():
-            self._sizes.increments.note_moved(name, count - before[name])
+            self._sizes.increments.note_moved(self.edits.schedulers()[name], count - before[name])
 
     def _conclude(self) -> None:
         """Raise if the schedule cannot be converted. Otherwise log the edits, once."""
+        if self._why_not_resizable:
+            raise self._sizes.refusal(self._why_not_resizable)
         if self._why_wrong:
             raise mismatch_error(self._agent, self._options, self._why_wrong)
         line, self._line = self._line, ""
@@ -255,4 +349,5 @@ class ScheduleResume:
     def _log_counts(self) -> None:
         for name, ratio in (self._ratios or {}).items():
             if ratio != 1:
-                self._agent.tell(LogOnce(_CONVERTED.format(name, ratio)))
+                cause = _OTHER_RANKS if name in self._per_rank else _OTHER_EPOCH
+                self._agent.tell(LogOnce(_CONVERTED.format(cause, name, ratio)))

@@ -133,6 +133,10 @@ class Replay:
         with warnings.catch_warnings():
             # torch warns of a scheduler that steps before its optimizer.
             warnings.simplefilter("ignore")
+            # A LambdaLR needs only its count, which accelerate raises by all ranks in each step.
+            if type(self.scheduler) is LambdaLR and times > 1:
+                self.scheduler.last_epoch += times - 1
+                times = 1
             for _ in range(times):
                 self.scheduler.step()
 

@@ -151,11 +151,17 @@ class SettingEdits:
             ]
         )
 
-    def apply(self, *, may_have_new_function: bool, keeps_schedulers: bool = False) -> str:
+    def apply(
+        self,
+        *,
+        may_have_new_function: bool,
+        keeps_schedulers: bool = False,
+        converted: Collection[str] = (),
+    ) -> str:
         """Apply the edits, except for those that need `advance`. Return a line for the log, or "".
 
-        With `keeps_schedulers`, only the optimizers' edits apply. Raises StateMismatch if an edit
-        cannot apply.
+        With `keeps_schedulers`, only the optimizers' edits apply. The line omits the schedulers
+        that a resize has `converted`. Raises StateMismatch if an edit cannot apply.
         """
         objects = self._objects()
         edits = {name: self._edits_of(name, it) for name, it in objects.items()}
@@ -172,7 +178,9 @@ class SettingEdits:
                     edit.setting.write(edit.value)
         if not (self._has_own_checkpoint and self._inherited and self._inherited.loaded_at == ()):
             self._inherited = None
-        phrases = [_described([it for each in edits.values() for it in each]), *functions]
+        named = [it for name, each in edits.items() if name not in converted for it in each]
+        phrases = [_described(named)]
+        phrases += (f"the function of {it}" for it in functions if it not in converted)
         if not any(phrases):
             return ""
         return f"the script's edits apply: {', '.join(filter(None, phrases))}"
@@ -213,6 +221,9 @@ class SettingEdits:
         replayable = {self._replayable_of(it) for it in optimizers}
         return [it for it in names if it not in replayable]
 
+    def schedulers(self) -> dict[str, Any]:
+        return {name: it for name, it in self._objects().items() if not isinstance(it, Optimizer)}
+
     def rates(self) -> list[float]:
         """Return the first group's learning rate of each optimizer."""
         optimizers = (it for it in self._objects().values() if isinstance(it, Optimizer))
@@ -221,7 +232,7 @@ class SettingEdits:
     def _apply_to(
         self, name: str, optimizer: Optimizer, edits: dict[str, list[_Edit]], may_differ: bool
     ) -> list[str]:
-        """Edit an optimizer, and prepare its replay. Return a phrase for a changed function."""
+        """Edit an optimizer, and prepare its replay. Name a scheduler whose function has changed."""
         schedulers = self._schedulers_of(optimizer)
         owners = (optimizer, *schedulers.values())
         overridden = {setting.key for it in owners for setting in self._overrides_in(it).values()}
@@ -252,7 +263,7 @@ class SettingEdits:
         )
         has_cycle = any(it.setting.key in _CYCLE_KEYS for it in edits[name])
         self._replays[only] = (replay, bool(rates or edits[only] or has_cycle or has_function))
-        return [f"the function of {only}"] if has_function else []
+        return [only] if has_function else []
 
     def _refuse_without_replay(
         self, schedulers: Mapping[str, Any], edits: Mapping[str, list[_Edit]]

@@ -1,0 +1,108 @@
+"""What the scripts of these tests import. Their results are the same on any number of ranks.
+
+If the file "disturbance" has "kill 7" or "stop 7", that happens after a process's seventh step.
+"""
+
+import itertools
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import DataLoader, DistributedSampler
+
+from everstep.memory.memory_session import MemorySession
+from everstep.settings.worker_environment import memory_server_address
+
+RANK = int(os.environ.get("RANK", "0"))
+RANKS = int(os.environ.get("WORLD_SIZE", "1"))
+SAMPLES = 48
+BATCH = 4
+STEPS = SAMPLES // BATCH
+DATA = torch.randn(SAMPLES, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+OPTIONS = {"every_steps": 2, "directory": "resume" if memory_server_address() else None}
+
+
+class Meter:
+    def __init__(self):
+        self.total = 0.0
+        self.count = 0
+
+    def add(self, batch):
+        self.total += batch.square().sum().item()
+        self.count += len(batch)
+
+    def mean(self):
+        return over_ranks(self.total) / over_ranks(self.count)
+
+
+def build():
+    """Return the model and the optimizer, and arrange the disturbance."""
+    if RANKS > 1:
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 2, dtype=torch.float64)
+    if RANKS > 1:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    if Path("disturbance").exists():
+        kind, step = Path("disturbance").read_text().split()
+        steps = itertools.count(1)
+        register_optimizer_step_post_hook(lambda *_: _after_step(kind, next(steps) == int(step)))
+    return model, torch.optim.Adam(model.parameters(), lr=0.05)
+
+
+def _after_step(kind, is_due):
+    session = MemorySession._latest and MemorySession._latest()
+    schedule = session.saver.schedule if hasattr(session, "saver") else None
+    while schedule and not schedule.is_idle:
+        time.sleep(0.001)
+    if not is_due:
+        return
+    if RANK == 0:
+        Path("disturbance").unlink()
+        if kind == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        os.kill(int(Path("agent").read_text()), signal.SIGTERM)
+    while schedule and schedule.stop_step == float("inf"):
+        time.sleep(0.005)
+
+
+def make_loader(batch=BATCH, **options):
+    sampler = DistributedSampler(DATA, RANKS, RANK, shuffle=False)
+    return DataLoader(DATA, batch // RANKS, sampler=sampler, **options)
+
+
+def batch_at(sample):
+    """Return this rank's part of the batch that begins at this sample."""
+    return DATA[(sample + torch.arange(BATCH)[RANK::RANKS]) % SAMPLES]
+
+
+def loss_of(model, batch):
+    return (model(batch) - batch[:, :2].flip(1)).square().mean()
+
+
+def train(model, optimizer, batch):
+    optimizer.zero_grad()
+    loss_of(model, batch).backward()
+    optimizer.step()
+
+
+def over_ranks(number):
+    total = torch.tensor(number, dtype=torch.float64)
+    if RANKS > 1:
+        dist.all_reduce(total)
+    return total.item()
+
+
+def finish(model, result):
+    whole = [it.full_tensor() if hasattr(it, "full_tensor") else it for it in model.parameters()]
+    weights = torch.cat([it.flatten() for it in whole]).tolist()
+    if RANK == 0:
+        Path("result.json").write_text(json.dumps([*weights, *result]))
+    if RANKS > 1:
+        dist.barrier()
+        dist.destroy_process_group()
