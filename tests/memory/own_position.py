@@ -4,7 +4,6 @@ Each script saves to disk after batch 7. As in recipes.py, each attempt is a for
 """
 
 import functools
-import itertools
 import json
 import os
 import sys
@@ -113,21 +112,6 @@ class Repeating(DataLoader):
             yield from super().__iter__()
 
 
-def enumerate_within_steps(run):
-    memory = run.loops()
-    batches = memory.enumerate(itertools.repeat(torch.ones(4)))
-    for step in memory.steps(BATCHES):
-        run.train(next(batches)[1], step)
-
-
-def iterator_from_an_iteration(run):
-    memory = run.loops()
-    batches = None
-    for step in memory.steps(BATCHES):
-        batches = batches or memory.iter(stream(0))
-        run.train(next(batches), step)
-
-
 def of(loader_at, **options):
     return functools.partial(script, loader_at=loader_at, **options)
 
@@ -148,8 +132,6 @@ SCRIPTS = {
     "subset_restored": of(subset, restores=True),
     "unseeded": of(lambda _: DataLoader(Unseeded(), None, num_workers=1)),
     "unseeded_counted": of(lambda _: Unseeded(), restores=True, calls_next=True, seek="count"),
-    "enumerate_within_steps": enumerate_within_steps,
-    "iterator_from_an_iteration": iterator_from_an_iteration,
     "prepared": of(prepared),
     "prepared_restored": of(prepared, restores=True),
     "trusted_state": of(shuffled_stream, calls_next=True, seek="state"),

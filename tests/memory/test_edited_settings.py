@@ -9,10 +9,12 @@ from torch.optim import lr_scheduler as lrs
 
 from everstep.errors import StateMismatch
 from everstep.memory.objects import Objects
+from everstep.memory.resuming.adapted_lengths import adapted_length
 from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition
+from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.resuming.script_changes import ScriptChanges
-from everstep.memory.resuming.setting_edits import SettingEdits, SettingsRecord
 from everstep.memory.state_files import read_state
+from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
 from tests.memory.states import saved, views
 
 
@@ -31,7 +33,7 @@ class Job:
         self.objects = Objects({"model": model, "optimizer": self.optimizer, **named})
         if own:
             self._load(after)
-        self.edits = SettingEdits()
+        self.edits = SettingEdits(optimization_in)
         self.edits.passed = lambda: self.objects.by_name
         self.edits.note_built(self.objects.by_name)
         self.log = ""
@@ -214,3 +216,23 @@ def test_the_steps_in_an_epoch_are_measured_after_a_resume(width, step_sizes, ra
         epochs.note_step()
 
     assert (measured, epochs.saved) == (ratios, None)
+
+
+@pytest.mark.parametrize(
+    ("built", "former", "ranks_ratio", "stop_ratio", "chosen"),
+    [
+        pytest.param(199, 100, 2, 1, 100, id="half the ranks"),
+        pytest.param(600, 100, 2, 3, 300, id="and more epochs"),
+        pytest.param(300, 100, 2, 3, 300, id="a length that does not depend on the ranks"),
+        pytest.param(600, 200, 1, 3, 300, id="more epochs after a resize"),
+    ],
+)
+def test_an_adapted_accumulation_keeps_the_schedule_at_the_trainings_length(
+    built, former, ranks_ratio, stop_ratio, chosen
+):
+    assert adapted_length(Length("T_max", built, former, 100), ranks_ratio, stop_ratio) == chosen
+
+
+def test_a_length_that_follows_from_neither_the_ranks_nor_the_training_is_refused():
+    with pytest.raises(StateMismatch, match="T_max=500 in place of 100"):
+        adapted_length(Length("T_max", 500, 100, 100), 2, 1)

@@ -69,6 +69,53 @@ def test_a_schedule_that_steps_once_in_an_epoch_keeps_its_count(job):
     assert rates(run(job, source, "3 2 1 -1")) == cosine(3, 2) * 6
 
 
+LATE = {
+    "cosine": "CosineAnnealingLR(t.optimizer, 12)",
+    "function": "LambdaLR(t.optimizer, lambda step: 1 - step / 12)",
+    "warmup": "LinearLR(t.optimizer, 0.5, 1.0, 12)",
+}
+
+
+def late_scheduler(name, change="pass"):
+    return f"""
+        from torch.optim.lr_scheduler import *
+        t = Tiny(width=4, directory="kept")
+        t.optimizer.param_groups[0]["lr"] = float(sys.argv[1])
+        if t.memory.restore(): {change}
+        scheduler = {LATE[name]}
+        for step in t.memory.steps(12):
+            t.train()
+            say("rate", t.optimizer.param_groups[0]["lr"])
+            scheduler.step()
+            if step in (4, 8) and once(step): die()
+    """
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("function", [1 - it / 12 for it in range(12)]),
+        pytest.param("cosine", cosine(12, 0), marks=SOAK),
+        pytest.param("warmup", [0.5 + it / 24 for it in range(12)], marks=SOAK),
+    ],
+)
+def test_a_scheduler_that_is_built_after_restore_continues_and_takes_an_edited_rate(
+    job, name, expected
+):
+    run(job, late_scheduler(name), "1", code=1)
+
+    assert rates(run(job, late_scheduler(name), "0.1", code=1)) == [it / 10 for it in expected[4:9]]
+    assert rates(run(job, late_scheduler(name), "0.1")) == [it / 10 for it in expected[8:]]
+
+
+@SOAK
+def test_a_rate_that_is_lowered_between_restore_and_the_scheduler_stays_lowered(job):
+    source = late_scheduler("cosine", 't.optimizer.param_groups[0]["lr"] /= 10')
+    run(job, source, "1", code=1)
+
+    assert rates(run(job, source, "1", code=1)) == [it / 10 for it in cosine(12, 4, 9)]
+
+
 def own_rate(count, **options):
     return script("step = 0", f"group['lr'] = {count} / len(loader)", "step += 1", **options)
 
@@ -83,6 +130,14 @@ def test_a_rate_from_an_own_counter_refuses_other_batches_until_it_follows_the_l
 
     followed = run(job, own_rate("((epoch - 1) * len(loader) + index)"), "2 2 1 -1")
     assert rates(followed) == [it / 12 for it in range(16, 24)]
+
+
+def test_no_step_is_stored_before_another_accumulation_has_been_measured(job, tmp_path):
+    run(job, own_rate("step"), "2 2 2 4", code=1)
+    stored = folders(tmp_path / "kept")
+
+    assert "from the counter `step`" in run(job, own_rate("step"), "2 2 1 -1", code=90).log
+    assert folders(tmp_path / "kept") == stored
 
 
 @SOAK

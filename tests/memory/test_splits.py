@@ -63,3 +63,19 @@ def test_a_resumed_job_validates_on_no_sample_that_it_has_trained_on(job):
     trained, validated = (set(" ".join(run.said(it)).split()) for it in ("samples", "validates"))
     assert (len(trained), len(validated), trained & validated) == (80, 20, set())
     assert "the resume restores the indices of train, held_out" in run.log
+
+
+def test_a_large_split_that_all_ranks_have_drawn_is_compared_and_not_stored(job, tmp_path):
+    source = """
+        generator = torch.Generator().manual_seed(int(sys.argv[1]))
+        train, held_out = torch.utils.data.random_split(range(1 << 21), [0.9, 0.1], generator)
+        t = Tiny(directory="kept")
+        for step in t.memory.steps(8):
+            t.train()
+            if step == 4 and once("kill"): die()
+    """
+    job(source, "1", options="--nproc-per-node 2").wait(1)
+    assert sum(it.stat().st_size for it in (tmp_path / "kept").rglob("*.bin")) < 1 << 20
+
+    assert "Seed the split as" in job(source, "2", options="--nproc-per-node 2").wait(90).log
+    assert job(source, "1", options="--nproc-per-node 2").wait().steps == [5, 6, 7, 8]

@@ -1,6 +1,6 @@
 """Reads the private attributes of learning-rate schedulers, which are also keys of their states.
 
-Each function takes a scheduler's `vars()` or its `state_dict()`. A saved state has no methods, so
+The functions that read take a scheduler's `vars()` or its `state_dict()`. A saved state has no methods, so
 `get_last_lr()` does not serve, and torch has no public way to the schedulers within another.
 """
 
@@ -37,3 +37,9 @@ def milestones_of(attributes: Mapping[str, Any]) -> Sequence[int]:
 def inner_schedulers(attributes: Mapping[str, Any]) -> Sequence[Any]:
     """Return the schedulers within a SequentialLR or a ChainedScheduler, or their states."""
     return attributes.get("_schedulers") or ()
+
+
+def repeat_first_step(scheduler: Any) -> None:
+    """Have a scheduler that was just built set its optimizer's rates once more."""
+    scheduler.last_epoch -= 1
+    scheduler._initial_step()

@@ -113,8 +113,8 @@ class Training:
                     self.after_step(engine.global_steps, epoch, 0.0)
 
     def own_scheduler(self, optimizer):
-        steps = EPOCHS * len(self.data) // self.size
-        return torch.optim.lr_scheduler.PolynomialLR(optimizer, steps)
+        steps = EPOCHS * len(self.data) // (self.size * self.accumulation * dist.get_world_size())
+        return torch.optim.lr_scheduler.PolynomialLR(optimizer, steps, self.get("power", 1.0))
 
     def trainer(self):
         training = self

@@ -162,6 +162,16 @@ def test_a_schedule_with_the_scripts_own_length_continues_at_the_same_sample(job
     assert rates == pytest.approx([1 - it / (2 * SAMPLES) for it in before])
 
 
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_an_edited_scheduler_applies_while_the_adapter_keeps_the_global_batch(jobs, loop):
+    plan = {"loop": loop, "accumulation": 1, "size": 3, "own_length": True}
+    run(jobs, {"ranks": 2, "stop": 4}, {"ranks": 1, "power": 2.0}, **plan)
+
+    rates = [lines[0]["rate"] for lines in steps_of(jobs)]
+    expected = [rates[0] * (1 - it / len(rates)) ** 2 for it in range(len(rates))]
+    assert rates[7:] == pytest.approx(expected[7:])
+
+
 def test_a_trainer_that_resumes_within_a_step_trains_on_the_epochs_last_batches_or_warns(jobs):
     plan = {"loop": "trainer", "resizable": False, "size": 6}
     logs = run(jobs, {"accumulation": 1, "stop": 2}, {"accumulation": 5}, **plan)

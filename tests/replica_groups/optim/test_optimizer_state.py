@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
 import everstep as es
 from tests.support.kit.groups import Crash, run_groups
@@ -90,12 +90,26 @@ def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, ste
     return sgd.param_groups[0]["lr"]
 
 
-def test_an_edited_learning_rate_is_mentioned_at_every_start(tmp_path, caplog):
-    start(tmp_path, 1)
-    assert [start(tmp_path, steps, lr=0.5) for steps in (2, 3)] == [0.1, 0.1]
-    assert (
-        caplog.text.count("those of the checkpoint take precedence: lr=0.5 (the job has 0.1)") == 2
-    )
+def test_an_edited_learning_rate_applies_once(tmp_path, caplog):
+    caplog.set_level("INFO")
+    start(tmp_path, 2, then=lambda sgd, step: sgd.param_groups[0].update(lr=0.05))
+
+    assert [start(tmp_path, steps, lr=0.5) for steps in (3, 4)] == pytest.approx([0.25, 0.25])
+    assert caplog.text.count("edits apply: optimizer.lr=0.5 (the checkpoint has 0.1)") == 1
+    assert "not used" not in caplog.text
+
+
+def test_a_longer_schedule_applies_and_a_shorter_one_is_mentioned(tmp_path, caplog):
+    def cosine(length):
+        return lambda sgd: CosineAnnealingLR(sgd, length)
+
+    expected = [start(tmp_path / str(it), it, lr=0.2, schedule=cosine(20)) for it in (6, 8)]
+    start(tmp_path / "job", 4, schedule=cosine(10))
+    rates = [start(tmp_path / "job", *it) for it in ((6, 0.2, cosine(20)), (8, 0.2, cosine(5)))]
+
+    assert rates == pytest.approx(expected)
+    assert caplog.text.count("not used") == 1
+    assert "CosineAnnealingLR.T_max=5 (the job has 20)" in caplog.text
 
 
 def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):
@@ -119,10 +133,15 @@ def test_a_learning_rate_from_the_scripts_own_checkpoint_is_not_mentioned(tmp_pa
     assert "not used" not in caplog.text
 
 
-def test_an_edited_schedule_is_mentioned(tmp_path, caplog):
-    start(tmp_path, 2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=10))
-    start(tmp_path, 3, lr=0.2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=20))
-    said = "initial_lr=0.2 (the job has 0.1), CosineAnnealingLR.T_max=20 (the job has 10). "
+def test_edits_that_cannot_be_replayed_leave_the_checkpoints_settings(tmp_path, caplog):
+    def both(length):
+        return lambda sgd: schedulers.append(StepLR(sgd, 1)) or CosineAnnealingLR(sgd, length)
+
+    schedulers = []
+    expected = start(tmp_path / "plain", 3, schedule=both(10))
+    start(tmp_path / "job", 2, schedule=both(10))
+    assert start(tmp_path / "job", 3, lr=0.2, schedule=both(20)) == expected
+    said = ".T_max=20 (the job has 10). "
     assert said in caplog.text
 
 

@@ -3,22 +3,33 @@
 Otherwise a resumed job would validate on samples that it has trained on. A *split* consists of the
 script's Subsets of all datasets of one length, since training and validation often have separate
 datasets that differ only in their transforms.
+
+Indices take 4 bytes per sample in each rank's part of each checkpoint. So a large split that all
+ranks have drawn alike, which shows a seed, is only compared.
 """
 
 import collections
 import weakref
-from collections.abc import Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from typing import Any, cast
 
 import msgspec
 import numpy
 import torch
+import xxhash
 from torch.utils.data import Subset
 
 from everstep.state.inspection.script_variables import find_objects
 
 # Each save compares this many indices of a Subset with those at the start of the loop.
 SAMPLE_SIZE = 16
+# A split with more samples is stored only if the ranks do not show that it has a seed,
+SMALL_SAMPLES_MAX = 1 << 20
+# and never if it has more than these.
+STORED_SAMPLES_MAX = 1 << 28
+
+# A checksum of each large split, by its dataset's length.
+Checksums = dict[int, int]
 
 
 class Split(msgspec.Struct, frozen=True):
@@ -26,6 +37,9 @@ class Split(msgspec.Struct, frozen=True):
 
     dataset_length: int
     indices: list[bytes]
+    # A split without stored indices has its sizes, and a checksum of some indices.
+    sizes: list[int] = []
+    checksum: int = 0
 
 
 class Splits:
@@ -33,22 +47,35 @@ class Splits:
 
     def __init__(self) -> None:
         self._records: list[tuple[Split, list[_Mark]]] = []
+        # These Subsets divide their dataset differently than the saved ones, which have no indices.
+        self.unrestorable: list[str] = []
 
-    def begin(self, saved: Sequence[Split]) -> list[str]:
-        """Restore each split that has the same samples and sizes. Name the changed Subsets."""
+    def begin(
+        self, saved: Sequence[Split], common: Callable[[Checksums], Checksums] = lambda _: {}
+    ) -> list[str]:
+        """Restore each split that has the same samples and sizes. Name the changed Subsets.
+
+        `common` returns those of its argument's items that all of several ranks have.
+        """
         by_length = {it.dataset_length: it for it in saved}
+        splits = _find_splits()
+        outlines = {length: _outline_of(length, subsets) for length, subsets in splits.items()}
+        large = [it for it in outlines.values() if sum(it.sizes) > SMALL_SAMPLES_MAX]
+        seeded = common({it.dataset_length: it.checksum for it in large})
         changed: list[str] = []
-        for length, subsets in _find_splits().items():
-            dtype = "<i4" if length < 1 << 31 else "<i8"
-            current = [_indices_of(it, dtype) for it in subsets.values()]
-            stored = by_length[length].indices if length in by_length else []
-            former = [numpy.frombuffer(it, dtype) for it in stored]
-            if _is_divided_differently(former, current):
-                for subset, indices in zip(subsets.values(), former, strict=True):
-                    _assign(subset, indices.tolist())
-                current = former
+        for length, subsets in splits.items():
+            split = outlines[length]
+            former = by_length.get(length, split)
+            is_complete = sum(split.sizes) == length and former.sizes == split.sizes
+            if is_complete and former.checksum != split.checksum:
+                self.unrestorable += subsets
+            is_restored = _restore(list(subsets.values()), former)
+            if is_restored:
                 changed += subsets
-            split = Split(length, [it.tobytes() for it in current])
+            if is_restored or (length not in seeded and sum(split.sizes) <= STORED_SAMPLES_MAX):
+                split = Split(
+                    length, [_indices_of(it, length).tobytes() for it in subsets.values()]
+                )
             self._records.append((split, list(map(_Mark, subsets.values()))))
         return changed
 
@@ -71,8 +98,32 @@ class _Mark:
     def _take_sample(self) -> list[int] | None:
         if (subset := self._subset()) is None:
             return None
-        stride = len(subset.indices) // SAMPLE_SIZE + 1
-        return [len(subset.indices), *map(int, subset.indices[::stride])]
+        return _sample_of(subset)
+
+
+def _sample_of(subset: Subset[Any]) -> list[int]:
+    stride = len(subset.indices) // SAMPLE_SIZE + 1
+    return [len(subset.indices), *map(int, subset.indices[::stride])]
+
+
+def _outline_of(length: int, subsets: dict[str, Subset[Any]]) -> Split:
+    """Describe a split without its indices."""
+    samples = repr([_sample_of(it) for it in subsets.values()])
+    sizes = [len(it.indices) for it in subsets.values()]
+    return Split(length, [], sizes, xxhash.xxh3_64_intdigest(samples.encode()))
+
+
+def _restore(subsets: list[Subset[Any]], saved: Split) -> bool:
+    """Give the Subsets the saved indices, if those divide the same samples differently."""
+    length = saved.dataset_length
+    former = [numpy.frombuffer(it, _type_for(length)) for it in saved.indices]
+    if not (
+        former and _is_divided_differently(former, [_indices_of(it, length) for it in subsets])
+    ):
+        return False
+    for subset, indices in zip(subsets, former, strict=True):
+        _assign(subset, indices.tolist())
+    return True
 
 
 def _find_splits() -> dict[int, dict[str, Subset[Any]]]:
@@ -97,9 +148,14 @@ def _may_be_drawn(subset: Subset[Any]) -> bool:
     return values.shape == (1,) and values.dtype.kind in "iu"
 
 
-def _indices_of(subset: Subset[Any], dtype: str) -> Any:
+def _type_for(length: int) -> str:
+    return "<i4" if length < 1 << 31 else "<i8"
+
+
+def _indices_of(subset: Subset[Any], length: int) -> Any:
     indices: Any = subset.indices
-    return numpy.asarray(indices.tolist() if isinstance(indices, torch.Tensor) else indices, dtype)
+    values = indices.tolist() if isinstance(indices, torch.Tensor) else indices
+    return numpy.asarray(values, _type_for(length))
 
 
 def _is_divided_differently(former: list[Any], current: list[Any]) -> bool:

@@ -1,6 +1,6 @@
 """Gives a resumed training the settings and the schedule of its present script.
 
-setting_edits.py finds and applies the edits. epoch_length.py notices if an epoch has another number
+state/setting_edits.py finds and applies the edits. epoch_length.py notices if an epoch has another number
 of steps. This file joins them with a session, its log and its errors.
 """
 
@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import xxhash
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from everstep.core.memory.choice import Bounds
@@ -24,11 +25,14 @@ from everstep.memory.options import Options
 from everstep.memory.resizing import rank_schedules
 from everstep.memory.resizing.rank_schedules import RankSchedule
 from everstep.memory.resizing.sizes import Sizes
+from everstep.memory.resuming.adapted_lengths import adapted_length
 from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition, Ratios
-from everstep.memory.resuming.setting_edits import SettingEdits, SettingsRecord
+from everstep.memory.resuming.late_schedulers import RestoredRates
+from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.script_state import ScriptState
 from everstep.settings.redaction import redacted_words
 from everstep.state.object_settings import Setting
+from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
 from everstep.torch_private.tracing import untraced
 
 _OWN_COUNTER = (
@@ -80,7 +84,8 @@ class ScheduleResume:
         self._options = options
         self._sizes = sizes
         self._world_size = world_size
-        self.edits = SettingEdits()
+        self.edits = SettingEdits(optimization_in)
+        self._restored = RestoredRates(())
         self.epochs = EpochLength()
         # These are as in ScheduleRecord.
         self._command = 0
@@ -117,6 +122,11 @@ class ScheduleResume:
         """Take the passed objects, before they are loaded."""
         self.edits.passed = lambda: objects.by_name
         self.edits.note_built(objects.by_name)
+
+    def note_restored(self) -> None:
+        """Call this after `restore()` has loaded the passed objects."""
+        objects = optimization_in(self.edits.passed()).values()
+        self._restored = RestoredRates(it for it in objects if isinstance(it, Optimizer))
 
     def begin(self, bounds: Bounds, *, is_beyond_start: bool) -> None:
         """Call this at the loop, before `adopt`. It may start later than the training once did."""
@@ -182,6 +192,13 @@ class ScheduleResume:
 
     # ---- resuming
 
+    def undo_late_schedulers(self, saved: ScheduleRecord | None) -> None:
+        """After `follow_script`, undo the first step of each new scheduler that the checkpoint has."""
+        paths = () if saved is None else saved.settings.found
+        for name, (optimizer, scheduler) in self.edits.built_after_load().items():
+            if any(path.startswith(f"{name}.") for path in paths):
+                self._restored.undo(optimizer, scheduler)
+
     def complete_load(self, saved: ScheduleRecord | None, overrides: Collection[Setting]) -> None:
         """Call this after the final load. `saved` is None for a checkpoint of release 0.8."""
         self.edits.complete_load(saved.settings if saved else None, overrides)
@@ -193,21 +210,32 @@ class ScheduleResume:
             accumulation = self._sizes.increments.global_batch // position.width
             self.epochs.position = msgspec.structs.replace(position, accumulation=accumulation)
 
-    def apply_edits(self, saved: ScheduleRecord | None, *, is_resized: bool) -> None:
-        """Then call this, unless the workers have merely restarted. It raises if an edit cannot apply."""
+    def apply_edits(
+        self, saved: ScheduleRecord | None, *, ranks_ratio: float, is_from_other_job: bool
+    ) -> None:
+        """Then call this, unless the workers have merely restarted. It raises if an edit cannot apply.
+
+        `ranks_ratio` is the former number of ranks divided by the present one.
+        """
         may_be_edited = saved is None or saved.command != self._command
-        # The script does not know of the adapted accumulation, so its own lengths are wrong.
-        has_same_stop = saved is not None and saved.stop in (None, self._stop)
-        keeps_schedulers = is_resized and has_same_stop and self.has_adapted_accumulation()
+        stop_ratio = self._stop / saved.stop if saved and saved.stop and self._stop else 1.0
+
+        def choose_length(length: Length) -> float:
+            if not self.has_adapted_accumulation():
+                return length.built
+            if not is_from_other_job:
+                return length.loaded
+            return adapted_length(length, ranks_ratio, stop_ratio)
+
         self._rates = self.edits.rates()
-        if is_resized:
+        if ranks_ratio != 1:
             self._expect_per_rank(saved.per_rank if saved else {})
         if names := self.edits.describe_unknown():
             self._agent.warn(_UNKNOWN.format(names))
         try:
             self._line = self.edits.apply(
                 may_have_new_function=may_be_edited,
-                keeps_schedulers=keeps_schedulers,
+                choose_length=choose_length,
                 converted=self._per_rank,
             )
         except StateMismatch as error:
@@ -264,6 +292,13 @@ class ScheduleResume:
         }
 
     # ---- the script's loop
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether the steps so far may have used a wrong count, so that none of them may be saved."""
+        if self._saved is None:
+            return False
+        return bool(self._increments or self._own_counter(self._saved))
 
     def note_batch(self, index: int) -> None:
         self._is_measured = False

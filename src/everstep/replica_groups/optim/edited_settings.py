@@ -1,13 +1,20 @@
-"""Warns when an edit of the script's optimizer settings, such as the learning rate, has no effect.
+"""Applies the script's edited optimizer settings, such as the learning rate, or warns of them.
 
 The job's settings replace the script's when it resumes from a checkpoint, and when a group fetches
-the state from another. state/optimizer_settings.py says which settings count as edited.
+the state from another. After a checkpoint, the edits apply as with in-memory checkpoints
+(state/setting_edits.py). A running job keeps its settings, since its groups must agree.
 """
 
 import logging
 from collections.abc import Mapping, Sequence
+from typing import Any
 
-from everstep.state.optimizer_settings import describe, overridden
+from torch.optim import Optimizer
+
+from everstep.state.optimizer_settings import describe, overridden, settings_of
+from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
+
+_OPTIMIZER = "optimizer"
 
 log = logging.getLogger("everstep")
 
@@ -18,11 +25,52 @@ class EditedSettings:
     def __init__(self) -> None:
         self._script_settings: dict[str, str] = {}
         self._initial_job_settings: dict[str, str] = {}
+        # This has the script's objects as it has built them, until its first step.
+        self._edits: SettingEdits | None = None
+        # This names the edits that have applied, with both values.
+        self.applied = ""
 
-    def record_script(self, settings: dict[str, str]) -> None:
+    def record_script(self, optimizer: Optimizer, schedulers: Mapping[str, Any]) -> None:
         """Remember the script's own settings. Call this before any state is loaded."""
         # They also count as the job's initial settings, until `load_state_dict` replaces those.
-        self._script_settings = self._initial_job_settings = settings
+        self._script_settings = self._initial_job_settings = settings_of(optimizer, schedulers)
+        objects = {name.removesuffix(" 0"): it for name, it in schedulers.items()}
+        objects[_OPTIMIZER] = optimizer
+        self._edits = SettingEdits()
+        self._edits.passed = lambda: objects
+        self._edits.note_built(objects)
+
+    def note_step(self) -> None:
+        self._edits = None
+
+    def apply(self, loaded: Mapping[str, str]) -> None:
+        """Apply the edits to a loaded checkpoint, which has these settings.
+
+        Raises StateMismatch if one cannot apply. The checkpoint must then be loaded again.
+        """
+        script, initial = self._script_settings, self._initial_job_settings
+        if self._edits is None or not initial:
+            return
+        names = [it for it in overridden(script, initial, loaded) if it in initial]
+        former = script | {name: initial[name] for name in names}
+        # An optimizer's settings have no owner in their names.
+        built = former | {f"{_OPTIMIZER}.{name}": value for name, value in former.items()}
+        kept: set[str] = set()
+
+        def choose_length(length: Length) -> float:
+            # A shorter length may follow from a larger batch, and the count would then be past it.
+            if length.built >= length.former:
+                return length.built
+            kept.add(length.name)
+            return length.loaded
+
+        self._edits.complete_load(SettingsRecord(built=built, loaded_at=()), ())
+        line = self._edits.apply(may_have_new_function=False, choose_length=choose_length)
+        self._edits.advance({})
+        self._initial_job_settings = script | {it: initial[it] for it in kept & initial.keys()}
+        if line:
+            self.applied = line
+            log.info("%s", line)
 
     def state_dict(self) -> list[tuple[str, str]]:
         return list(self._initial_job_settings.items())

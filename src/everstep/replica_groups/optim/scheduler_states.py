@@ -278,6 +278,12 @@ class SchedulerStates:
         loaded = self._loaded
         return loaded is not None and any(it in loaded.waiting for it in loaded.required)
 
+    @property
+    def are_all_required(self) -> bool:
+        """Whether the script and the loaded state have only schedulers that were made at the start."""
+        is_waiting = self._loaded is not None and bool(self._loaded.waiting)
+        return not is_waiting and all(it.required_name for it in self.followed)
+
     def load(self, state: Mapping[str, Any], load_optimizer: Callable[[], object]) -> None:
         """Load the schedulers in the optimizer's `state`, and then call `load_optimizer`."""
         self._loaded = None

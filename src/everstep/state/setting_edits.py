@@ -6,30 +6,35 @@ The next checkpoint records that value, so an edit applies once.
 
 An *override* is a value that the script sets after `restore()`, or in a trainer's start hook. The
 script has derived it from the loaded value, so an override takes precedence over an edit.
+
+A *length* is a scheduler's setting that counts its steps, such as `T_max`. A script often derives it
+from its loader, so it may change without an edit.
 """
 
 import dataclasses
+import json
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.errors import StateMismatch, first_line
-from everstep.memory.resuming import schedules
-from everstep.memory.resuming.optimization import optimization_in
-from everstep.memory.resuming.schedules import RATE_KEYS, Replay, Snapshot
+from everstep.state import schedules
 from everstep.state.object_settings import Setting, differ, settings_in
 from everstep.state.optimizer_settings import Settings, describe, scheduled_keys
 from everstep.state.optimizers import steps_made_by
 from everstep.state.param_groups import groups_of
+from everstep.state.schedules import RATE_KEYS, Replay, Snapshot
 from everstep.torch_private.schedulers import NOT_SETTINGS
 
 # These choose among equivalent kernels, and the loaded state is placed for the former choice.
 _KERNEL_KEYS = frozenset({"foreach", "fused", "capturable", "differentiable"})
 # OneCycleLR and CyclicLR keep these settings in the parameter groups.
 _CYCLE_KEYS = frozenset({"max_lr", "min_lr", "max_momentum", "base_momentum"})
+# A scheduler's smaller numbers are taken for factors, powers and rates, and not for lengths.
+LENGTH_MIN = 4
 
 _NEEDS_STATE = "{} was off, and the optimizer has no state for it"
 _CANNOT_REPLAY = (
@@ -51,6 +56,15 @@ class SettingsRecord(msgspec.Struct, frozen=True, kw_only=True):
     found: dict[str, Any] = {}
 
 
+class Length(NamedTuple):
+    """A length that this script has built differently than the checkpoint's."""
+
+    name: str
+    built: float
+    former: float
+    loaded: float
+
+
 @dataclasses.dataclass(frozen=True)
 class _Edit:
     name: str
@@ -64,7 +78,9 @@ class _Edit:
 class SettingEdits:
     """Follows the optimizers and schedulers of one training, on one rank."""
 
-    def __init__(self) -> None:
+    def __init__(self, unwrap: Callable[[Mapping[str, Any]], dict[str, Any]] = dict) -> None:
+        """`unwrap` returns the optimizers and schedulers among or within some objects."""
+        self._unwrap = unwrap
         # The caller sets these. They return the passed objects, and those that were found.
         self.passed: Callable[[], Mapping[str, object]] = dict
         self.found: Callable[[], Mapping[str, object]] = dict
@@ -84,7 +100,7 @@ class SettingEdits:
 
         With `may_be_positioned`, a count of steps does not show a checkpoint of the script.
         """
-        for it in optimization_in(objects).values():
+        for it in self._unwrap(objects).values():
             if id(it) not in self._built:
                 built = self._built[id(it)] = Snapshot(it)
                 steps = steps_made_by(it) if isinstance(it, Optimizer) else built.count
@@ -155,19 +171,20 @@ class SettingEdits:
         self,
         *,
         may_have_new_function: bool,
-        keeps_schedulers: bool = False,
+        choose_length: Callable[[Length], float] = lambda it: it.built,
         converted: Collection[str] = (),
     ) -> str:
         """Apply the edits, except for those that need `advance`. Return a line for the log, or "".
 
-        With `keeps_schedulers`, only the optimizers' edits apply. The line omits the schedulers
-        that a resize has `converted`. Raises StateMismatch if an edit cannot apply.
+        `choose_length` returns the value that an edited length is to have. The line omits the
+        schedulers that a resize has `converted`. Raises StateMismatch if an edit cannot apply.
         """
         objects = self._objects()
         edits = {name: self._edits_of(name, it) for name, it in objects.items()}
         for name, it in objects.items():
-            if not isinstance(it, Optimizer) and keeps_schedulers:
-                edits[name] = []
+            if not isinstance(it, Optimizer) and not schedules.needs_metric(it):
+                chosen = (_with_chosen_length(edit, choose_length) for edit in edits[name])
+                edits[name] = [edit for edit in chosen if edit is not None]
         functions = []
         for name, it in objects.items():
             if isinstance(it, Optimizer):
@@ -224,6 +241,17 @@ class SettingEdits:
     def schedulers(self) -> dict[str, Any]:
         return {name: it for name, it in self._objects().items() if not isinstance(it, Optimizer)}
 
+    def built_after_load(self) -> dict[str, tuple[Optimizer, Any]]:
+        """Return the found schedulers that are newer than their optimizer's snapshot, each with that."""
+        optimizers = (it for it in self._objects().values() if isinstance(it, Optimizer))
+        return {
+            name: (it, scheduler)
+            for it in optimizers
+            if self._built[id(it)].of_group(0, "initial_lr") is None
+            for name, scheduler in self._schedulers_of(it).items()
+            if isinstance(scheduler, LRScheduler) and not schedules.needs_metric(scheduler)
+        }
+
     def rates(self) -> list[float]:
         """Return the first group's learning rate of each optimizer."""
         optimizers = (it for it in self._objects().values() if isinstance(it, Optimizer))
@@ -257,7 +285,7 @@ class SettingEdits:
         replay = Replay(
             self._built[id(optimizer)],
             self._built[id(scheduler)],
-            {it.path for it in edits[only]},
+            {it.path: it.value for it in edits[only]},
             overrides,
             has_new_rate=bool(rates),
         )
@@ -354,11 +382,11 @@ class SettingEdits:
 
     def _objects(self) -> dict[str, Any]:
         """Return the optimizers and schedulers that the script has built before its loop."""
-        objects = optimization_in({**self.passed(), **self.found()})
+        objects = self._unwrap({**self.passed(), **self.found()})
         return {name: it for name, it in objects.items() if id(it) in self._built}
 
     def _found_schedulers(self) -> dict[str, Any]:
-        passed = optimization_in(self.passed())
+        passed = self._unwrap(self.passed())
         objects = self._objects().items()
         return {
             name: it for name, it in objects if name not in passed and isinstance(it, LRScheduler)
@@ -369,7 +397,7 @@ class SettingEdits:
         first = groups_of(optimizer)[0]
         return {
             name: it
-            for name, it in optimization_in({**self.passed(), **self.found()}).items()
+            for name, it in self._unwrap({**self.passed(), **self.found()}).items()
             if not isinstance(it, Optimizer)
             if any(group is first for group in groups_of(getattr(it, "optimizer", None)))
         }
@@ -387,6 +415,27 @@ class SettingEdits:
 def _name_of(name: str, path: str) -> str:
     """Return a setting's name in the log and in the record, which omit the first group's number."""
     return name + path.removeprefix(".param_groups[0]")
+
+
+def _with_chosen_length(edit: _Edit, choose: Callable[[Length], float]) -> _Edit | None:
+    """Return the edit with the chosen value if it is of a length, or None if that is the loaded one."""
+    loaded = edit.setting.read()
+    try:
+        former = json.loads(edit.former)
+    except ValueError:
+        return edit
+    # A list of milestones has several lengths.
+    lists = [it if isinstance(it, list) else [it] for it in (edit.value, former, loaded)]
+    numbers = [number for it in lists for number in it]
+    if len(set(map(len, lists))) > 1 or not all(type(it) in (int, float) for it in numbers):
+        return edit
+    if any(max(it, default=0) < LENGTH_MIN for it in lists):
+        return edit
+    lengths = [Length(edit.name, *it) for it in zip(*lists, strict=True)]
+    values = [round(choose(it)) if type(it.built) is int else choose(it) for it in lengths]
+    value = values if isinstance(edit.value, list) else values[0]
+    is_kept = value == loaded and value != edit.value
+    return None if is_kept else dataclasses.replace(edit, value=value)
 
 
 def _needs_state(optimizer: Optimizer, edit: _Edit) -> bool:

@@ -64,14 +64,14 @@ class Replay:
         self,
         optimizer: Snapshot,
         scheduler: Snapshot,
-        edited: Collection[str],
+        edited: Mapping[str, Any],
         overrides: Mapping[str, Any],
         *,
         has_new_rate: bool,
     ) -> None:
         """The snapshots are as the script has built the objects.
 
-        `edited` has the paths of the scheduler's edited settings. `overrides` has the values that
+        `edited` has the scheduler's edited settings by their paths. `overrides` has the values that
         the script has given the optimizer after the load.
         """
         self._built = (optimizer, scheduler)
@@ -114,6 +114,8 @@ class Replay:
                 is_scaled = is_scaled or self._scale_to(value)
             elif is_constant(self.scheduler, settings[path]):
                 settings[path].write(value)
+        for path, value in self._edited.items():
+            settings[path].write(value)
         self._step(count - scheduler.count)
         settings = settings_in("", self._optimizer)
         for path, value in self._overrides.items():
@@ -156,7 +158,7 @@ def can_replay(optimizer: Snapshot, scheduler: Snapshot) -> bool:
 def needs_metric(scheduler: Any) -> bool:
     """Return whether `step()` needs an argument, as that of ReduceLROnPlateau does."""
     try:
-        inspect.signature(scheduler.step).bind()
+        inspect.signature(getattr(scheduler, "step", lambda: None)).bind()
     except TypeError:
         return True
     return False
