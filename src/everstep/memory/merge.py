@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.memory.contents import tags
+from everstep.memory.contents import references, tags
 from everstep.memory.contents.assembly import Assembly, ShardTag, have_equal_bytes
 from everstep.memory.contents.decoder import Decoder
 from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
@@ -67,12 +67,14 @@ def merge_ranks(
         skips_replicas=rank is None and export is not None,
         engines=engines,
     )
-    rule = _Rule.UNION if export is None else _Rule.EQUAL
     merged: dict[str, Any] = {}
+    # A later rank's value may refer to an object whose place has a lower rank's value.
+    displaced: dict[int, Tagged] = {}
     for each in range(world_size) if rank is None else [rank]:
         if export is not None:
             export.on_rank(each, world_size)
-        objects = reader.read(files_of(each))
+        objects = reader.read(files_of(each), each)
+        referenced = references.referenced_by(objects, objects)
         for name in engines & objects.keys():
             engine = objects[name] if name in (names or ()) else objects.pop(name)
             objects.setdefault(name + _OF_ENGINE, _optimizer_of_engine(engine, each, name))
@@ -82,13 +84,19 @@ def merge_ranks(
             if plain_names and isinstance(tags.tag_of(saved), tags.ModuleTag):
                 saved = _with_plain_names(saved)
             if rank is None:
+                is_compared = export is not None and name in (names or ())
+                rule = _Rule.EQUAL if is_compared else _Rule.UNION
                 saved = _merge(merged.get(name, _ABSENT), saved, name, rule, allocate)
             merged[name] = saved
+        if referenced:
+            displaced |= references.definitions_in(references.referenced_by(merged, referenced))
     if unknown := sorted(set(names or ()) - merged.keys()):
         raise ConfigError(
             f"the checkpoint has no state of {unknown}, only of {sorted(reader.seen)}"
         )
-    return {name: _Exporter().decode(it, path=name) for name, it in merged.items()}
+    exporter = _Exporter(definitions=displaced | references.definitions_in(merged))
+    wanted = reader.seen if names is None else names
+    return {name: exporter.decode(it, path=name) for name, it in merged.items() if name in wanted}
 
 
 def _module_of_engine(engine: Tagged) -> Tagged:
@@ -179,6 +187,8 @@ def _merge_tagged(merged: Any, new: Tagged, path: str, rule: _Rule, allocate: Al
     elif type(tags.tag_of(merged)) is not type(tag):
         if rule is _Rule.EQUAL:
             raise cannot_merge(path, "ranks have different kinds of values under this name")
+        return merged
+    elif references.is_reference(merged) or references.is_reference(new):
         return merged
 
     content = merged.content
@@ -293,9 +303,6 @@ class _Exporter(Decoder):
             return self.decode(_optimizer_state(saved.tag, saved.content), path=path)
         if isinstance(saved.tag, tags.OfObject | ShardTag):
             return self.decode(saved.content, path=path)
-        if isinstance(saved.tag, tags.InstanceTag) and saved.content:
-            # Another rank may have given the same number to another object.
-            self._instances.pop(saved.tag.number, None)
         return super().decode_tagged(saved, current, path)
 
     def unavailable(self, _path: str, _name: str, substitute: object, /) -> object:

@@ -10,6 +10,7 @@ as a *tag*, which says what it was, and a *content*.
     deepspeed.py    the adapter for a DeepSpeed engine
     encoder.py      replaces the other values in a state with tags
     decoder.py      makes those values again
+    references.py   finds the one stored copy of an object that occurs several times
     wrappers.py     matches keys if DDP or `torch.compile` was added or removed
     in_place.py     puts saved values into the script's own containers
     differences.py  names the tensors in which two states differ

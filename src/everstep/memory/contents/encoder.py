@@ -2,12 +2,16 @@
 
 Any other value, such as a DTensor or an instance of the script's own class, becomes a `Tagged`: a
 `tag` that says what it was, and its `content`. decoder.py reverses that at a resume.
+
+An object that occurs several times is stored once, and references stand for it elsewhere
+(references.py). How far that goes depends on the `_Scope`.
 """
 
 import collections
 import copy
+import enum
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
@@ -26,6 +30,8 @@ from everstep.torch_private.subclasses import has_own_memory, sparse_parts
 DICTS = (dict, collections.OrderedDict, collections.Counter)
 SEQUENCES = (list, tuple, collections.deque)
 _PLAIN = SCALARS | {set, frozenset, bytearray, complex, range, torch.Size, numpy.ndarray}
+# These containers stay shared. The decoder can create them empty, and fill them later.
+SHARED_CONTAINERS = (*DICTS, list, set)
 
 _CANNOT_SAVE = (
     "{} is a {}, which cannot be saved. Keep it out of the saved objects, or give the object that "
@@ -35,6 +41,27 @@ _NESTED_LOADER = (
     "{} is a {}, which cannot be saved within another object. Pass it under a name of its own, or "
     "only pass its loader to memory.enumerate()"
 )
+
+
+class _Scope(enum.IntEnum):
+    """What the value that is being encoded belongs to. Within it, the scope can only rise."""
+
+    # The script's own data, which the decoder restores in place. Containers are shared too.
+    DATA = enum.auto()
+    # The argument of a loader, such as `load_state_dict()`. That must get complete objects, and
+    # containers other than those which it is about to overwrite.
+    STATE = enum.auto()
+    # A value whose pieces a resize moves between ranks, so each piece needs its own copies.
+    DIVISIBLE = enum.auto()
+
+
+class _Place(NamedTuple):
+    """Where the encoded state has a container's first occurrence."""
+
+    parent: Any
+    key: object
+    # This keeps the container's id in use.
+    original: object
 
 
 class Encoder:
@@ -53,14 +80,28 @@ class Encoder:
         self._numbers: dict[int, tuple[int, object]] = {}
         # The objects with these numbers contain the value that is being encoded.
         self._enclosing: set[int] = set()
+        # The objects with these numbers have been encoded completely.
+        self._defined: set[int] = set()
+        self._shards = 0
+        # An enclosing container has the objects with these ids among its later members. Defining
+        # them there keeps the result flat, however many objects refer to each other.
+        self._upcoming: set[int] = set()
+        # These have the containers by id. The first occurrence gets a tag if there is a second.
+        self._places: dict[int, _Place] = {}
+        self._shared: dict[int, tags.SharedTag] = {}
 
-    @property
-    def instances(self) -> list[object]:
-        """The objects that were found within the state."""
-        return [instance for _, instance in self._numbers.values()]
-
-    def encode(self, value: Any, path: str = "", depth: int = 0) -> Any:
+    def encode(self, value: Any, path: str = "") -> Any:
         """Return the encoded value. Raises ConfigError with the path of what cannot be saved."""
+        # Each result is complete in itself. Only the objects' numbers last from call to call.
+        self._enclosing, self._defined, self._upcoming = set(), set(), set()
+        self._places, self._shared = {}, {}
+        encoded = self._encode(value, path, 0, _Scope.DATA)
+        for identity, tag in self._shared.items():
+            parent, key, _ = self._places[identity]
+            parent[key] = Tagged(tag, parent[key])
+        return encoded
+
+    def _encode(self, value: Any, path: str, depth: int, scope: _Scope) -> Any:
         kind = type(value)
         if kind in _PLAIN or issubclass(kind, numpy.generic):
             return value
@@ -69,33 +110,52 @@ class Encoder:
                 f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself"
             )
         if kind is Tagged:
-            return Tagged(value.tag, self.encode(value.content, path, depth))
+            if isinstance(value.tag, tags.FlatShardTag) or getattr(value.tag, "shard", None):
+                self._shards += 1
+            scope = max(scope, _scope_of(value))
+            return Tagged(value.tag, self._encode(value.content, path, depth, scope))
         if kind in DICTS or kind in SEQUENCES:
-            return self._container(value, path, depth + 1)
+            return self._container(value, path, depth + 1, scope)
         if issubclass(kind, classes.WITHOUT_STATE):
             self.required_paths.append(path)
             return Tagged(tags.ReferenceTag(classes.name_of(value)), None)
         if issubclass(kind, torch.Tensor):
             return self._tensor(value, path, depth)
-        return self._other(value, path, depth)
+        return self._other(value, path, depth, scope)
 
-    def _container(self, value: Any, path: str, depth: int) -> object:
+    def _container(self, value: Any, path: str, depth: int, scope: _Scope) -> object:
         is_dict = type(value) in DICTS
-        if SCALARS.issuperset(map(type, value.values() if is_dict else value)):
+        members = value.values() if is_dict else value
+        if SCALARS.issuperset(map(type, members)):
             return value
-        if not is_dict:
-            items = [self.encode(it, join(path, index), depth) for index, it in enumerate(value)]
-            return sequence_like(value, items)
         # The copy has the attributes that torch attaches to a module's state dict.
-        encoded = copy.copy(value)
-        for key, item in value.items():
-            encoded[key] = self.encode(item, join(path, key), depth)
-        return encoded
+        encoded = copy.copy(value) if is_dict else list(value)
+        is_data = scope is _Scope.DATA
+        own = set(map(id, members)).difference(self._upcoming) if is_data else set()
+        self._upcoming |= own
+        # A tuple or a deque is built from the list, so its members cannot get tags afterwards.
+        can_share = is_data and type(encoded) is type(value)
+        for key, item in value.items() if is_dict else enumerate(value):
+            if id(item) in own:
+                self._upcoming.discard(id(item))
+            if can_share and type(item) in SHARED_CONTAINERS:
+                if id(item) in self._places:
+                    tag = tags.SharedTag(classes.name_of(type(item)), self._number_of(item))
+                    self._shared[id(item)] = tag
+                    encoded[key] = Tagged(tag, None)
+                    continue
+                self._places[id(item)] = _Place(encoded, key, item)
+            encoded[key] = self._encode(item, join(path, key), depth, scope)
+        return encoded if type(encoded) is type(value) else sequence_like(value, encoded)
+
+    def _number_of(self, value: object) -> int:
+        return self._numbers.setdefault(id(value), (len(self._numbers), value))[0]
 
     def _tensor(self, tensor: Any, path: str, depth: int) -> object:
         """Reduce a DTensor, a subclass or a sparse tensor to plain tensors. Keep any other."""
         if is_sharded(tensor):
             self.dtensors.append(tensor)
+            self._shards += 1
             return Tagged(dtensors.describe(tensor), self._tensor(local_of(tensor), path, depth))
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
             return self._subclass(tensor, path, depth)
@@ -116,34 +176,58 @@ class Encoder:
                 "__tensor_flatten__() and __tensor_unflatten__()"
             )
         tag = tags.SubclassTag(classes.name_of(type(tensor)), tuple(tensor.shape), tensor.stride())
-        return Tagged(tag, self.encode(content, path, depth))
+        return Tagged(tag, self._encode(content, path, depth, _Scope.DIVISIBLE))
 
-    def _other(self, value: Any, path: str, depth: int) -> Tagged:
+    def _other(self, value: Any, path: str, depth: int, scope: _Scope) -> Tagged:
         kind = type(value)
         if kind is collections.defaultdict:
             factory = classes.name_of(value.default_factory) if value.default_factory else ""
-            return Tagged(tags.DefaultDictTag(factory), self.encode(dict(value), path, depth))
+            content = self._encode(dict(value), path, depth, scope)
+            return Tagged(tags.DefaultDictTag(factory), content)
         if random_state.is_generator(value) or has_state_dict(value):
             self.required_paths.append(path)
         if random_state.is_generator(value):
             return Tagged(tags.GeneratorTag(), random_state.get_state(value))
         if conversion := classes.conversion_of(kind):
-            description = self.encode(conversion.describe(value), path, depth)
+            description = self._encode(conversion.describe(value), path, depth, _Scope.DIVISIBLE)
             return Tagged(tags.ConstantTag(classes.name_of(kind)), description)
 
         # The loop restores these itself, and loading them again would change the next epoch.
         if issubclass(kind, DataLoader | Dataset | Sampler) and has_state_dict(value):
             raise ConfigError(_NESTED_LOADER.format(path, kind.__name__))
-        number, _ = self._numbers.setdefault(id(value), (len(self._numbers), value))
-        tag = tags.InstanceTag(classes.name_of(kind), number)
-        # In a reference cycle, such as a child that points to its parent, the number suffices.
-        if number in self._enclosing or (has_state_dict(value) and not self._calls_state_dict):
+        return self._instance(value, path, depth, scope)
+
+    def _instance(self, value: Any, path: str, depth: int, scope: _Scope) -> Tagged:
+        number = self._number_of(value)
+        tag = tags.InstanceTag(classes.name_of(type(value)), number)
+        is_defined = number in self._defined and scope is not _Scope.DIVISIBLE
+        # The decoder can refer to an object before it is filled only if it consists of attributes.
+        is_upcoming = (
+            scope is _Scope.DATA
+            and id(value) in self._upcoming
+            and not (has_state_dict(value) or isinstance(value, Mapping | Sequence))
+        )
+        is_unread = has_state_dict(value) and not self._calls_state_dict
+        if number in self._enclosing or is_defined or is_upcoming or is_unread:
             return Tagged(tag, {})
         self._enclosing.add(number)
+        shards_before = self._shards
         content = instance_content(value, path)
-        content = {key: self.encode(it, path, depth + 1) for key, it in content.items()}
+        content = {key: self._encode(it, path, depth + 1, scope) for key, it in content.items()}
         self._enclosing.remove(number)
+        # A resize must see the shards of a module or an optimizer wherever that occurs.
+        is_sharded_state = "state" in content and self._shards > shards_before
+        if scope is not _Scope.DIVISIBLE and not is_sharded_state:
+            self._defined.add(number)
         return Tagged(tag, content)
+
+
+def _scope_of(value: Tagged) -> _Scope:
+    if isinstance(value.tag, tags.DataTag | tags.FoundTag):
+        return _Scope.DATA
+    if isinstance(value.tag, tags.OptimizerTag | tags.EngineTag):
+        return _Scope.DIVISIBLE
+    return _Scope.STATE
 
 
 def sequence_like(original: Any, items: list[Any]) -> Any:

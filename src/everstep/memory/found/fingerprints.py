@@ -42,6 +42,8 @@ class Fingerprints:
         # These describe the value that is being encoded.
         self._tensors: list[torch.Tensor] = []
         self._ignored: Container[int] = ()
+        # This has each object's number by id, and holds the object, so that no id is used twice.
+        self._seen: dict[int, tuple[int, object]] = {}
 
     def of(self, values: Sequence[object], ignored: Container[int]) -> list[int]:
         """Return a fingerprint of each value. The tensors with `ignored` ids count as constant."""
@@ -52,12 +54,12 @@ class Fingerprints:
             digest = xxhash.xxh3_64(self._encode(value))
             digests.append(digest)
             samples += ((digest, it) for tensor in self._tensors for it in _samples_of(tensor))
-        self._tensors = []
+        self._tensors, self._seen = [], {}
         _add_samples(samples)
         return [it.intdigest() for it in digests]
 
     def _encode(self, value: Any) -> bytes:
-        self._tensors = []
+        self._tensors, self._seen = [], {}
         if type(value) in SCALARS and type(value) is not bytes:
             return repr(value).encode(errors="replace")
         try:
@@ -66,7 +68,7 @@ class Fingerprints:
                 cost = len(sample) + TENSOR_COST_BYTES * len(self._tensors)
                 if cost * len(value) > READ_BYTES_MAX * SAMPLED_ITEMS:
                     return sample
-                self._tensors = []
+                self._tensors, self._seen = [], {}
             return self._encoder.encode(value)
         except (TypeError, ValueError, OverflowError, RuntimeError):
             # It contains itself, or has a value that MessagePack lacks, such as a huge integer.
@@ -89,6 +91,9 @@ class Fingerprints:
         if kind is Kind.OPTIMIZER:
             settings = list(map(settings_in, groups_of(value)))
             return settings, list(getattr(value, "state", {}).values()), parameters_of(value)
+        if id(value) in self._seen:
+            return self._seen[id(value)][0]
+        self._seen[id(value)] = (len(self._seen), value)
         items = self._kinds.items_of(value)
         return type(value).__name__ if items is None else list(items)
 

@@ -14,7 +14,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from everstep.errors import StateMismatch
-from everstep.memory.contents import tags
+from everstep.memory.contents import references, tags
 from everstep.memory.contents.encoder import DICTS, sequence_like
 from everstep.memory.contents.wrappers import unwrapped_name
 from everstep.memory.objects import Objects
@@ -25,9 +25,8 @@ from everstep.state.manifest import Limits, Tagged, TensorNode, build, decode, e
 from everstep.state.snapshot import memory_of
 from everstep.torch_private.modules import without_wrappers
 
-# The instances of a former rank are numbered from this multiple of its rank on, so that none is
-# taken for another rank's instance of the same number.
-_INSTANCES_PER_RANK = 1 << 32
+# Under this name, the values of rank 0 have the definitions of the objects to which they refer.
+_REFERENCED = ""
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -100,6 +99,7 @@ def pack_first_values(state: Mapping[str, Any], rules: Rules, differing: Collect
 
     for owner, value in state.items():
         collect(value, (owner,))
+    values[_REFERENCED] = references.referenced_by(values, dict(state))
     return pack_values(values)
 
 
@@ -148,6 +148,11 @@ class Combination:
         except (RuntimeError, TypeError, ValueError) as error:
             raise StateMismatch(f"per_rank cannot combine the ranks' {name}: {error}") from None
 
+    def definitions(self, referenced: Mapping[int, list[Tagged]]) -> list[Tagged]:
+        """Return the objects to which the new values may refer. `referenced` has them by rank."""
+        by_rank = [(0, self._first_values[_REFERENCED]), *referenced.items()]
+        return [self._copied(it, rank) for rank, definitions in by_rank for it in definitions]
+
     def _apply_within(self, value: Any, saved: Mapping[int, Any], path: trees.Path) -> Any:
         members = trees.members_of(value)
         if members is None:
@@ -170,10 +175,7 @@ class Combination:
         if isinstance(value, numpy.ndarray):
             return value.copy()
         value = trees.map_members(value, (), lambda member, _: self._copied(member, rank))
-        if type(tags.tag_of(value)) is tags.InstanceTag and rank != self._origin:
-            number = value.tag.number + (rank + 1) * _INSTANCES_PER_RANK
-            return Tagged(tags.InstanceTag(value.tag.class_name, number), value.content)
-        return value
+        return value if rank == self._origin else references.of_rank(value, rank)
 
 
 def written_name(name: str) -> str:
@@ -228,6 +230,8 @@ def _combine(rule: Rule, one: Any, other: Any) -> Any:
         if rule is Rule.SUM:
             return one + other
         return _extreme(rule, one, other)(one, other)
+    if other is not None and _is_shared(one) != _is_shared(other):
+        raise ValueError("only some ranks share it with another saved value")
     if type(one) is not type(other):
         return one
     if is_collection(one):
@@ -240,6 +244,11 @@ def _combine(rule: Rule, one: Any, other: Any) -> Any:
     for key, member in others.items():
         members[key] = _combine(rule, members.get(key), member)
     return trees.with_members(one, members)
+
+
+def _is_shared(value: Any) -> tuple[bool, bool]:
+    """Return whether the value is a reference, and whether it is a shared container."""
+    return references.is_reference(value), type(tags.tag_of(value)) is tags.SharedTag
 
 
 def _extreme(rule: Rule, *values: Any) -> Callable[[Any, Any], Any]:
