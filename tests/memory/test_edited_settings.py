@@ -8,6 +8,7 @@ import torch
 from torch.optim import lr_scheduler as lrs
 
 from everstep.errors import StateMismatch
+from everstep.memory.loaded_tensors import LoadedTensors
 from everstep.memory.objects import Objects
 from everstep.memory.resuming.adapted_lengths import adapted_length
 from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition
@@ -41,7 +42,7 @@ class Job:
             self._resume(after, change, is_restart)
 
     def _resume(self, after, change, is_restart):
-        changes = ScriptChanges(self.objects)
+        changes = ScriptChanges(self.objects, LoadedTensors())
         self._load(after)
         changes.note_restored({})
         if change:

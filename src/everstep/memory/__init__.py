@@ -35,6 +35,7 @@ They use these:
     random_state.py     the states of random number generators
     loaders/            continues a range or a loader at a position
     state_files.py      copies tensors into a checkpoint's files, and back
+    loaded_tensors.py   spares a second load the tensors that have not changed
     nodes/              those files, and the connections to the agent and the other ranks
     checks/             whether a state is worth saving, and whether a resume was exact
     export.py           finds the stored checkpoint for `read()`

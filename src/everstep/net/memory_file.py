@@ -9,6 +9,8 @@ import os
 import tempfile
 from pathlib import Path
 
+# The files of in-memory checkpoints have this name in /proc.
+CHECKPOINT_FILE = "everstep-checkpoint"
 _CGROUPS = Path("/sys/fs/cgroup")
 _MFD_CLOEXEC = 1
 
@@ -29,6 +31,11 @@ def memory_file(name: str) -> int:
         return int(descriptor)
     with tempfile.TemporaryFile(prefix=name) as file:
         return os.dup(file.fileno())
+
+
+def allocated_bytes(descriptor: int) -> int:
+    """Return how much memory such a file takes. Pages that were never written take none."""
+    return os.fstat(descriptor).st_blocks * 512
 
 
 def free_memory_bytes() -> int:

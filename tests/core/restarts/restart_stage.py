@@ -4,7 +4,7 @@
 > joined GROUP [restarts=N] [size=N]            its round is complete; where there are no groups, GROUP is -
 > ends GROUP RANK 0|CODE|sigNUMBER [steps=N]    a worker of the attempt that runs now; RANK * for all that live
 > dissolved GROUP WHY… | closed GROUP [spare | code=N] REASON… | evicted GROUP | waiting GROUP | link GROUP up|down
-> missed GROUP SECONDS | refused GROUP CODE | drain | saving GROUP | wait SECONDS
+> missed GROUP SECONDS | refused GROUP CODE | drain | saving GROUP | exiting GROUP | wait SECONDS
 """
 
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
@@ -27,6 +27,7 @@ from everstep.core.restarts.restart_events import (
     RestartEvent,
     RoundOver,
     StartWorkers,
+    StillExiting,
     StillSaving,
     StopWorkers,
     WorkerExited,
@@ -121,6 +122,9 @@ class RestartStage:
 
     def _saving(self, group: str) -> None:
         self._tell(StillSaving(_name(group)))
+
+    def _exiting(self, group: str) -> None:
+        self._tell(StillExiting(_name(group)))
 
     def _wait(self, seconds: str) -> None:
         assert self._machine is not None

@@ -7,4 +7,5 @@ choice.py      decides whether, and from which checkpoint, a training resumes
 messages.py    what workers and their agent tell each other
 inventory.py   what one agent holds
 interval.py    the time between two saves
+uptime.py      the time between two failures
 """

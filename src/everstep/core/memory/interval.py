@@ -1,13 +1,16 @@
 """Chooses the default time between two in-memory checkpoints.
 
-Without `every_steps`, the workers derive it from the measured cost of their recent saves.
+Without `every_steps`, the workers derive it from the measured cost of their recent saves, and from
+the time between the job's failures (uptime.py).
 """
 
+import math
 import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
-# Saves usually take this share of the time. The rest of 1 % is for what is not measured.
+# Saves take this share of the time, or less if failures are rare. The rest of 1 % is for what is not
+# measured.
 USUAL_SHARE = 0.008
 # The user is told if saves take more than this share.
 REPORTED_SHARE = 0.01
@@ -39,11 +42,13 @@ def typical(costs: Sequence[SaveCost]) -> SaveCost:
     return SaveCost(*map(statistics.median_low, zip(*costs[-SAVES_COMPARED:], strict=True)))
 
 
-def interval_s(cost: SaveCost) -> float:
+def interval_s(cost: SaveCost, between_failures_s: float = 0.0) -> float:
     """Return how long after the start of one save the next is due."""
     usual = max(cost.pause_s / USUAL_SHARE, cost.transfer_s / USUAL_NETWORK_SHARE)
+    # At this interval, the saves and the repeated steps together take the least time.
+    best = math.sqrt(2 * cost.pause_s * between_failures_s)
     shortest = max(cost.pause_s / SHARE_MAX, cost.transfer_s / NETWORK_SHARE_MAX)
-    return max(shortest, min(usual, INTERVAL_MAX_S - cost.step_s))
+    return max(shortest, min(max(usual, best), INTERVAL_MAX_S - cost.step_s))
 
 
 def about_high_cost(cost: SaveCost) -> str:

@@ -14,7 +14,7 @@ to perform them. A group is in one of these stages:
 
 Workers are stopped in up to three steps. They are asked to end, they are killed at `kill_at`, and
 from `abandon_at` on the group no longer waits for them. Unless the user has set that time, a worker
-that is writing a checkpoint puts `kill_at` off.
+that is writing a checkpoint puts `kill_at` off. One whose memory is being freed puts `abandon_at` off.
 """
 
 import enum
@@ -44,6 +44,9 @@ SAVING_S = 10.0
 # When the lighthouse ends a job, its members have this long to finish their step, and to hand the
 # weights to their agent. It allows for steps of minutes.
 LAST_STEP_S = 600.0
+# The kernel needs up to 0.25 s for each GB of a killed worker's memory, so this allows for 2 TB.
+# A worker that is busy for longer is stuck in the kernel.
+EXIT_MAX_S = 600.0
 # The step counts of this many attempts are compared. One failure may recur at a few different
 # counts.
 COUNTS_KEPT = 8
@@ -122,6 +125,7 @@ class GroupState(msgspec.Struct):
     # the group ends without waiting for them.
     kill_at: float | None = None
     abandon_at: float | None = None
+    killed_at: float = 0.0
     # The user has chosen `kill_at`, by an option or with an order.
     is_kill_time_given: bool = False
     has_put_off_kill: bool = False
@@ -267,6 +271,7 @@ class GroupState(msgspec.Struct):
             return []
         self.is_killed = True
         self.kill_at = None
+        self.killed_at = now
         self.abandon_at = now + config.abandon_after_s
         return [StopWorkers(self.name, self.attempt_number, Stop.KILL)]
 
@@ -298,6 +303,11 @@ class GroupState(msgspec.Struct):
         is_first_time = not self.has_put_off_kill
         self.has_put_off_kill = True
         return [Report(_SAVING_TEXT, self.name)] if is_first_time else []
+
+    def put_off_abandoning(self, config: RestartConfig, now: float) -> None:
+        if self.abandon_at is not None:
+            later = min(now + config.abandon_after_s, self.killed_at + EXIT_MAX_S)
+            self.abandon_at = max(self.abandon_at, later)
 
     def end(self, outcome: Outcome) -> list[RestartAction]:
         self.stage = GroupStage.ENDED

@@ -38,7 +38,8 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     # If this is set, it replaces `shutdown_timeout_s` when the node is drained, and when an
     # operator orders a restart or a stop without a timeout.
     drain_timeout_s: float | None = None
-    # If workers still live this long after SIGKILL, their group ends without waiting for them.
+    # If killed workers still live and have used no CPU time for this long, their group ends without
+    # waiting for them.
     abandon_after_s: float = 30.0
     # A group whose workers have exited waits for the lighthouse's report on the group's other
     # nodes. The group ends if the lighthouse has been unreachable for this long.

@@ -203,6 +203,12 @@ class StillSaving(msgspec.Struct, frozen=True):
     group: str
 
 
+class StillExiting(msgspec.Struct, frozen=True):
+    """A killed worker of the group uses CPU time, as it does while the kernel frees its memory."""
+
+    group: str
+
+
 class DrainRequested(msgspec.Struct, frozen=True):
     """This node is asked to end, by a signal for example. A second request kills the workers."""
 
@@ -261,7 +267,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
 
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
 _Order = RestartRequested | EndRequested | EndDecided
-GroupEvent = _RendezvousEvent | _Order | WorkerExited | StillSaving | ScriptsRun
+GroupEvent = _RendezvousEvent | _Order | WorkerExited | StillSaving | StillExiting | ScriptsRun
 RestartEvent = GroupEvent | DrainRequested | IncidentAnnounced
 
 

@@ -8,6 +8,7 @@ Read the files in this order:
     threads.py       the background threads, and their end
     transfer.py      sends a part over one
     buffers.py       the files themselves
-    mapped_parts.py  stands in for them at a resize from a mounted directory
+    pages.py         maps and allocates them, in huge pages
+    mapped_parts.py  keeps them, or stored parts, mapped during a resume
     pinning.py       lets a GPU write to them directly
 """

@@ -11,6 +11,7 @@ import msgspec
 
 from everstep.core.memory.messages import (
     CheckpointerRequest,
+    GetFile,
     LogOnce,
     Open,
     Query,
@@ -21,7 +22,7 @@ from everstep.core.memory.messages import (
 from everstep.core.memory.parts import Contents, PartId
 from everstep.core.mixed_releases import is_own
 from everstep.core.status.conditions import ConditionKind
-from everstep.memory.nodes.buffers import HeldFile
+from everstep.memory.nodes.buffers import HeldFile, new_file
 from everstep.net.local_messages import receive_with_file, send_with_file
 from everstep.settings.worker_environment import agent_release
 
@@ -64,6 +65,14 @@ class AgentClient:
         if descriptor is None:
             raise FileNotFoundError("the agent lacks a part of the checkpoint")
         return HeldFile(descriptor, contents)
+
+    def get_file(self, local_rank: int, size: int, *, is_for_saves: bool) -> int:
+        """Return the descriptor of a file for a Buffer, which an earlier worker may have used."""
+        if not self.is_of_this_release:
+            return new_file(size)
+        _, descriptor = self._request(GetFile(local_rank, size, is_for_saves), None)
+        assert descriptor is not None
+        return descriptor
 
     def _request(
         self, message: Query | Update, answer_type: Any, descriptor: int | None = None

@@ -1,26 +1,26 @@
 """The files in memory that hold the parts of a checkpoint.
 
-A worker writes a Buffer, and passes its descriptor to the agent, which keeps the file alive across
-restarts. A worker that needs the file later gets it back as a HeldFile.
+A worker gets the file of a Buffer from its agent (launcher/workers/memory_files.py). It fills the
+file, and passes its descriptor back, so that the agent keeps the contents across restarts. A worker
+that needs them later gets a HeldFile.
 """
 
-import ctypes
 import mmap
 import os
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 import xxhash
 
 from everstep.core.memory.parts import Contents
-from everstep.memory.nodes import pinning
-from everstep.net.memory_file import memory_file
+from everstep.memory.nodes import pages, pinning
+from everstep.net.memory_file import CHECKPOINT_FILE, allocated_bytes, memory_file
 
 # A file is this much longer than its contents, whose size varies a little from save to save. Pages
 # that were never written take no memory.
 SLACK_BYTES = 4 << 20
-_MADV_POPULATE_WRITE = 23
 
 
 def checksum(data: memoryview) -> int:
@@ -30,32 +30,38 @@ def checksum(data: memoryview) -> int:
     return digest.intdigest()
 
 
-def _allocate_pages(mapping: memoryview, size: int) -> None:
-    """Allocate the first `size` bytes of a new file, without holding the GIL."""
-    start = ctypes.byref(ctypes.c_char.from_buffer(mapping))
-    # This is faster than a page fault for each page, but needs Linux 5.14.
-    if ctypes.CDLL(None).madvise(start, ctypes.c_size_t(size), _MADV_POPULATE_WRITE) != 0:
-        ctypes.memset(start, 0, size)
+def new_file(_size: int) -> int:
+    return memory_file(CHECKPOINT_FILE)
 
 
 class Buffer:
     """A file that this process writes. It is reused, since new pages cost more than a copy."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_file: Callable[[int], int] = new_file) -> None:
+        """`get_file` returns a descriptor for about that many bytes. The file may have any size."""
+        self._get_file = get_file
         self.descriptor = -1
         self._mapping = memoryview(b"")
         # These are the bytes in use.
         self.data = self._mapping
         self._has_tried_pinning = False
 
-    def resize(self, size: int) -> None:
-        """Make `data` this long, with undefined contents. The agent must not hold the file."""
-        if not size < len(self._mapping) <= size + 2 * SLACK_BYTES:
+    def reserve(self, size: int) -> int:
+        """Get a file for this size. Return how many bytes `resize` will have to allocate."""
+        fits = size < len(self._mapping) <= size + 2 * SLACK_BYTES
+        if self._mapping and not fits:
             self.free()
-            self.descriptor = memory_file("everstep-checkpoint")
+        if self.descriptor < 0:
+            self.descriptor = self._get_file(size)
+        return max(0, size - allocated_bytes(self.descriptor))
+
+    def resize(self, size: int) -> None:
+        """Make `data` this long, with undefined contents. The agent must hold no part in the file."""
+        missing_bytes = self.reserve(size)
+        if not self._mapping:
             os.ftruncate(self.descriptor, size + SLACK_BYTES)
-            self._mapping = memoryview(mmap.mmap(self.descriptor, 0))
-            _allocate_pages(self._mapping, size)
+            self._mapping = pages.map_file(self.descriptor, mmap.MAP_SHARED)
+            pages.allocate(self._mapping[:size], existing_bytes=size - missing_bytes)
         self.data = self._mapping[:size]
 
     def pin(self, gpu: torch.device) -> float:
@@ -101,5 +107,4 @@ class HeldFile(NamedTuple):
 
     def map(self) -> memoryview:
         """Return the contents. They stay valid after the block, and writes do not reach the file."""
-        mapping = mmap.mmap(self.descriptor, 0, access=mmap.ACCESS_COPY)
-        return memoryview(mapping)[: self.contents.size]
+        return pages.map_file(self.descriptor, mmap.MAP_PRIVATE)[: self.contents.size]

@@ -170,6 +170,11 @@ class Peers:
             child.sendall(frame(value))
         return value
 
+    def new_buffer(self, *, is_for_saves: bool = False) -> Buffer:
+        """Return a buffer that gets its file from this rank's agent."""
+        get_file = self._agent.get_file
+        return Buffer(functools.partial(get_file, self.local_rank, is_for_saves=is_for_saves))
+
     def fetch(
         self, part: PartId, rank: int, buffer: Buffer, similar: Iterable[PartId] = ()
     ) -> None:
@@ -177,8 +182,8 @@ class Peers:
 
         Chunks that this node has in the `similar` parts are not sent. Any thread may call this.
         """
-        with self._call(self._peers[rank].address, _FETCH) as sock:
-            receive_part(sock, self._agent, part, buffer, similar, self.local_size)
+        connect = functools.partial(self._call, self._peers[rank].address, _FETCH)
+        receive_part(connect, self._agent, part, buffer, similar, self.local_size)
 
     @contextlib.contextmanager
     def open(self, part: PartId, rank: int) -> Iterator[memoryview | RemotePart]:

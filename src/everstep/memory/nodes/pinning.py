@@ -1,13 +1,14 @@
 """Pins the memory of a checkpoint's file, so that a GPU writes to it directly and asynchronously."""
 
 import contextlib
-import ctypes
 import functools
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
+
+from everstep.memory.nodes.pages import address_of
 
 # With cudaHostRegisterPortable, the memory counts as pinned for all GPUs.
 _PORTABLE = 1
@@ -20,7 +21,7 @@ _pinned: dict[int, tuple[memoryview, torch.device]] = {}
 
 def pin(memory: memoryview, gpu: torch.device) -> None:
     """Pin the memory until `unpin`, or warn. Copies into it work either way."""
-    address = _address_of(memory)
+    address = address_of(memory)
 
     def register() -> int:
         torch.cuda.set_device(gpu)
@@ -36,7 +37,7 @@ def pin(memory: memoryview, gpu: torch.device) -> None:
 
 
 def unpin(memory: memoryview) -> None:
-    if memory and (address := _address_of(memory)) in _pinned:
+    if memory and (address := address_of(memory)) in _pinned:
         _, gpu = _pinned.pop(address)
         # Select the GPU that pinned the memory, or this thread would create a CUDA context on
         # another. That raises RuntimeError if the GPU has failed.
@@ -46,10 +47,6 @@ def unpin(memory: memoryview) -> None:
 
 def _runtime() -> Any:
     return torch.cuda.cudart()  # type: ignore[no-untyped-call]
-
-
-def _address_of(memory: memoryview) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
 @functools.cache

@@ -11,7 +11,7 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 import msgspec
@@ -24,7 +24,8 @@ from everstep.memory.nodes.mapped_parts import MappedParts
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.memory_file import free_memory_bytes
 
-# A transfer fails if it moves no byte within this time.
+# A transfer fails if it moves no byte within this time. So neither side may do any work that grows
+# with the part while the other waits for it.
 TIMEOUT_S = 60
 # Each chunk costs a wait for the GIL, so their number is limited however large the file is.
 CHUNKS_MAX = 256
@@ -43,10 +44,10 @@ def contents_with_chunks(buffer: Buffer) -> Contents:
     return msgspec.structs.replace(buffer.contents(), chunks=chunks)
 
 
-def send_part(sock: socket.socket, agent: AgentClient) -> None:
+def send_part(sock: socket.socket, agent: AgentClient, timeout_s: int = TIMEOUT_S) -> None:
     # The receiver reports a transfer that has failed.
     with sock, contextlib.suppress(OSError):
-        _limit_waits(sock)
+        _limit_waits(sock, timeout_s)
         with agent.open(_read(sock, PartId)) as file:
             sock.sendall(frame(file.contents))
             for start, end in _read(sock, list[tuple[int, int]]):
@@ -95,18 +96,30 @@ class RemotePart:
 
 
 def receive_part(
-    sock: socket.socket,
+    connect: Callable[[], socket.socket],
     agent: AgentClient,
     part: PartId,
     buffer: Buffer,
     similar: Iterable[PartId],
     local_size: int,
+    timeout_s: int = TIMEOUT_S,
 ) -> None:
-    """Fetch and verify a part, and give it to the agent. Reuse chunks of `similar` parts."""
-    _limit_waits(sock)
-    sock.sendall(frame(part))
-    contents = _read(sock, Contents)
-    if (contents.size - len(buffer.data)) * local_size > free_memory_bytes():
+    """Fetch and verify a part, and give it to the agent. Reuse chunks of `similar` parts.
+
+    The allocation and the local copies may take minutes, so no connection is open meanwhile.
+    """
+
+    def fetch(ranges: list[tuple[int, int]]) -> Contents:
+        with connect() as sock:
+            _limit_waits(sock, timeout_s)
+            sock.sendall(frame(part) + frame(ranges))
+            described = _read(sock, Contents)
+            for start, end in ranges:
+                _receive_into(sock, buffer.data[start:end])
+        return described
+
+    contents = fetch([])
+    if buffer.reserve(contents.size) * local_size > free_memory_bytes():
         raise UnusablePart("host memory is too small")
     buffer.resize(contents.size)
     missing = dict(enumerate(_spans(contents.size)))
@@ -117,10 +130,8 @@ def receive_part(
                 if index in missing and chunk in held:
                     os.preadv(file.descriptor, [buffer.data[missing.pop(index)]], held[chunk].start)
 
-    ranges = _joined(missing.values())
-    sock.sendall(frame(ranges))
-    for start, end in ranges:
-        _receive_into(sock, buffer.data[start:end])
+    if missing:
+        fetch(_joined(missing.values()))
     if checksum(buffer.data) != contents.checksum:
         raise UnusablePart("its checksum is wrong")
     agent.tell(Keep(part, contents), buffer.descriptor)
@@ -155,7 +166,7 @@ def _read(sock: socket.socket, message_type: type[T]) -> T:
     return read_message(lambda count: read_exactly(sock, count), decoder, MESSAGE_BYTES_MAX)
 
 
-def _limit_waits(sock: socket.socket) -> None:
+def _limit_waits(sock: socket.socket, timeout_s: int = TIMEOUT_S) -> None:
     """Set the kernel's timeouts. With Python's, a transfer would take the GIL for each packet."""
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", TIMEOUT_S, 0))
+        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", timeout_s, 0))

@@ -10,6 +10,7 @@ import torch
 from everstep.core.memory.parts import CheckpointId, PartId, home_of
 from everstep.memory.contents import tags
 from everstep.memory.contents.partitions import FlatState
+from everstep.memory.loaded_tensors import LoadedTensors
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.nodes.transfer import RemotePart
 from everstep.memory.resizing import trees
@@ -17,6 +18,19 @@ from everstep.memory.state_files import StoredRank
 from everstep.state.layout import as_bytes, view_of
 from everstep.state.manifest import DTYPES, TensorNode
 from everstep.state.snapshot import memory_of
+
+
+class Staging:
+    """Host memory through which blocks from other nodes pass. New pages cost more than a copy."""
+
+    def __init__(self) -> None:
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+    def take(self, size: int) -> torch.Tensor:
+        """Return this many bytes, which are valid until the next call."""
+        if size > len(self._memory):
+            self._memory = torch.empty(size, dtype=torch.uint8, device="cpu")
+        return self._memory[:size]
 
 
 class FormerRank:
@@ -52,7 +66,9 @@ class FormerRank:
         """Return a tensor in host memory, which is valid only while the files are open."""
         return view_of(self._region(node.region), node)
 
-    def read_into(self, target: torch.Tensor, node: TensorNode, block: Sequence[slice]) -> None:
+    def read_into(
+        self, target: torch.Tensor, node: TensorNode, block: Sequence[slice], staging: Staging
+    ) -> None:
         """Copy a block of a tensor into `target`, which has the block's shape."""
         if not target.numel():
             return
@@ -76,7 +92,11 @@ class FormerRank:
             else:
                 memory[:] = source[start:stop]
             return
-        data = torch.frombuffer(source[start:stop], dtype=torch.uint8)
+        if isinstance(source, RemotePart):
+            data = staging.take(stop - start)
+            source.read_into(start, memory_of(data))
+        else:
+            data = torch.frombuffer(source[start:stop], dtype=torch.uint8)
         if data.data_ptr() % dtype.itemsize:
             data = data.clone()
         target.copy_(data.view(dtype).as_strided(target.shape, strides))
@@ -104,6 +124,9 @@ class FormerRanks:
         self._slices = slices
         self._stack = stack
         self._opened: dict[int, FormerRank] = {}
+        self._staging = Staging()
+        # A load replaces this, to share it with the other loads of the checkpoint.
+        self.loaded = LoadedTensors()
 
     @classmethod
     @contextlib.contextmanager
@@ -124,6 +147,15 @@ class FormerRanks:
             files += (self._stack.enter_context(peers.open(it, peers.rank)) for it in self._slices)
             self._opened[rank] = FormerRank(files)
         return self._opened[rank]
+
+    def read_into(
+        self, target: torch.Tensor, rank: int, node: TensorNode, block: Sequence[slice]
+    ) -> None:
+        """Copy a block of a former rank's tensor, unless `target` has it from an earlier load."""
+        source = (rank, node.path, tuple(it.start for it in block), target.shape, target.dtype)
+        if not self.loaded.has(source, target):
+            self[rank].read_into(target, node, block, self._staging)
+            self.loaded.note_copy(source, target)
 
 
 def _sharded_content(value: Any) -> Any:

@@ -96,12 +96,12 @@ class Resharding:
 
         missing = local.numel()
         for block in self._plan(old, new):
-            former = self._former[self._survey.rank_at(old.mesh, block.coordinate)]
-            node = former.outline[path].content
+            rank = self._survey.rank_at(old.mesh, block.coordinate)
+            node = self._former[rank].outline[path].content
             if node.shape != tuple(map(length_of, place_of(old, block.coordinate))):
                 raise StateMismatch(f"{trees.name_of(path)} is not sharded as its placements say")
             target = local.detach()[block.in_new]
-            former.read_into(target, node, block.in_former)
+            self._former.read_into(target, rank, node, block.in_former)
             missing -= target.numel()
         assert not missing, f"{missing} elements of {path} were not read"
         return Tagged(new, local)
@@ -157,7 +157,7 @@ class Resharding:
             kind = torch.device(former.stored.devices[value.region]).type
             device = next((it for it in self._devices if it.type == kind), torch.device(kind))
             existing = torch.empty(value.shape, dtype=dtype, device=device)
-        former.read_into(existing, value, [slice(0, size) for size in value.shape])
+        self._former.read_into(existing, rank, value, [slice(0, size) for size in value.shape])
         return existing
 
     # ---- DeepSpeed
@@ -175,7 +175,7 @@ class Resharding:
 
         def read(target: torch.Tensor, rank: int, key: str | None, buffer: int, start: int) -> None:
             node = flat_state(rank).tensor(key, buffer)
-            self._former[rank].read_into(target, node, [slice(start, start + len(target))])
+            self._former.read_into(target, rank, node, [slice(start, start + len(target))])
 
         repartition(FlatState(result), FlatState(own), self._rank, read, name)
         return result
@@ -190,10 +190,10 @@ class Resharding:
         first = own.tag.start
         wanted = range(first, first + len(own.content))
         for rank, elements, shift in holders_of(tags.Slot("", shape, 0, 0, size), wanted):
-            former = self._former[rank]
+            node = self._former[rank].outline[path].content
             target = own.content[elements.start - first : elements.stop - first]
             span = slice(elements.start + shift, elements.stop + shift)
-            former.read_into(target, former.outline[path].content, [span])
+            self._former.read_into(target, rank, node, [span])
         return Tagged(own.tag, own.content)
 
 

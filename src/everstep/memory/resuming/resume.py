@@ -22,7 +22,6 @@ from everstep.core.memory.messages import BeginGeneration, GetHoldings, Retain
 from everstep.core.memory.parts import CheckpointId, PartId, home_of, parts_at, shared_parts
 from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.nodes.buffers import Buffer, checksum
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.nodes.threads import start_thread
 from everstep.memory.nodes.transfer import UnusablePart
@@ -62,11 +61,12 @@ def begin(
         assert choice.checkpoint is not None
         parts = _parts_of_node(choice.checkpoint, peers, holdings)
         share = parts[peers.local_rank :: peers.local_size]
-        damage = max((_obtain(part, agent, peers, holdings) for part in share), default="")
+        damage = max((_obtain(part, peers, holdings) for part in share), default="")
         if damage := peers.all_reduce(damage, max):
             situation = replace(situation, damage=damage)
             choice = choose(holdings, situation, Stored())
             parts = []
+            peers.mapped_parts.clear()
     if situation.directory and choice.action is not ResumeAction.REFUSE:
         start = stored.DirectoryStart(agent, peers, options, situation, choice)
         choice = start.claim()
@@ -108,6 +108,8 @@ class Replicas:
         """Wait for all ranks' replicas. Only then may a node drop the parts of its former ranks."""
         peers = self._peers
         assert self._thread is not None
+        # The resume is over. Unmapping takes a while, so it is left to this background thread.
+        peers.mapped_parts.clear()
         self._thread.join()
         if problem := peers.all_reduce(self._problem, max):
             text = f"a replica is missing until the next in-memory checkpoint: {problem}"
@@ -125,9 +127,9 @@ class Replicas:
         try:
             parts = parts_at(peers.partner_ranks, self._checkpoint, peers.world_size)
             for part in parts[peers.local_rank :: peers.local_size]:
-                if not _is_intact(part, self._agent):
+                if not peers.mapped_parts.is_intact(part):
                     home = home_of(part.index, self._checkpoint.world_size, peers.world_size)
-                    with contextlib.closing(Buffer()) as buffer:
+                    with contextlib.closing(peers.new_buffer()) as buffer:
                         peers.fetch(part, home, buffer)
         except OSError as error:
             self._problem = f"rank {peers.rank} cannot fetch it ({error})"
@@ -153,22 +155,16 @@ def _parts_of_node(
     return [*parts_at(peers.local_ranks, checkpoint, peers.world_size), *shared]
 
 
-def _is_intact(part: PartId, agent: AgentClient) -> bool:
-    with contextlib.suppress(FileNotFoundError), agent.open(part) as file:
-        return checksum(file.map()) == file.contents.checksum
-    return False
-
-
-def _obtain(part: PartId, agent: AgentClient, peers: Peers, holdings: list[Holdings]) -> str:
+def _obtain(part: PartId, peers: Peers, holdings: list[Holdings]) -> str:
     """Make sure that this node has an intact copy of the part. Return "", or why there is none."""
-    if _is_intact(part, agent):
+    if peers.mapped_parts.is_intact(part, will_be_loaded=True):
         return ""
     problem = "its checksum is wrong"
     # Each node begins with its successor, so that several spares ask different nodes.
     others = [*range(peers.node + 1, len(holdings)), *range(peers.node)]
     for node in [node for node in others if part in holdings[node].parts][:SOURCES_MAX]:
         ranks = peers.ranks_by_node[node]
-        with contextlib.closing(Buffer()) as buffer:
+        with contextlib.closing(peers.new_buffer()) as buffer:
             try:
                 peers.fetch(part, ranks[peers.local_rank % len(ranks)], buffer)
                 return ""

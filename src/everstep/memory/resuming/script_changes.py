@@ -8,11 +8,17 @@ undone, with a warning.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from everstep.memory.contents.encoder import Encoder
+from everstep.memory.loaded_tensors import (
+    COMPARED_BYTES_MIN,
+    LoadedTensors,
+    RegionChecksums,
+    region_checksums,
+)
 from everstep.memory.objects import Objects
-from everstep.state.checksums import tensor_checksums
+from everstep.memory.state_files import keys_of
 from everstep.state.layout import as_bytes, lay_out
 from everstep.state.manifest import encode
 from everstep.state.object_settings import Setting, Table, differ, settings_in, tables_of
@@ -22,15 +28,23 @@ NAMED_MAX = 5
 _MISSING = object()
 
 
+class _Checksums(NamedTuple):
+    """Describes the state of one object."""
+
+    manifest: bytes
+    regions: RegionChecksums
+
+
 class ScriptChanges:
     """Finds the settings that the script has changed, and applies them again after each load.
 
     Call the public methods in the order of their definition.
     """
 
-    def __init__(self, objects: Objects) -> None:
+    def __init__(self, objects: Objects, loaded: LoadedTensors) -> None:
         self._objects = objects
-        self._checksums: dict[str, object] = {}
+        self._loaded = loaded
+        self._checksums: dict[str, _Checksums] = {}
         # The settings after `restore()`, and later only the changed ones, by table and key.
         self._settings: dict[tuple[str, object], Any] = {}
         self._changed_objects: list[str] = []
@@ -39,14 +53,24 @@ class ScriptChanges:
         self._rates: dict[str, object] = {}
 
     def note_restored(self, state: Mapping[str, object]) -> None:
-        self._checksums = _checksums_of(state)
+        # If a `load_state_dict()` has changed a tensor, that only causes a needless load.
+        self._checksums = _checksums_of(state, self._loaded.of_saved)
         self._settings = self._read_settings()
         self._rates = self._read_rates()
 
     def find(self, state: Mapping[str, object]) -> bool:
-        """Note the changes since `note_restored`. Return whether any object's state differs."""
+        """Note the changes since `note_restored`. Return whether any object's state differs.
+
+        The next load reuses the checksums, so it must come before any more of the script's code.
+        """
         before = self._checksums
-        self._checksums = _checksums_of(state)
+        self._checksums = _checksums_of(state, {})
+        self._loaded.of_current = {
+            (key, size): checksum
+            for it in self._checksums.values()
+            for (key, size), checksum in it.regions.items()
+            if size >= COMPARED_BYTES_MIN
+        }
         self._changed_objects = [it for it in before if before[it] != self._checksums.get(it)]
         rates = self._read_rates().items()
         self._rates = {path: it for path, it in rates if it is not self._rates.get(path)}
@@ -84,7 +108,7 @@ class ScriptChanges:
                 f"after restore(), the script has set {', '.join(kept[:NAMED_MAX])}. That is kept, "
                 "so the result may differ from that of an undisturbed run"
             )
-        loaded = _checksums_of({name: state[name] for name in self._changed_objects})
+        loaded = _checksums_of({name: state[name] for name in self._changed_objects}, {})
         if undone := [repr(name) for name in loaded if loaded[name] != self._checksums[name]]:
             yield (
                 f"the script has changed {', '.join(undone)} after restore(), and the loop undoes "
@@ -103,11 +127,13 @@ class ScriptChanges:
         return {path: table for name, it in objects for path, table in tables_of(name, it)}
 
 
-def _checksums_of(state: Mapping[str, object]) -> dict[str, object]:
-    checksums: dict[str, object] = {}
+def _checksums_of(state: Mapping[str, object], known: RegionChecksums) -> dict[str, _Checksums]:
+    checksums = {}
     # The entry without a name has the gradients.
     for name in filter(None, state):
         manifest, sources = lay_out(Encoder().encode({name: state[name]}))
-        tensors = {str(index): as_bytes(source) for index, source in enumerate(sources)}
-        checksums[name] = (encode(manifest), tensor_checksums(tensors))
+        regions = dict(zip(keys_of(manifest), map(as_bytes, sources), strict=True))
+        by_key = region_checksums(regions, known)
+        by_region = {(key, regions[key].nbytes): it for key, it in by_key.items()}
+        checksums[name] = _Checksums(encode(manifest), by_region)
     return checksums

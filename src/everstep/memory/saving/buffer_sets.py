@@ -7,6 +7,7 @@ takes its place until that write ends, if the node has the memory. Otherwise the
 
 import collections
 import dataclasses
+import functools
 import time
 
 from everstep.core.memory.messages import AbortCheckpoint, GetWriterState, WriterState
@@ -14,6 +15,7 @@ from everstep.core.memory.parts import CheckpointId, CheckpointKind
 from everstep.core.status.conditions import ConditionKind
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import Buffer
+from everstep.memory.nodes.peers import Peers
 from everstep.net.memory_file import free_memory_bytes
 
 # The keys of the buffers for a rank's own state, and for its slice of the state that is equal on
@@ -35,9 +37,7 @@ _DELAYED = (
 class BufferSet:
     """The buffers that one rank fills for one checkpoint, by OWN, SLICE or a replica's rank."""
 
-    by_key: dict[int, Buffer] = dataclasses.field(
-        default_factory=lambda: collections.defaultdict(Buffer)
-    )
+    by_key: dict[int, Buffer]
     # This is the checkpoint that was last committed in these buffers.
     checkpoint: CheckpointId = dataclasses.field(default_factory=CheckpointId)
 
@@ -52,15 +52,19 @@ class BufferSets:
     The training thread fills `next` while a save is due. The background thread calls the methods.
     """
 
-    def __init__(self, agent: AgentClient, local_size: int, *, has_directory: bool) -> None:
+    def __init__(self, agent: AgentClient, peers: Peers, *, has_directory: bool) -> None:
         self._agent = agent
-        self._local_size = local_size
+        self._peers = peers
         self._has_directory = has_directory
-        self.next = BufferSet()
-        self._committed = BufferSet()
+        self.next = self._new_set()
+        self._committed = self._new_set()
         # Sets that a new one has replaced, because the agent was writing them to the directory.
         self._being_written: list[BufferSet] = []
         self._delayed_since: float | None = None
+
+    def _new_set(self) -> BufferSet:
+        new_buffer = functools.partial(self._peers.new_buffer, is_for_saves=True)
+        return BufferSet(collections.defaultdict(new_buffer))
 
     def commit(self, checkpoint: CheckpointId) -> None:
         self.next.checkpoint = checkpoint
@@ -91,9 +95,9 @@ class BufferSets:
         if self.next.checkpoint in writing:
             size = sum(len(buffer.data) for buffer in self.next.by_key.values())
             self._delayed_since = self._delayed_since or time.monotonic()
-            if size * self._local_size <= THIRD_SET_SHARE * free_memory_bytes():
+            if size * self._peers.local_size <= THIRD_SET_SHARE * free_memory_bytes():
                 self._being_written.append(self.next)
-                self.next = BufferSet()
+                self.next = self._new_set()
             elif may_wait and time.monotonic() < self._delayed_since + DELAY_MAX_S:
                 self._agent.open_condition(ConditionKind.SAVES_SLOW, _DELAYED)
                 return False

@@ -30,7 +30,8 @@ def why_too_small(agent: AgentClient, peers: Peers, own_bytes: int, shared_bytes
     partner = replicated_node(peers.node, len(by_node))
     replica_bytes = 0 if partner is None else by_node[partner]
     needed = COPIES * (shared_bytes + by_node[peers.node] + replica_bytes)
-    held = agent.ask(GetHoldings(), Holdings).total_bytes
+    holdings = agent.ask(GetHoldings(), Holdings)
+    held = holdings.total_bytes + holdings.unused_bytes
     usable = int((free_memory_bytes() + held) * USABLE_SHARE)
     reason = ""
     if needed > usable:

@@ -9,6 +9,7 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import threading
+from collections.abc import Iterable
 
 import msgspec
 
@@ -66,19 +67,21 @@ class JointCheck:
     def is_requested(self) -> bool:
         return self._request is not None
 
-    def request(self, step: int, timeout_s: float, *, is_at_end: bool) -> Finding | None:
-        """Return what is broken on any rank or, if the others do not come, on this one."""
+    def request(self, step: int, waits: Iterable[float], *, is_at_end: bool) -> Finding | None:
+        """Return what is broken on any rank or, if the others do not come, on this one.
+
+        `waits` has the seconds to wait for them, in pieces.
+        """
         request = _Request(self._health.report(step), concurrent.futures.Future())
         if is_at_end:
             self._left_after = self.iterations
         self.have_all_come = False
         self._request = request
         self._changed.set()
-        if not self._is_closed:
-            with contextlib.suppress(
-                concurrent.futures.CancelledError, concurrent.futures.TimeoutError
-            ):
-                return request.result.result(timeout_s)
+        with contextlib.suppress(concurrent.futures.CancelledError):
+            for timeout_s in () if self._is_closed else waits:
+                with contextlib.suppress(concurrent.futures.TimeoutError):
+                    return request.result.result(timeout_s)
         return request.report.own_finding()
 
     def poll(self) -> CheckPoll:

@@ -8,10 +8,11 @@ known in advance, and the training waits there until it is saved.
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from everstep.core.memory import interval
 from everstep.core.memory.interval import SaveCost
+from everstep.core.memory.uptime import Uptime
 from everstep.memory.nodes.peers import Peers
 
 # Short steps may reach the next save before the previous one is complete. If saves take less than
@@ -38,7 +39,11 @@ class MemorySchedule:
         resumed_at: int = 0,
         reached: int = 0,
         check_step: float = math.inf,
+        uptime: Uptime | None = None,
     ) -> None:
+        # The job had run for this long when this training began.
+        self._uptime = uptime or Uptime()
+        self._began_at = time.monotonic()
         self._every_steps = every_steps
         self._keep_every = keep_every
         # The steps that a restart repeats, up to `reached`, are not saved again. So a script that
@@ -110,17 +115,20 @@ class MemorySchedule:
     def must_wait_for_kept(self, step: int) -> bool:
         return self.is_kept(step) and self._abandoned != self._next_kept
 
-    def wait_for_kept(self, step: int, timeout_s: float, wake: Callable[[], None]) -> bool:
+    def wait_for_kept(self, step: int, waits: Iterable[float], wake: Callable[[], None]) -> bool:
         """Return True once this kept step may be copied, and False if it needs no further copy.
 
-        `wake` has the background thread look at `awaits_kept`.
+        `waits` has the seconds to wait, in pieces. `wake` has the background thread look at
+        `awaits_kept`.
         """
+
+        def is_decided() -> bool:
+            return self._is_over or not self.is_kept(step) or self._due <= step
+
         with self._changed:
             self.awaits_kept = True
             wake()
-            if not self._changed.wait_for(
-                lambda: self._is_over or not self.is_kept(step) or self._due <= step, timeout_s
-            ):
+            if not any(self._changed.wait_for(is_decided, it) for it in waits):
                 self._abandoned = self._next_kept
             self.awaits_kept = False
             return self.must_wait_for_kept(step) and not self._is_over
@@ -158,7 +166,8 @@ class MemorySchedule:
             return ""
         self._costs = [*self._costs, cost][-interval.SAVES_COMPARED :]
         typical = interval.typical(self._costs)
-        self._earliest_time = self._saved_at + interval.interval_s(typical)
+        between_failures_s = self._uptime.between_failures_s(time.monotonic() - self._began_at)
+        self._earliest_time = self._saved_at + interval.interval_s(typical, between_failures_s)
         if self._has_reported_cost or len(self._costs) == 1:
             return ""
         text = interval.about_high_cost(typical)
