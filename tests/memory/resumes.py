@@ -6,7 +6,6 @@ Like recipes.py, it forks each attempt. The agent's log has the name before each
 import functools
 import itertools
 import json
-import os
 import sys
 
 import torch
@@ -105,13 +104,6 @@ def adds_a_group(run, at):
             run.train(torch.randn(4))
 
 
-def renames_a_dict(run):
-    memory = run.loops(**{f"process {os.getpid()}": {"number": 1}})
-    for _ in memory.epochs(3):
-        for _ in memory.steps(4):
-            run.train(torch.randn(4))
-
-
 def hides_a_scale(run, growth):
     scales = (growth**it for it in itertools.count(1))
     for _ in run.loops().steps(STEPS):
@@ -135,7 +127,6 @@ SCRIPTS = {
     "group_of_an_earlier_epoch": functools.partial(adds_a_group, at=0),
     "group_of_this_epoch": functools.partial(adds_a_group, at=1),
     "finds_average": functools.partial(with_average, is_passed=False),
-    "renames_a_dict": renames_a_dict,
     "finds_patience": finds_patience,
     "hides_a_scale": functools.partial(hides_a_scale, growth=1.3),
     "rounds": functools.partial(hides_a_scale, growth=1.00001),

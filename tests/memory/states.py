@@ -31,4 +31,4 @@ def views(files):
 def load(files, objects, is_final=True, **options):
     objects = _wrapped(objects)
     state = read_state(views(files), objects.state(()), objects.dicts(), **options)
-    objects.load(state, is_final=is_final, **options)
+    objects.load(state, is_final=is_final)

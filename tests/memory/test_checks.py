@@ -26,10 +26,9 @@ def test_the_log_tells_right_resumes_from_wrong_ones_and_neither_falls_back(spaw
 
     groups = ("group_of_an_earlier_epoch", "group_of_this_epoch")
     found = ("finds_average", "finds_patience")
-    for name in ("nested_average", "masters_and_a_meter", "renames_a_dict", *groups, *found):
+    for name in ("nested_average", "masters_and_a_meter", *groups, *found):
         assert is_exact[name], name
         assert re.search(r"matches [^;]* the gradients' norms, the weights' norms", logs[name])
-    assert "may be incomplete: the checkpoint has no 'process" in logs["renames_a_dict"]
     assert re.search(r"differs .* gradients' norms deviate by [\d.]+ %", logs["hides_a_scale"])
     assert re.search(r"differs .* weights' norms deviate .* step 8", logs["hides_slow_weights"])
     assert re.search(r"matches .* deviate by 0.0\d+ % .* may be rounding", logs["rounds"])

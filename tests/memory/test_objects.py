@@ -265,18 +265,6 @@ def test_a_checkpoint_of_other_objects_is_refused_with_the_difference(before, af
         load(saved(before), after)
 
 
-def test_what_torch_can_load_is_loaded_if_a_difference_is_only_reported():
-    first, second = with_optimizer(layers(1)), with_optimizer(layers(2)[:1], torch.optim.AdamW)
-    train(first)
-    differences = []
-    longer = Lenient(second["model"] + layers(1))
-    load(saved(first), second | {"model": longer}, on_difference=differences.append)
-
-    assert train(second) == train(first)
-    for text in ("of kind Module", "has no model.1.weight", "AdamW", "in no passed module"):
-        assert text in "".join(differences)
-
-
 @pytest.mark.extra
 @pytest.mark.parametrize("name", ["AdamW8bit", "AdamW4bit", "AdamWFp8"])
 def test_torchaos_low_bit_optimizers_continue_exactly(name):

@@ -53,6 +53,62 @@ def test_a_setting_changed_after_restore_is_kept_and_a_changed_tensor_is_reporte
     assert "the script has changed 'model' after restore(), and the loop undoes" in run.log
 
 
+def test_a_tensor_that_an_edited_script_changes_after_restore_is_refused(job):
+    source = """
+        t = Tiny(directory="kept")
+        t.memory.restore()
+        {}
+        for step in t.memory.steps(12):
+            t.train()
+            if step in (4, 8) and once(step): die()
+        t.finish()
+    """
+    resets = source.format('if "--reset" in sys.argv: t.model.weight.data.zero_()')
+    job(resets, "--id=1").wait(1)
+    refused = job(resets, "--id=2", "--reset").wait(90)
+    assert (refused.steps, "changed tensors of 'model' after" in refused.log) == ([], True)
+
+    in_loop = source.format("pass").replace("t.train()", "t.train(-4.0 if step == 4 else 1.0)")
+    job(in_loop).wait(1)
+    assert job(in_loop).wait().said("weight") == ["7.0"]
+
+
+@pytest.mark.soak
+def test_an_unedited_script_may_initialize_its_weights_after_restore(job):
+    source = """
+        t = Tiny(directory="kept")
+        t.memory.restore()
+        t.model.weight.data.fill_(100.0)
+        for step in t.memory.steps(12):
+            t.train()
+            if step == 4 and once(step): die()
+        t.finish()
+    """
+    job(source, "--id", "1").wait(1)
+
+    assert job(source, "--id", "2").wait().said("weight") == ["112.0"]
+
+
+@pytest.mark.parametrize(
+    ("first_name", "resumed_at"), [("meter", 3), pytest.param("model", 6, marks=pytest.mark.soak)]
+)
+def test_without_a_directory_a_resume_that_would_drop_an_object_is_left_to_the_script(
+    job, first_name, resumed_at
+):
+    source = f"""
+        t = Tiny()
+        objects = {{"{first_name}" if once("name") else "new": {{"sum": 0}}}} | t.objects
+        t.memory = es.MemoryCheckpointer(objects, every_steps=2)
+        for step in t.memory.steps(t.load(), 12):
+            t.train()
+            if step == 2: t.save()
+            if step == 6 and once("kill"): die()
+    """
+    run = job(source, options=RESTART).wait()
+
+    assert run.steps == [*range(1, 8), *range(resumed_at + 1, 13)]
+
+
 def test_discard_on_one_rank_sends_all_back_to_the_scripts_checkpoint(job):
     body = 'if step == 6 and RANK == 1 and once("spike"): t.memory.discard(); sys.exit(1)'
     run = job(script(body), options=f"{RESTART} --nproc-per-node 2").wait()

@@ -104,7 +104,9 @@ def test_a_scheduler_that_is_built_after_restore_continues_and_takes_an_edited_r
 ):
     run(job, late_scheduler(name), "1", code=1)
 
-    assert rates(run(job, late_scheduler(name), "0.1", code=1)) == [it / 10 for it in expected[4:9]]
+    edited = run(job, late_scheduler(name), "0.1", code=1)
+    assert rates(edited) == [it / 10 for it in expected[4:9]]
+    assert "would be refused" not in edited.log
     assert rates(run(job, late_scheduler(name), "0.1")) == [it / 10 for it in expected[8:]]
 
 

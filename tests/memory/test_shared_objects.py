@@ -5,6 +5,7 @@ from types import SimpleNamespace as Thing
 
 import pytest
 
+from everstep.memory.contents.differences import AllowedDifferences
 from everstep.memory.merge import merge_ranks
 from tests.memory.states import load, saved, views
 
@@ -69,7 +70,7 @@ def test_an_object_is_restored_without_the_one_that_has_its_shared_values():
     files = saved({"players": players, "best": {"player": players[7]}})
     best = {}
 
-    load(files, {"best": best}, on_difference=lambda _: None)
+    load(files, {"best": best}, allowed=AllowedDifferences(optional=["players"]))
     read = merge_ranks(lambda _: views(files), 2, names=["best"])
 
     assert list(read) == ["best"]

@@ -10,7 +10,6 @@ from everstep.errors import ConfigError
 from everstep.memory import random_state
 from everstep.memory.contents import classes, deepspeed, tags
 from everstep.memory.contents.adapters import Adapter, adapter_of, load_completely
-from everstep.memory.contents.differences import OnDifference, refuse
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.contents.optimizers import OptimizerAdapter
 from everstep.state.generators import global_generators
@@ -67,7 +66,6 @@ class Objects:
         state: Mapping[str, Any],
         *,
         is_final: bool = True,
-        on_difference: OnDifference = refuse,
     ) -> None:
         """Load what `read_state` has returned. Raise StateMismatch if an object cannot take it.
 
@@ -75,9 +73,9 @@ class Objects:
         """
         for name, it in self.by_name.items():
             if name in state:
-                adapter = self._adapter_of(it, is_final=is_final, on_difference=on_difference)
+                adapter = self._adapter_of(it, is_final=is_final)
                 self.current_call = (name, "load_state_dict")
-                load_completely(adapter, state[name], name, on_difference)
+                load_completely(adapter, state[name], name)
         self.current_call = None
 
     def trained_parameters(self) -> list[torch.Tensor]:
@@ -118,16 +116,13 @@ class Objects:
             for key, value in scalars.get(name, {}).items():
                 table[key] = value
 
-    def _adapter_of(
-        self, it: object, *, is_final: bool = True, on_difference: OnDifference = refuse
-    ) -> Adapter:
+    def _adapter_of(self, it: object, *, is_final: bool = True) -> Adapter:
         if isinstance(it, torch.optim.Optimizer):
             return OptimizerAdapter(
                 it,
                 self.modules,
                 given=self._tensor_settings.get(id(it)),
                 is_final=is_final,
-                on_difference=on_difference,
             )
         return adapter_of(it)
 

@@ -47,7 +47,12 @@ class Snapshot:
     def restore_attributes(self) -> None:
         """Put back all attributes of a scheduler."""
         for table, saved in self._tables:
-            table.update(_copied(saved))
+            for key, value in _copied(saved).items():
+                # A new list would look to the search for variables like one that the loop has made.
+                if type(table.get(key)) is type(value) is list:
+                    table[key][:] = value
+                else:
+                    table[key] = value
 
     def restore_scheduled(self) -> None:
         """Put back the settings of an optimizer that its scheduler changes."""

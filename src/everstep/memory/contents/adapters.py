@@ -13,7 +13,7 @@ import torch
 from everstep.errors import StateMismatch, first_line
 from everstep.memory.contents import tags
 from everstep.memory.contents.deepspeed import EngineAdapter, is_engine
-from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
+from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.in_place import refill
 from everstep.memory.contents.modules import FlatModuleAdapter, ModuleAdapter, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter
@@ -71,10 +71,8 @@ def adapter_of(value: Any) -> Adapter:
     return StatefulAdapter(value) if has_state_dict(value) else DataAdapter(value)
 
 
-def load_completely(
-    adapter: Adapter, saved: Tagged, path: str, on_difference: OnDifference = refuse
-) -> None:
-    """Load the state. Call `on_difference` if the object does not have its tensors afterwards.
+def load_completely(adapter: Adapter, saved: Tagged, path: str) -> None:
+    """Load the state. Raise StateMismatch if the object does not have its tensors afterwards.
 
     They cannot be compared beforehand: an object may create or resize tensors as it loads them.
     """
@@ -97,4 +95,4 @@ def load_completely(
             require_equal(shapes, shapes_in(adapter.state(), path) or shapes)
         raise
     # An object that has no tensors yet may apply the state when it is first used.
-    require_equal(shapes, shapes_in(adapter.state(), path) or shapes, on_difference)
+    require_equal(shapes, shapes_in(adapter.state(), path) or shapes)

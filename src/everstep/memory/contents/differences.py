@@ -17,8 +17,6 @@ from everstep.state.sharded import is_sharded
 
 DIFFERENCES_MAX = 5
 
-# A callback for differences that do not prevent loading. It may raise, or only warn.
-OnDifference = Callable[[str], None]
 # This gets a dict's path, its saved keys, and those that only the script has. It returns which of
 # the latter stay.
 NewKeys = Callable[[str, Collection[object], list[object]], list[object]]
@@ -30,14 +28,12 @@ class AllowedDifferences:
 
     # The objects of these names may be missing on either side.
     optional: Collection[str] = ()
+    # So may any object that only the script has.
+    accepts_new: bool = False
     new_keys: NewKeys | None = None
     # A load fills in which of the optional objects were missing.
     only_in_script: set[str] = dataclasses.field(default_factory=set)
     only_in_checkpoint: set[str] = dataclasses.field(default_factory=set)
-
-
-def refuse(difference: str) -> None:
-    raise StateMismatch(difference)
 
 
 def shapes_in(state: object, path: str) -> dict[str, str]:
@@ -45,10 +41,8 @@ def shapes_in(state: object, path: str) -> dict[str, str]:
     return dict(_shapes_in(state, path))
 
 
-def require_equal(
-    saved: Mapping[str, str], own: Mapping[str, str], on_difference: OnDifference = refuse
-) -> None:
-    """Call `on_difference` unless both have the same paths, with the same descriptions."""
+def require_equal(saved: Mapping[str, str], own: Mapping[str, str], advice: str = "") -> None:
+    """Raise StateMismatch unless both have the same paths, with the same descriptions."""
     differences = [f"the checkpoint has no {path}" for path in own if path not in saved]
     differences += [f"the script has no {path}" for path in saved if path not in own]
     differences += [
@@ -59,7 +53,7 @@ def require_equal(
     if len(differences) > DIFFERENCES_MAX:
         differences[DIFFERENCES_MAX:] = [f"and {len(differences) - DIFFERENCES_MAX:,} more"]
     if differences:
-        on_difference("; ".join(differences))
+        raise StateMismatch("; ".join(differences) + advice)
 
 
 def _shapes_in(value: Any, path: str) -> Iterator[tuple[str, str]]:

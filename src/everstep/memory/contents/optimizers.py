@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from everstep.errors import StateMismatch
 from everstep.memory.contents import tags
-from everstep.memory.contents.differences import OnDifference, refuse, require_equal, shapes_in
+from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.in_place import overwrite
 from everstep.memory.contents.wrappers import own_names
 from everstep.state.manifest import Tagged
@@ -34,7 +34,6 @@ class OptimizerAdapter:
         *,
         given: TensorSettings | None = None,
         is_final: bool = True,
-        on_difference: OnDifference = refuse,
     ) -> None:
         """A resume may load several times, as in `memory.restore()` and again in the loop.
 
@@ -45,7 +44,6 @@ class OptimizerAdapter:
         self._modules = modules
         self._given = given or TensorSettings(groups_of(optimizer))
         self._is_final = is_final
-        self._on_difference = on_difference
 
     def state(self) -> Tagged:
         optimizer = self._optimizer
@@ -68,7 +66,7 @@ class OptimizerAdapter:
     def load(self, saved: Tagged, path: str) -> None:
         optimizer = self._optimizer
         class_name = type(unwrapped(optimizer)).__name__
-        require_equal({path: saved.tag.class_name}, {path: class_name}, self._on_difference)
+        require_equal({path: saved.tag.class_name}, {path: class_name})
         state = saved.content["state_dict"]
         numbers = self._match_groups(self._with_own_names(saved.tag.groups), path)
         starts = list(itertools.accumulate(map(len, saved.tag.groups), initial=0))
@@ -78,7 +76,7 @@ class OptimizerAdapter:
             if (value := saved.content["parameters"].get(index)) is None:
                 continue
             where = f"{path}.parameters.{index}"
-            require_equal(shapes_in(value, where), shapes_in(parameter, where), self._on_difference)
+            require_equal(shapes_in(value, where), shapes_in(parameter, where))
             if value.shape == parameter.shape:
                 overwrite(parameter.detach(), value)
 
@@ -115,17 +113,9 @@ class OptimizerAdapter:
 
     def _match_groups(self, saved: Sequence[Group], path: str) -> list[int]:
         """Return the number that each of the optimizer's groups has in the checkpoint."""
-        try:
-            if self._is_final:
-                self._add_groups(saved, path)
-            return _numbers_among(saved, self._groups(), path)
-        except StateMismatch as error:
-            if list(map(len, saved)) != list(map(len, self._groups())):
-                raise
-            difference = str(error)
-        # torch itself matches the parameters by their order.
-        self._on_difference(difference)
-        return list(range(len(saved)))
+        if self._is_final:
+            self._add_groups(saved, path)
+        return _numbers_among(saved, self._groups(), path)
 
     def _named(self) -> list[tuple[tuple[str, str], torch.Tensor]]:
         """Return the modules' parameters, each with the name of its module and its own name."""

@@ -4,10 +4,10 @@ For example, a script may lower the learning rate after `MemoryCheckpointer.rest
 
 The loop loads the checkpoint again, to undo the code at the start of an epoch. Settings
 (state/object_settings.py) are put back after each such load. Any other change to the saved state is
-undone, with a warning.
+undone, as in an undisturbed run.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from everstep.memory.contents.encoder import Encoder
@@ -22,8 +22,6 @@ from everstep.memory.state_files import keys_of
 from everstep.state.layout import as_bytes, lay_out
 from everstep.state.manifest import encode
 from everstep.state.object_settings import Setting, Table, differ, settings_in, tables_of
-
-NAMED_MAX = 5
 
 _MISSING = object()
 
@@ -101,19 +99,14 @@ class ScriptChanges:
     def _read_rates(self) -> dict[str, object]:
         return {path: table["lr"] for path, table in self._tables().items() if "lr" in table}
 
-    def warnings(self, kept: list[str], state: Mapping[str, object]) -> Iterator[str]:
-        """Say what has become of the changes, given the result of `put_back`."""
-        if kept:
-            yield (
-                f"after restore(), the script has set {', '.join(kept[:NAMED_MAX])}. That is kept, "
-                "so the result may differ from that of an undisturbed run"
-            )
+    def undone(self, state: Mapping[str, object]) -> dict[str, bool]:
+        """After `put_back`, return the objects whose changes are lost, each with whether in tensors."""
         loaded = _checksums_of({name: state[name] for name in self._changed_objects}, {})
-        if undone := [repr(name) for name in loaded if loaded[name] != self._checksums[name]]:
-            yield (
-                f"the script has changed {', '.join(undone)} after restore(), and the loop undoes "
-                "that. Only numbers and strings are kept. Make other changes within the loop"
-            )
+        return {
+            name: it[1] != self._checksums[name][1]
+            for name, it in loaded.items()
+            if it != self._checksums[name]
+        }
 
     def _read_settings(self) -> dict[tuple[str, object], Any]:
         return {

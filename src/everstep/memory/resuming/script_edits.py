@@ -6,7 +6,9 @@ The next job compares its own setup with that. A key of a dict or an attribute o
 up, and that the checkpoint lacks, was deleted by the training.
 """
 
+import re
 import struct
+import sys
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -27,6 +29,8 @@ from everstep.state.optimizer_settings import Settings
 KEYS_SHOWN_MAX = 20
 
 _HASH = struct.Struct("<Q")
+# This matches the name in `--reset`, `--lr=0.1` and `model.reset=true`.
+_OPTION = re.compile(r"--?[A-Za-z][\w.-]*|[\w.+~]+(?==)")
 _NOT_RECORDED = (
     "Release 0.8 has not recorded whether the training had deleted a key. Set a new one within the "
     "loop, as with setdefault()"
@@ -46,6 +50,8 @@ class ScriptSetup(msgspec.Struct, frozen=True, kw_only=True):
     keys: bytes
     # Release 0.9 has recorded here what setting_edits.py records now.
     settings: Settings = {}
+    # A hash of the names of the script's options. Releases before 0.10 have not recorded it.
+    options: int | None = None
 
 
 class ScriptEdits:
@@ -58,8 +64,11 @@ class ScriptEdits:
         self._objects = objects
         hashes = sorted(set(map(_hash_of, _key_paths(objects))))
         # The next checkpoint stores this.
-        self.setup = ScriptSetup(job=job, keys=b"".join(map(_HASH.pack, hashes)))
-        self.allowed = AllowedDifferences(optional)
+        self.setup = ScriptSetup(
+            job=job, keys=b"".join(map(_HASH.pack, hashes)), options=_hash_of_options()
+        )
+        # Without a directory there is no next job, so a refusal would lose the training.
+        self.allowed = AllowedDifferences(optional, accepts_new=not job)
         # The checkpoint is from another job, whose script may have been different.
         self.is_from_other_job = False
         # This stays None for a checkpoint of release 0.8.
@@ -81,6 +90,11 @@ class ScriptEdits:
             self._saved = saved
             self._former_keys = _hashes_in(saved)
             self.allowed.new_keys = self._new_keys
+
+    @property
+    def has_other_options(self) -> bool:
+        """Whether the user has added or removed an option. Their values may change by themselves."""
+        return self._saved is not None and self._saved.options not in (None, self.setup.options)
 
     def _new_keys(
         self, path: str, saved: Collection[object], lacking: list[object]
@@ -135,6 +149,11 @@ def _paths_in(encoded: Any, path: str) -> Iterator[str]:
 
 def _hash_of(path: str) -> int:
     return xxhash.xxh3_64_intdigest(path.encode(errors="replace"))
+
+
+def _hash_of_options() -> int:
+    names = {it[0] for word in sys.argv[1:] if (it := _OPTION.match(word))}
+    return _hash_of(" ".join(sorted(names)))
 
 
 def _hashes_in(setup: ScriptSetup | None) -> set[int]:
