@@ -107,8 +107,14 @@ test-torchtitan: ## the tests of torchtitan 0.4; 6 GB
 test-clusters: $(STAMP) extra-programs ## the tests on Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters
 
-extra-programs: build/kubernetes/.installed
+extra-programs: build/kubernetes/.installed build/azurite/.installed
 	@scripts/extra-programs.sh
+
+# This is Microsoft's emulator of Azure's storage.
+build/azurite/.installed:
+	@command -v npm >/dev/null || { echo "error: npm is missing: install it, and run make again" >&2; exit 1; }
+	npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts azurite@3.37.0
+	touch $@
 
 # Debian has neither a control plane of Kubernetes nor Helm, and conda-forge has both.
 build/kubernetes/.installed:

@@ -15,6 +15,8 @@ chmod +x "$venv/bin/everstep"
 "${install[@]}" transformers accelerate trl peft bitsandbytes lightning torchdata datasets webdataset tyro einops \
   tensorboard triton wandb 'jsonargparse[signatures]<5' deepspeed expecttest torchao omegaconf diffusers \
   mlflow-skinny sqlalchemy alembic
+# These are the clients of Google's and Azure's storages, and an emulator of the first.
+"${install[@]}" gcsfs adlfs gcp-storage-emulator
 # By the dependencies that they declare, these do not go with the others.
 "${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft
 "${install[@]}" --no-deps mosaicml-streaming brotli python-snappy cramjam zstd catalogue timm

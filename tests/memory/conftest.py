@@ -3,12 +3,14 @@ import os
 import re
 from pathlib import Path
 
+import fsspec
 import pytest
 
 import everstep as es
 from everstep import cli
 from tests.memory.jobs import DEADLINE_S
 from tests.memory.tiny_jobs import TinyJob
+from tests.support import s3_server
 from tests.support.waiting import wait_until
 
 
@@ -62,3 +64,20 @@ def limited_memory():
     if group.exists():
         wait_until(lambda: not (group / "cgroup.procs").read_text(), DEADLINE_S)
         group.rmdir()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with s3_server.running(tmp_path_factory.mktemp("s3")) as running:
+        yield running
+        s3_server.end_clients()
+
+
+@pytest.fixture
+def url(server, tmp_path, monkeypatch):
+    """The URL of a new directory. This process and its children know only the test's server."""
+    for name, value in server.environment().items():
+        monkeypatch.setenv(name, value)
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
+    yield f"s3://{s3_server.BUCKET}/{tmp_path.name}"
+    assert not server.refused

@@ -12,11 +12,11 @@ import fsspec
 import pytest
 
 import everstep as es
+from everstep.storage.buckets.pieces import PIECE_BYTES_MIN
 from everstep.storage.directory import Directory, find_checkpoint
 from everstep.storage.file_system import WriteCanceled
 from everstep.storage.names import folder_name
 from everstep.storage.pruning import Pruner
-from everstep.storage.s3 import PIECE_BYTES
 from tests.memory.jobs import spans
 from tests.memory.stored_jobs import HALT, script
 from tests.memory.stored_states import at, steps, store
@@ -25,23 +25,6 @@ from tests.support import proc, s3_server
 from tests.support.waiting import wait_until
 
 TWO_RANKS = "--nproc-per-node 2"
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with s3_server.running(tmp_path_factory.mktemp("s3")) as running:
-        yield running
-        s3_server.end_clients()
-
-
-@pytest.fixture
-def url(server, tmp_path, monkeypatch):
-    """The URL of a new directory. This process and its children know only the test's server."""
-    for name, value in server.environment().items():
-        monkeypatch.setenv(name, value)
-    fsspec.get_filesystem_class("s3").clear_instance_cache()
-    yield f"s3://{s3_server.BUCKET}/{tmp_path.name}"
-    assert not server.refused
 
 
 def test_a_limit_for_each_job_is_named_once_a_job_makes_no_progress(job, url):
@@ -90,25 +73,25 @@ def test_a_url_that_cannot_work_ends_the_job_without_a_restart(job, url, directo
 
 
 def test_a_large_part_comes_back_whole_and_by_range(url):
-    data = random.randbytes(2 * PIECE_BYTES + 5)
+    data = random.randbytes(2 * PIECE_BYTES_MIN + 5)
     store(url, at(1), data=data)
     directory, checkpoint = find_checkpoint(url)
     part = directory.open_part(checkpoint, checkpoint.rank_part(0))
-    part.read_range(PIECE_BYTES - 3, memoryview(target := bytearray(7)))
+    part.read_range(PIECE_BYTES_MIN - 3, memoryview(target := bytearray(7)))
 
     assert part.map() == data
-    assert target == data[PIECE_BYTES - 3 :][:7]
+    assert target == data[PIECE_BYTES_MIN - 3 :][:7]
 
 
 def test_an_interrupted_upload_leaves_neither_an_object_nor_pieces_that_are_billed(url):
     directory = Directory(url)
 
     def canceled():
-        yield bytes(PIECE_BYTES)
+        yield bytes(PIECE_BYTES_MIN + 1)
         raise WriteCanceled
 
     with pytest.raises(WriteCanceled):
-        directory.storage.create("step-1/data", canceled, 2 * PIECE_BYTES)
+        directory.storage.create("step-1/data", canceled, 2 * PIECE_BYTES_MIN)
     assert (directory.storage.names(), directory.storage.uploads("")) == (set(), [])
 
     # An agent that is killed cannot abort its upload.

@@ -4,12 +4,13 @@ import contextlib
 import ctypes
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 
 from everstep.commands.fault_injection.network import Hosts
 
-__all__ = ["Hosts", "enter", "inside", "why_not"]
+__all__ = ["Hosts", "enter", "inside", "only_loopback", "why_not"]
 
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -51,3 +52,14 @@ def inside(namespace: str) -> Iterator[None]:
             enter(f"/proc/self/fd/{home}")
     finally:
         os.close(home)
+
+
+@contextlib.contextmanager
+def only_loopback() -> Iterator[None]:
+    """The calling thread, and each process that it starts, can reach no other machine."""
+    command = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline() == b"up\n"
+        with inside(f"/proc/{holder.pid}/ns/net"):
+            assert [name for _, name in socket.if_nameindex()] == ["lo"]
+            yield

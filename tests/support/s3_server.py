@@ -2,10 +2,11 @@
 
 For clients with the key `job`, the bucket allows only four calls: create once, list, read and
 delete. Uploads of a checkpoint's files wait while the file `hold` exists in the server's folder, and
-are then lost.
+are then lost. Like Cloudflare R2, it completes only uploads whose parts have one size.
 """
 
 import asyncio
+import collections
 import contextlib
 import gc
 import logging
@@ -14,12 +15,14 @@ import re
 import subprocess
 import sys
 import time
+import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
 
 import fsspec
 import fsspec.asyn
 
+from everstep.storage.buckets.process import SHARED_PROCESS
 from tests.support.fork_server import ROOT
 
 BUCKET = "bucket"
@@ -33,6 +36,11 @@ class S3Server:
         # The server creates this file when it holds an upload.
         self.held = folder / "held"
         self._refused = folder / "refused"
+        # The keys in this file have expired.
+        self.expired = folder / "expired"
+        # While this file exists, a download of a range that begins within the file is cut short,
+        # unless the file lists it. The server adds each range that is asked for.
+        self.cut = folder / "cut"
 
     @property
     def refused(self) -> list[str]:
@@ -67,6 +75,7 @@ def running(folder: Path, host: str = "127.0.0.1") -> Iterator[S3Server]:
 
 def end_clients() -> None:
     """Forget this process's S3 clients, and end the thread on which fsspec runs them."""
+    SHARED_PROCESS.close()
     fsspec.get_filesystem_class("s3").clear_instance_cache()
     gc.collect()
     loop, thread = fsspec.asyn.get_loop(), fsspec.asyn.iothread[0]
@@ -87,12 +96,45 @@ def _serve(folder: Path, host: str) -> None:
     moto = DomainDispatcherApplication(lambda _: create_backend_app("s3"))
     moto.get_backend_for_host = lambda _: "s3"
     with_data = set()
+    part_sizes = collections.defaultdict(dict)
+
+    def refuse(request, respond, code):
+        request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+        respond("400 Bad Request", [("Content-Type", "application/xml")])
+        return [f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode()]
+
+    def has_unequal_parts(request, method, query):
+        fields = dict(urllib.parse.parse_qsl(query))
+        sizes = part_sizes[fields.get("uploadId")]
+        if method == "PUT" and "partNumber" in fields:
+            size = request.get("HTTP_X_AMZ_DECODED_CONTENT_LENGTH") or request["CONTENT_LENGTH"]
+            sizes[int(fields["partNumber"])] = int(size)
+        if method != "POST" or len(sizes) < 2:
+            return False
+        *others, last = (sizes[number] for number in sorted(sizes))
+        return len(set(others)) > 1 or last > others[0]
+
+    def is_cut(request):
+        wanted = request.get("HTTP_RANGE", "bytes=0-")
+        if wanted.startswith("bytes=0-") or not (folder / "cut").exists():
+            return False
+        is_first = wanted not in (folder / "cut").read_text().split()
+        with (folder / "cut").open("a") as file:
+            print(wanted, file=file)
+        return is_first
 
     def application(request, respond):
         method, path, query = (
             request[it] for it in ("REQUEST_METHOD", "PATH_INFO", "QUERY_STRING")
         )
         is_job = "Credential=job/" in request.get("HTTP_AUTHORIZATION", "")
+        expired = (folder / "expired").read_text().split() if (folder / "expired").exists() else []
+        if any(f"Credential={key}/" in request.get("HTTP_AUTHORIZATION", "") for key in expired):
+            return refuse(request, respond, "ExpiredToken")
+        if has_unequal_parts(request, method, query):
+            return refuse(request, respond, "InvalidPart")
+        if is_cut(request):
+            return [b"".join(moto(request, respond))[:-1]]
         is_upload = is_job and method == "PUT" and re.search(r"step-.*\.(bin|jsonl)$", path)
         if is_upload and (folder / "hold").exists():
             (folder / "held").touch()

@@ -20,16 +20,18 @@ _ENDING = (
 _NAME = re.compile(rf"[-+]*(?:[\w./@-]*{_ENDING}|token|pass)", re.IGNORECASE)
 # `--use-auth-token` has no value, so the word after it is the next option.
 _OPTION = re.compile(r"--[a-z][a-z\d_.-]*")
-# People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
-_URL_PASSWORD = r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)"
 # Each pattern's first group stays, and the rest of its match is the secret.
+_URL_LOGINS = (
+    # People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
+    r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)",
+    # A token may stand in the place of the user.
+    r"(rediss?://)[^\s:/@]+(?=@)",
+    r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
+)
 _WITHIN_TEXT = tuple(
     re.compile(pattern, re.IGNORECASE)
     for pattern in (
-        _URL_PASSWORD,
-        # A token may stand in the place of the user.
-        r"(rediss?://)[^\s:/@]+(?=@)",
-        r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
+        *_URL_LOGINS,
         r"([?&#](?:key|sig|auth|[\w-]*(?:token|signature|credential))=)[^\s&,'\"`]+",
         r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
         # These are for connection strings, commands within an argument, JSON, YAML and HTTP
@@ -51,8 +53,10 @@ def redacted(text: str) -> str:
 
 
 def without_url_passwords(text: str) -> str:
-    """Hide only the passwords of URLs. The log must keep the key of a link to the dashboard."""
-    return re.sub(_URL_PASSWORD, rf"\g<1>{SECRET}", text)
+    """Hide only the secrets before a URL's `@`. The log must keep the key of a dashboard's link."""
+    for pattern in _URL_LOGINS:
+        text = re.sub(pattern, rf"\g<1>{SECRET}", text, flags=re.IGNORECASE)
+    return text
 
 
 def redacted_words(words: Iterable[str]) -> list[str]:

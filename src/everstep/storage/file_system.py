@@ -13,7 +13,7 @@ Names are relative to the folder, with `/` between their parts.
 import contextlib
 import copy
 import errno
-import itertools
+import logging
 import math
 import mmap
 import os
@@ -24,9 +24,13 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from everstep.errors import ConfigError
 from everstep.net.file_sync import sync_file, sync_folder
-from everstep.storage import local_files, s3
+from everstep.storage import local_files
+from everstep.storage.buckets import client, pieces
+from everstep.storage.buckets.client import Bucket, BucketClient, FileUpload
+from everstep.storage.buckets.errors import NoCredentials, WrongSetup
+from everstep.storage.buckets.process import SHARED_PROCESS, ClientProcess, RemoteBucket
 from everstep.storage.clock import REAL_CLOCK, Clock
-from everstep.storage.locations import is_url
+from everstep.storage.locations import is_url, without_login
 from everstep.storage.parallel import in_parallel
 
 # The maximum number of tries of one call.
@@ -35,16 +39,16 @@ TRIES_MAX = 8
 RETRY_S = 4.0
 # With `fails_fast`, a permanent error is retried only for this long.
 PERMANENT_RETRY_S = 1.0
-# Storages other than disks and S3 are written and read in pieces of this size.
-PIECE_BYTES = 16 << 20
+# A URL's file is read in ranges of this size, several at once. Each range is retried by itself.
+RANGE_BYTES = 32 << 20
+# A storage that `has_own_client` starts a client process for each file that is larger than this.
+OWN_CLIENT_BYTES_MAX = 32 << 20
 # The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
 # the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
 # The suffix of a file's name until the file is complete.
 TEMPORARY_SUFFIX = ".tmp"
 
-# These storages have no real folders, and an object appears atomically when its upload ends.
-_OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
 # This file keeps the folder from being empty, on a storage that reports an empty folder as missing.
 _PLACEHOLDER = ".everstep"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
@@ -54,13 +58,15 @@ _WRONG_FOLDER_ERRORS = (
     FileExistsError,
     FileNotFoundError,
     NotImplementedError,
+    WrongSetup,
+    NoCredentials,
 )
 # A file system answers with one of these if it has no such operation, or allows no such path.
 _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EXDEV, errno.EROFS, errno.ENAMETOOLONG)
-# botocore raises these for missing credentials, and for a name that no bucket can have.
-_WRONG_SETUP_ERRORS = ("NoCredentialsError", "PartialCredentialsError", "ParamValidationError")
 
 _Result = TypeVar("_Result")
+
+log = logging.getLogger("everstep")
 
 
 class StorageFailed(ConfigError):
@@ -71,13 +77,14 @@ class StorageFailed(ConfigError):
         """Whether a folder, bucket, permission or operation is missing, so that waiting is futile."""
         return _is_permanent(self.__cause__)
 
+    @property
+    def lacks_credentials(self) -> bool:
+        """Whether the client has got no credentials. That is permanent only if it lasts."""
+        return isinstance(self.__cause__, NoCredentials)
+
 
 class WriteCanceled(Exception):
     """The data is no longer wanted, or may have changed. The call that raises this is not retried."""
-
-
-class _NoClient(Exception):
-    """fsspec does not know the URL's protocol, or lacks the library for it."""
 
 
 class SaveAbandoned(Exception):
@@ -101,8 +108,7 @@ def is_full(error: BaseException | None) -> bool:
 
 def _is_permanent(error: BaseException | None) -> bool:
     is_unsupported = isinstance(error, OSError) and error.errno in _UNSUPPORTED
-    is_wrong_setup = type(error).__name__ in _WRONG_SETUP_ERRORS
-    return is_unsupported or is_wrong_setup or isinstance(error, (*_WRONG_FOLDER_ERRORS, _NoClient))
+    return is_unsupported or isinstance(error, _WRONG_FOLDER_ERRORS)
 
 
 def _free_nothing() -> bool:
@@ -119,6 +125,7 @@ class Storage:
         *,
         makes_root: bool = True,
         fails_fast: bool = False,
+        has_own_client: bool = False,
         clock: Clock = REAL_CLOCK,
     ) -> None:
         """`retry_s` is the sum of the pauses between the tries of one call.
@@ -126,14 +133,20 @@ class Storage:
         Without `makes_root` a missing folder is an error, since it may only be unmounted. With
         `fails_fast`, the time of the tries counts toward `retry_s`, and a permanent error is raised
         almost at once. A name that is missing on a mounted file system always gets all tries.
+
+        A bucket's client runs in another process (buckets/). `has_own_client` is for an agent, which
+        does not fork, and whose heartbeats must start no process.
         """
         self.retry_s = retry_s
         self.clock = clock
         self.url = str(url).rstrip("/") or str(url)
         self._makes_root = makes_root
         self._fails_fast = fails_fast
+        self._has_own_client = has_own_client
         # An absolute path needs no fsspec for most calls, which keeps that out of the agent.
         self.is_local = os.path.isabs(self.url) and not is_url(self.url)
+        # `_open` sets one of these two.
+        self._opened_bucket: Bucket | None = None
         self._file_system: Any = None
         self._root = self.url.rstrip("/")
 
@@ -144,25 +157,39 @@ class Storage:
         """
         try:
             self._open()
-        except _NoClient as error:
+        except WrongSetup as error:
             raise ConfigError(f"checkpoints cannot be written to {self.url}: {error}") from error
 
     def _open(self) -> None:
         import fsspec  # type: ignore[import-untyped]
 
+        if not self._has_own_client and (bucket := RemoteBucket.open(SHARED_PROCESS, self.url)):
+            self._opened_bucket = bucket
+            return
         try:
+            client_class = fsspec.get_filesystem_class(client.protocol_of(self.url) or "file")
+            if not client.PROTOCOLS.isdisjoint(client.protocols_of(client_class)):
+                self._opened_bucket = BucketClient(self.url, client_class)
+                return
             if self.is_local:
                 file_system, root = fsspec.filesystem("file"), self.url
             else:
                 file_system, root = fsspec.core.url_to_fs(self.url)
         except (OSError, ValueError, ImportError) as error:
-            raise _NoClient(error) from error
+            raise WrongSetup(error) from error
         self._root = root.rstrip("/")
         if not is_url(self.url):
             # Keep the absolute path, since the script may change its working directory later.
             self.url = root
         self.is_local = type(file_system) is fsspec.get_filesystem_class("file")
         self._file_system = file_system
+
+    @property
+    def _bucket(self) -> Bucket | None:
+        """The bucket, if the URL names one. All other storages have `_fs`."""
+        if not self.is_local and self._opened_bucket is None and self._file_system is None:
+            self._open()
+        return self._opened_bucket
 
     @property
     def _fs(self) -> Any:
@@ -190,9 +217,7 @@ class Storage:
 
     def list_without_making(self) -> dict[str, int]:
         """Return `list()`, but raise StorageFailed in place of making a folder that is missing."""
-        return self._retry(
-            "listed", "", lambda: (self._list_on_s3 if self._is_s3 else self._ls)("")
-        )
+        return self._retry("listed", "", lambda: self._ls(""))
 
     def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
         """Return a file's bytes, or a range of them. None means that the file is not there."""
@@ -202,7 +227,7 @@ class Storage:
                 if self.is_local and start is None and end is None:
                     with local_files.open_for_reading(self._path(name)) as file:
                         return file.read()
-                return bytes(self._fs.cat_file(self._path(name), start=start, end=end))
+                return self._read(name, start, end)
             except FileNotFoundError:
                 # If the folder's listing has the file, the error is wrong, and the read is retried.
                 if self._is_listed(name):
@@ -219,13 +244,13 @@ class Storage:
                 if self.is_local:
                     with local_files.open_for_reading(self._path(name)) as file:
                         return file.read(min(size, os.fstat(file.fileno()).st_size))
-                return bytes(self._fs.cat_file(self._path(name), start=0, end=size))
+                return self._read(name, 0, size)
             except FileNotFoundError:
                 if self._is_listed(name):
                     raise
                 return None
             except OSError as error:
-                # S3 refuses any range of an empty file.
+                # A bucket refuses any range of an empty file.
                 if error.errno == errno.EINVAL and self.size(name) == 0:
                     return b""
                 raise
@@ -241,8 +266,8 @@ class Storage:
                     # NFS refreshes a file's size when it is opened.
                     with local_files.open_for_reading(self._path(name)) as file:
                         return os.fstat(file.fileno()).st_size
-                if self._is_s3:
-                    return s3.size(self._fs, self._path(name))
+                if bucket := self._bucket:
+                    return bucket.size(name)
                 self._fs.invalidate_cache()
                 return int(self._fs.info(self._path(name))["size"])
             except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
@@ -255,21 +280,22 @@ class Storage:
     def read_into(self, name: str, start: int, target: memoryview) -> None:
         """Fill `target` with a file's bytes from `start` on. The file must have that many."""
 
-        def read_piece(offset: int) -> None:
-            piece = target[offset : offset + PIECE_BYTES]
+        def read_range(offset: int, part: memoryview) -> None:
             first = start + offset
-            piece[:] = self._fs.cat_file(self._path(name), start=first, end=first + len(piece))
-
-        def read() -> None:
             if self.is_local:
-                local_files.read_into(self._path(name), start, target)
-            elif self._is_s3:
-                s3.download(self._fs, self._path(name), start, target)
+                local_files.read_into(self._path(name), first, part)
+            elif bucket := self._bucket:
+                bucket.read_into(name, first, part)
             else:
-                in_parallel(read_piece, range(0, len(target), PIECE_BYTES))
+                part[:] = self._read(name, first, first + len(part))
 
+        def read_with_retries(offset: int) -> None:
+            part = target[offset : offset + range_bytes]
+            self._retry("read", name, lambda: read_range(offset, part))
+
+        range_bytes = len(target) if self.is_local else RANGE_BYTES
         if target:
-            self._retry("read", name, read)
+            in_parallel(read_with_retries, range(0, len(target), range_bytes))
 
     def map(self, name: str) -> memoryview:
         """Map a file of a storage that `is_local`. Changes to the memory do not reach the file."""
@@ -280,14 +306,20 @@ class Storage:
 
         return self._retry("read", name, map_file)
 
+    def _read(self, name: str, start: int | None, end: int | None) -> bytes:
+        if bucket := self._bucket:
+            return bucket.read(name, start, end)
+        return bytes(self._fs.cat_file(self._path(name), start=start, end=end))
+
     def _names(self, folder: str) -> set[str]:
-        if self._is_s3:
-            return set().union(*s3.listing_pages(self._fs, self._path(folder)))
-        if self._is_object_store:
-            # It has no folders, so the parent's listing could not confirm that one is missing.
-            with contextlib.suppress(FileNotFoundError):
-                return set(self._ls(folder))
-            return set()
+        if bucket := self._bucket:
+            try:
+                return set(bucket.list(folder, None))
+            except FileNotFoundError:
+                # S3 reports only a missing bucket. The others also report a folder without files.
+                if bucket.is_s3:
+                    raise
+                return set()
         if not self.is_local:
             return set(self._list(folder))
         try:
@@ -302,21 +334,21 @@ class Storage:
 
     def _list(self, folder: str) -> dict[str, int]:
         if self._is_s3:
-            return self._list_on_s3(folder)
+            return self._ls(folder)
         is_root = not folder
         try:
             return self._ls(folder)
         except NotADirectoryError:
             # The error stands if the root is a file. It is also raised if it proves wrong, since
             # the folder's content is then unknown.
-            if is_root or self._fs.info(self._path(folder))["type"] == "directory":
+            if is_root or self._bucket or self._fs.info(self._path(folder))["type"] == "directory":
                 raise
             # A plain file has the subfolder's name, so the subfolder counts as missing.
             return {}
         except FileNotFoundError:
             if is_root and self._makes_root:
                 return self._list_missing_root()
-            if is_root and self._is_object_store:
+            if is_root and self._bucket:
                 return {}
             if is_root:
                 raise
@@ -335,25 +367,17 @@ class Storage:
         return self._ls("")
 
     def _ls(self, folder: str) -> dict[str, int]:
-        path = self._path(folder)
-        self._fs.invalidate_cache()
-        entries = self._fs.ls(path, detail=True)
-        sizes = {entry["name"].rstrip("/"): entry.get("size") or 0 for entry in entries}
-        # If `path` is a file, `ls` returns that file itself. Ignore it.
-        return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
-
-    def _list_on_s3(self, folder: str) -> dict[str, int]:
-        """List page by page, up to S3_ENTRIES_MAX. s3fs's own listing cannot be cut short."""
-        sizes: dict[str, int] = {}
-        for page in s3.listing_pages(self._fs, self._path(folder)):
-            sizes |= page
-            if len(sizes) > S3_ENTRIES_MAX and self._makes_root:
-                raise ConfigError(
-                    f"{self.url_of(folder)} has more than {S3_ENTRIES_MAX:,} entries, which is the "
-                    "limit for a directory of checkpoints on S3. Give the Checkpointer a "
-                    f"directory of its own, such as {self.url_of('checkpoints')}, and a smaller "
-                    "`keep`"
-                )
+        if (bucket := self._bucket) is None:
+            return client.list_with(self._fs, self._path(folder))
+        has_limit = bucket.is_s3 and self._makes_root
+        sizes = bucket.list(folder, S3_ENTRIES_MAX if has_limit else None)
+        if has_limit and len(sizes) > S3_ENTRIES_MAX:
+            raise ConfigError(
+                f"{self.url_of(folder)} has more than {S3_ENTRIES_MAX:,} entries, which is the "
+                "limit for a directory of checkpoints on S3. Give the Checkpointer a "
+                f"directory of its own, such as {self.url_of('checkpoints')}, and a smaller "
+                "`keep`"
+            )
         return sizes
 
     def _is_listed(self, name: str) -> bool:
@@ -368,7 +392,7 @@ class Storage:
         def make() -> None:
             if self.is_local:
                 os.makedirs(self._root, exist_ok=True)
-            elif not self._is_object_store:
+            elif not self._bucket:
                 self._fs.makedirs(self._root, exist_ok=True)
 
         self._retry("made", "", make)
@@ -417,31 +441,31 @@ class Storage:
     def _create(
         self, name: str, blocks: Iterable[bytes], size: int, *, is_durable: bool = True
     ) -> None:
-        if self.is_local:
-            local_files.create(self._root, name, blocks, is_durable=is_durable)
-        elif self._is_s3:
-            s3.upload(self._fs, self._path(name), blocks, size)
-        elif size <= s3.PIECE_BYTES:
-            self._make_folder_of(name)
-            self._fs.pipe_file(self._path(name), b"".join(blocks))
-        else:
-            self._stream(name, blocks)
-
-    def _stream(self, name: str, blocks: Iterable[bytes]) -> None:
-        self._make_folder_of(name)
-        file = self._fs.open(self._path(name), "wb", block_size=PIECE_BYTES)
-        try:
+        def fill(file: BinaryIO) -> None:
             for block in blocks:
                 file.write(block)
-            file.close()
-        except BaseException:
-            # Closing the file, as its finalizer would too, uploads the truncated data.
-            with contextlib.suppress(Exception):
-                file.discard()
-                file.closed = True
-            with contextlib.suppress(Exception):
-                self._fs.rm_file(self._path(name))
-            raise
+
+        if self.is_local:
+            local_files.create(self._root, name, blocks, is_durable=is_durable)
+        elif (bucket := self._bucket) is None:
+            self._stream(name, fill, size)
+        elif self._has_own_client and size > OWN_CLIENT_BYTES_MAX:
+            with contextlib.closing(ClientProcess()) as process:
+                (RemoteBucket.open(process, self.url) or bucket).write(name, fill, size)
+        else:
+            bucket.write(name, fill, size)
+
+    def _stream(self, name: str, fill: Callable[[BinaryIO], None], size: int) -> None:
+        fs = self._fs
+        path = self._path(name)
+        piece_bytes = pieces.piece_bytes(size)
+        self._make_folder_of(name)
+        pieces.write_in_pieces(
+            fill,
+            piece_bytes,
+            put=lambda data: fs.pipe_file(path, data),
+            begin_upload=lambda: FileUpload(fs, path, fs.open(path, "wb", block_size=piece_bytes)),
+        )
 
     # ---- writing with renames
 
@@ -461,8 +485,8 @@ class Storage:
         """Write a file atomically: a reader sees all of it or nothing."""
 
         def put() -> None:
-            if self._is_object_store:
-                self._fs.pipe_file(self._path(name), data)
+            if bucket := self._bucket:
+                bucket.write(name, lambda file: file.write(data), len(data))
             else:
                 self._write(name + TEMPORARY_SUFFIX, lambda file: file.write(data))
                 self._rename(name + TEMPORARY_SUFFIX, name)
@@ -472,8 +496,12 @@ class Storage:
     def move(self, name: str, new_name: str) -> None:
         def move() -> None:
             try:
-                self._make_folder_of(new_name)
-                self._rename(name, new_name)
+                if bucket := self._bucket:
+                    bucket.copy(name, new_name)
+                    bucket.delete(name)
+                else:
+                    self._make_folder_of(new_name)
+                    self._rename(name, new_name)
             except FileNotFoundError:
                 # An earlier try may have moved the file, although it reported an error.
                 if not self._is_listed(new_name):
@@ -489,23 +517,27 @@ class Storage:
         return True
 
     def copy(self, name: str, new_name: str) -> None:
-        """Copy a file. An object store does that by itself, without a download."""
+        """Copy a file. A bucket does that by itself, without a download."""
 
         def copy() -> None:
-            self._make_folder_of(new_name)
-            self._fs.cp_file(self._path(name), self._path(new_name))
+            if bucket := self._bucket:
+                bucket.copy(name, new_name)
+            else:
+                self._make_folder_of(new_name)
+                self._fs.cp_file(self._path(name), self._path(new_name))
 
         self._retry("copied", name, copy)
 
     def sync(self, file: BinaryIO) -> None:
         """Make what was written to this file so far survive a loss of power."""
-        if getattr(self._fs, "local_file", False):
+        if not self._bucket and getattr(self._fs, "local_file", False):
             file.flush()
             sync_file(file.fileno())
 
     def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
+        if bucket := self._bucket:
+            return bucket.write(name, fill, None)
         self._make_folder_of(name)
-        file: Any = None
         try:
             with self._fs.open(self._path(name), "wb") as file:
                 result = fill(file)
@@ -514,17 +546,11 @@ class Storage:
             # Delete the partial file, which would otherwise use up space on a full disk.
             with contextlib.suppress(Exception):
                 self._fs.rm_file(self._path(name))
-            # s3fs leaves its Upload open if a part has failed.
-            if file is not None and self._is_s3:
-                with contextlib.suppress(Exception):
-                    file.discard()
             raise
         return result
 
     def _make_folder_of(self, name: str) -> None:
-        # An object store needs no folders. There `makedirs` would even create a mistyped bucket.
-        if not self._is_object_store:
-            self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
+        self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
 
     def _rename(self, name: str, new_name: str) -> None:
         old = self._path(name)
@@ -543,7 +569,10 @@ class Storage:
 
         def delete() -> None:
             try:
-                (os.unlink if self.is_local else self._fs.rm_file)(self._path(name))
+                if bucket := self._bucket:
+                    bucket.delete(name)
+                else:
+                    (os.unlink if self.is_local else self._fs.rm_file)(self._path(name))
             except FileNotFoundError:
                 if self._is_listed(name):
                     raise
@@ -551,33 +580,37 @@ class Storage:
         self._retry("deleted", name, delete)
 
     def delete_if_empty(self, folder: str) -> None:
-        """Delete the folder if it exists and is empty. An object store has no folders to delete."""
+        """Delete the folder if it exists and is empty."""
 
         def delete() -> None:
-            if not self._makes_root and self.is_local:
+            if bucket := self._bucket:
+                bucket.delete_if_empty(folder)
+            elif not self._makes_root and self.is_local:
                 # Another node may add to the folder, or delete it, at the same time.
                 with contextlib.suppress(OSError):
                     os.rmdir(self._path(folder))
             elif not self._list(folder) and self._is_listed(folder):
                 self._fs.rmdir(self._path(folder))
 
-        if not self._is_object_store:
-            self._retry("deleted", folder, delete)
+        self._retry("deleted", folder, delete)
 
     def uploads(self, prefix: str) -> Sequence[Upload]:
         """Return the open uploads whose names begin with `prefix`. Only S3 has any."""
 
         def uploads() -> Sequence[Upload]:
+            bucket = self._bucket
+            if bucket is None or not bucket.is_s3:
+                return []
             # Beyond the limit, the rest is left for a later call.
-            found = itertools.islice(s3.open_uploads(self._fs, self._path(prefix)), S3_ENTRIES_MAX)
-            return [Upload(prefix + rest, upload_id) for rest, upload_id in found]
+            return [Upload(*it) for it in bucket.uploads(prefix, S3_ENTRIES_MAX)]
 
-        return self._retry("searched for uploads", "", uploads) if self._is_s3 else []
+        return self._retry("searched for uploads", "", uploads)
 
     def abort(self, upload: Upload) -> None:
         """Delete the upload's parts. It is not an error if the upload has ended meanwhile."""
-        path = self._path(upload.name)
-        self._retry("aborted", upload.name, lambda: s3.abort_upload(self._fs, path, upload.id))
+        bucket = self._bucket
+        assert bucket is not None
+        self._retry("aborted", upload.name, lambda: bucket.abort(upload.name, upload.id))
 
     # ---- every call
 
@@ -605,6 +638,13 @@ class Storage:
             if was_full and is_full(failure) and make_room():
                 continue
             was_full = is_full(failure)
+            if (
+                isinstance(failure, NoCredentials)
+                and failed_at == math.inf
+                and self.retry_s > RETRY_S
+            ):
+                text = "%s: %s. Trying again for %g s"
+                log.warning(text, without_login(self.url), failure, self.retry_s)
             failed_at = min(failed_at, self.clock.now())
             if not pauses_s or self.clock.now() > failed_at + self._limit_s(failure):
                 raise StorageFailed(
@@ -619,21 +659,15 @@ class Storage:
         may_appear = self.is_local and isinstance(error, FileNotFoundError)
         if may_appear or not self._fails_fast:
             return math.inf
+        # botocore asks a node's role once, and waits a second. That is an agent's whole `retry_s`.
+        if isinstance(error, NoCredentials):
+            return math.inf if self._has_own_client else self.retry_s
         return PERMANENT_RETRY_S if _is_permanent(error) else self.retry_s
 
     @property
     def _is_s3(self) -> bool:
-        return self._has_protocol({"s3"})
-
-    @property
-    def _is_object_store(self) -> bool:
-        return self._has_protocol(_OBJECT_STORES)
-
-    def _has_protocol(self, protocols: Iterable[str]) -> bool:
-        if self.is_local:
-            return False
-        own = self._fs.protocol
-        return not set(protocols).isdisjoint([own] if isinstance(own, str) else own)
+        bucket = self._bucket
+        return bucket is not None and bucket.is_s3
 
     def _path(self, name: str) -> str:
         if not self.is_local and self._file_system is None:

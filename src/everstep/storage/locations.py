@@ -7,6 +7,7 @@ import re
 import urllib.parse
 
 from everstep.errors import ConfigError
+from everstep.settings.redaction import SECRET, without_url_passwords
 
 STAGE_PREFIX = "stage-"
 # A stage whose folder would have a longer name gets a hash between the two ends of its own name.
@@ -18,7 +19,6 @@ END_CHARS = 12
 # `pathlib.Path("s3://bucket")` has only one slash left.
 _URL_AS_PATH = re.compile(r"(?P<parents>.*?/)??(?P<protocol>[a-z][a-z0-9+]+):/(?P<rest>[^/].*)")
 _PROTOCOL = re.compile(r"^[A-Za-z][A-Za-z0-9+]+://")
-_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 
 def checked_location(directory: object) -> str:
@@ -81,8 +81,14 @@ def _may_exist(path: str) -> bool:
 
 
 def without_login(text: str) -> str:
-    """Remove the user and password from each URL. They must not reach a log or the status."""
-    return _LOGIN.sub("", text)
+    """Remove the password or token from each URL. They must not reach a log or the status.
+
+    The rest stays, so that a printed URL names the same directory. Azure has the container before
+    the `@`.
+    """
+    return re.sub(
+        rf"(?<=://){SECRET}(:{SECRET}|:)?@|:{SECRET}(?=@)", "", without_url_passwords(text)
+    )
 
 
 def _is_protocol(name: str) -> bool:

@@ -11,7 +11,9 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-def in_parallel(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+def in_parallel(
+    function: Callable[[Item], Result], items: Iterable[Item], threads: int = THREADS
+) -> list[Result]:
     """Return the results in order. Raise the first error, once all running calls have ended.
 
     An item is taken from `items` only when a thread is free for it. A ThreadPoolExecutor would take
@@ -34,7 +36,7 @@ def in_parallel(function: Callable[[Item], Result], items: Iterable[Item]) -> li
             # The calling thread raises it.
             errors.append(error)
 
-    count = min(THREADS, len(items)) if isinstance(items, Sized) else THREADS
+    count = min(threads, len(items)) if isinstance(items, Sized) else threads
     helpers = [
         threading.Thread(target=work, name="everstep-storage-call", daemon=True)
         for _ in range(count - 1)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 
 from everstep.errors import ConfigError
-from everstep.storage import s3
+from everstep.storage.buckets.pieces import PIECE_BYTES_MIN
 from everstep.storage.file_system import RETRY_S, TEMPORARY_SUFFIX, Storage, StorageFailed, is_full
 
 # NFS may remember for a minute that a name was missing.
@@ -43,9 +43,10 @@ def write_probe(storage: Storage, start_id: str, rank: int = 0) -> bool:
 def create_probe(storage: Storage, start_id: str, *, is_large: bool) -> bool:
     """Like `write_probe`, for es.MemoryCheckpointer, which renames nothing and must delete.
 
-    A storage may accept small files, and fail at an upload in several pieces. `is_large` tries one.
+    A storage may accept small files, and fail at an upload in several pieces. `is_large` tries one,
+    with two full pieces and a shorter one, as a checkpoint's files have.
     """
-    blocks = [_CONTENT, bytes(s3.PIECE_BYTES), _CONTENT] if is_large else [_CONTENT]
+    blocks = [_CONTENT, bytes(2 * PIECE_BYTES_MIN)] if is_large else [_CONTENT]
     size = sum(map(len, blocks))
 
     def write(data: str, index: str) -> None:

@@ -5,7 +5,7 @@ A job deletes a folder only if all of this holds:
 - It has the name that Everstep gave it, and no mark that keeps it or sets it aside.
 - Its step is not higher than the one that the job has just written.
 - It is from this job, or was there when this job began.
-- It has an intact record, or a mark which proves that it is incomplete.
+- It has an intact record, a mark which proves that it is incomplete, or no file at all.
 """
 
 import contextlib
@@ -93,8 +93,13 @@ class Pruner:
                 (names.FORMER_INCOMPLETE, names.FORMER_DELETED)
             )
             is_proven = has_prefix or listing.has(Mark.INCOMPLETE, checkpoint)
-            if checkpoint.state is State.INCOMPLETE and is_proven and checkpoint.id != before:
+            if checkpoint.state is not State.INCOMPLETE or checkpoint.id == before:
+                continue
+            if is_proven:
                 self._delete(checkpoint, listing)
+            else:
+                # Release 0.9 has left such folders in a bucket with a hierarchical namespace.
+                storage.delete_if_empty(checkpoint.folder)
         self._delete_write_folders(before)
         # A write may have ended before its first file appeared.
         marked = {it for it in listing.names if it.startswith(Mark.INCOMPLETE.value)}

@@ -30,6 +30,7 @@ def _server(tmp_path, monkeypatch):
         for name, value in server.environment(key="user").items():
             monkeypatch.setenv(name, value)
         yield
+        s3_server.end_clients()
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -72,5 +73,5 @@ def test_a_checkpointers_bucket_is_listed_and_exported(spawn, everstep, tmp_path
 
     assert (listed["step"], listed["objects"], listed["is_verified"]) == (1, ["model"], True)
     assert torch.load(tmp_path / "model.pt") == {"weight": 7}
-    assert "has no checkpoints" in everstep("checkpoints", f"{BUCKET}/other")
+    assert "there is nothing at" in everstep("checkpoints", f"{BUCKET}/other", code=90)
     assert "s3://missing/run cannot be" in everstep("checkpoints", "s3://missing/run", code=90)

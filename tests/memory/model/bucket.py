@@ -74,10 +74,17 @@ class ModelClock(Clock):
 
 
 class Bucket(fsspec.AbstractFileSystem):
-    """The storage of `model://` URLs. fsspec gives every caller the same instance."""
+    """The storage of `model://` URLs. Every caller gets the same instance."""
 
     # With the second name, Everstep treats it as an object store, which has no empty folders.
     protocol = ("model", "gs")
+
+    _instance = None
+
+    def __new__(cls):
+        # Everstep asks for a new client after an error, which must see the same objects.
+        cls._instance = cls._instance or super().__new__(cls)
+        return cls._instance
 
     def reset(self, clock):
         self.clock = clock

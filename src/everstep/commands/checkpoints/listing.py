@@ -18,7 +18,7 @@ from everstep.memory import export as of_memory
 from everstep.replica_groups.checkpoints import export as of_replica_groups
 from everstep.replica_groups.checkpoints.files import DAMAGE_NOTE, Damaged
 from everstep.replica_groups.checkpoints.finite import describe_nonfinite
-from everstep.storage.directory import Directory
+from everstep.storage.directory import Directory, nothing_at
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import CURRENT
 from everstep.storage.locations import checked_location, is_url, stage_path, without_login
@@ -82,8 +82,11 @@ def show_checkpoints(directory: str, *, as_json: bool, verifies: bool) -> int:
 
 
 def existing_location(directory: str) -> str:
-    """Return a URL or an absolute path. Raise ConfigError for a path that is no directory."""
+    """Return a URL or an absolute path. Raise ConfigError if no such directory exists."""
     location = checked_location(directory)
+    # A bucket has no empty directories, so a mistyped prefix is one without files.
+    if is_url(location) and not Directory(location).storage.names():
+        raise nothing_at(location)
     if not is_url(location) and not os.path.isdir(location):
         raise ConfigError(
             f"there is no directory {location}. Pass the one that the script's checkpointer was given"

@@ -42,6 +42,7 @@ class NodesFile:
         # Many jobs have the id `default`, and may share the folder.
         digest = hashlib.sha256(msgspec.json.encode([job_id, endpoint.lower()])).hexdigest()[:16]
         self.url = posixpath.join(folder, f"everstep-nodes-{digest}.json")
+        self._storage_class: Any = None
 
     def check_protocol(self) -> None:
         """Raise ConfigError if fsspec cannot serve this kind of URL. The storage is not asked."""
@@ -96,7 +97,11 @@ class NodesFile:
         import fsspec
 
         storage, path = fsspec.core.url_to_fs(self.url)
+        self._storage_class = type(storage)
         return storage, path
 
     def _failure(self, verb: str, error: Exception) -> NodesFileFailed:
+        # A client reads its credentials only once, and they may have expired.
+        if self._storage_class is not None:
+            self._storage_class.clear_instance_cache()
         return NodesFileFailed(f"{self.url} cannot be {verb} ({type(error).__name__}: {error})")
