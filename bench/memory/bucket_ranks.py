@@ -55,6 +55,8 @@ async def serve(bytes_per_s):
 
     async def handle(request):
         key = request.path.removeprefix("/bucket").lstrip("/")
+        if "Expect" in request.headers:
+            request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         if "partNumber" in request.query:
             return await receive_piece(request)
         if "uploads" in request.query:
