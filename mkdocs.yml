@@ -77,6 +77,7 @@ nav:
           - docs/reference/export.md
           - docs/reference/memory-variables.md
           - docs/reference/memory-broken-weights.md
+          - docs/reference/memory-skipped-data.md
           - docs/reference/memory-loaders.md
       - Replica groups:
           - docs/reference/converted-scripts.md

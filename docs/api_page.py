@@ -45,7 +45,7 @@ API = {
     },
     "Checkpoints": {
         "Checkpointer": "failure",
-        "MemoryCheckpointer": "restore missing_objects discard read epochs steps enumerate iter metrics",
+        "MemoryCheckpointer": "restore missing_objects skipped discard read epochs steps enumerate iter metrics",
         "RngState": "",
     },
     "Trainer adapters": {

@@ -95,7 +95,7 @@ class Cluster:
         failure = WorkerFailure(
             FailureKind[kind], ScriptLocation("", StagePhase[phase], step, is_after_loop), **details
         )
-        return self.agents[node].note_failure(failure)
+        return bool(self.agents[node].note_failure(failure).why_free)
 
     def apply(self, update):
         for agent in self.agents:

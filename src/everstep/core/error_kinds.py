@@ -183,6 +183,11 @@ def has_child_died(traceback: str) -> bool:
     return _CHILD_DIED.search(traceback) is not None
 
 
+def is_from_loaders_worker(message: str) -> bool:
+    """Return whether a DataLoader passes on an exception that one of its workers has raised."""
+    return _FROM_LOADERS_WORKER.search(message) is not None
+
+
 def is_hardware_fault(traceback: str) -> bool:
     return _HARDWARE_FAULT.search(traceback) is not None
 

@@ -18,6 +18,7 @@ Read the files in this order:
     saving/             saves checkpoints in the background
     resizing/           loads one that another number of ranks has saved
     resuming/           chooses one after a restart or in the next job, and loads it
+    skipping/           drops the data of steps that fail
 
 They use these:
 

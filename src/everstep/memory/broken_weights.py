@@ -6,6 +6,9 @@ checkpoint, which cures a hardware fault. If the weights break again before the 
 further, it ends with code 93.
 
 Many scripts test their loss, and fail by themselves first. The same rule applies then.
+
+With `max_skips`, the job that has gone back checks each step, so that the agents can skip the one
+that makes the weights NaN. The loop raises `es.Diverged` only once that has failed.
 """
 
 import atexit
@@ -21,18 +24,27 @@ from everstep.core.memory.choice import Choice
 from everstep.core.memory.history import FailureKind, kind_of_exception
 from everstep.core.memory.messages import ConfigErrorRaised, WeightsBroken
 from everstep.core.memory.parts import CheckpointId
+from everstep.core.memory.skips import Activity
 from everstep.core.status.conditions import ConditionKind
 from everstep.errors import ConfigError, Diverged, ReplicasDiffer
 from everstep.exit_codes import ExitCode
 from everstep.memory.checks.health import Defect, Finding, HealthCheck, WeightReport
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.saving.saver import Saver
+from everstep.memory.skipping.skips import Skips
 from everstep.monitor.error_file import is_failure, write_error
 from everstep.monitor.script_end import SCRIPT_END
 
 _FIND_NAN = (
-    "Look for a bad sample or a learning rate that is too high (`everstep help diverged`). If such "
-    "values are intended, pass check_weights=False"
+    "Look for a bad sample, which max_skips=N would skip, or a learning rate that is too high "
+    "(`everstep help diverged`). If such values are intended, pass check_weights=False"
+)
+_WITH_ANY_DATA = (
+    "step {:,} makes the weights NaN or infinite with other data too, so nothing is skipped"
+)
+_AFTER_SKIPPING = (
+    "Lower the learning rate, or go back further with `everstep rollback STEP --skip-steps N` "
+    "(`everstep help bad-data`)"
 )
 _KEEP_EQUAL = (
     "Every rank must load the same weights, call the DDP wrapper and not its module, and make the "
@@ -43,6 +55,14 @@ _KEEP_EQUAL = (
 _trainings = itertools.count()
 
 
+class NotFinite(SystemExit):
+    """Ends an attempt whose NaN a skip may cure. A script's `except Exception` must not catch it."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.code = ExitCode.USER_CODE
+
+
 class BrokenWeights:
     """Makes the joint checks of one training, and raises their findings. Use it on the training thread."""
 
@@ -50,8 +70,9 @@ class BrokenWeights:
     unchecked: "weakref.ref[BrokenWeights] | None" = None
 
     def __init__(
-        self, agent: AgentClient, choice: Choice, health: HealthCheck, saver: Saver
+        self, agent: AgentClient, choice: Choice, health: HealthCheck, saver: Saver, skips: Skips
     ) -> None:
+        self._skips = skips
         self._agent = agent
         self._choice = choice
         self._health = health
@@ -76,6 +97,24 @@ class BrokenWeights:
         self._step = step
         if self._saver.schedule.take_check(step) and (finding := self._saver.check(step)):
             raise self._error(finding)
+
+    def check_repeated_step(self, step: int) -> None:
+        """Call this after each optimizer step. The script's own test of its loss may be a step late."""
+        if self._skips.checks_weights and (tensor := self._health.find_non_finite()):
+            self._stop()
+            self._skips.show(Activity.NOT_FINITE)
+            raise NotFinite(str(Finding(Defect.NOT_FINITE, tensor, step)))
+
+    def raise_if_diverged(self) -> None:
+        """Raise on all ranks if the previous attempt has shown that no skip cures the NaN."""
+        known = self._skips.known
+        if known.has_diverged:
+            self._stop()
+            text = _WITH_ANY_DATA.format(known.innocent_step)
+            self._agent.open_condition(ConditionKind.DIVERGED, f"the job has diverged: {text}")
+            found_at = CheckpointId(self._choice.generation, known.innocent_step)
+            self._agent.tell(WeightsBroken(found_at, has_recurred=True))
+            raise Diverged(f"{text}. {_AFTER_SKIPPING}")
 
     def check_at_end(self, step: int) -> None:
         """Call this after the loop's last iteration. It raises if the weights are broken."""
@@ -116,11 +155,18 @@ class BrokenWeights:
         BrokenWeights.unchecked = None
         return self._saver.check(step, is_at_end=True)
 
-    def _error(self, finding: Finding) -> ConfigError | Diverged | ReplicasDiffer:
-        """Stop saving, tell the agent, and return what to raise."""
+    def _stop(self) -> None:
         self._is_loop_open = False
         BrokenWeights.unchecked = None
         self._saver.stop()
+
+    def _error(self, finding: Finding) -> ConfigError | Diverged | ReplicasDiffer | NotFinite:
+        """Stop saving, tell the agent, and return what to raise."""
+        self._stop()
+        found_at = CheckpointId(self._choice.generation, finding.step)
+        if finding.defect is Defect.NOT_FINITE and self._skips.may_cure_nan(finding.step):
+            self._agent.tell(WeightsBroken(found_at, has_recurred=False, is_not_finite=True))
+            return NotFinite(f"{finding}. The job goes back, and checks each step")
         if finding.defect is Defect.SCRIPT_DIFFERS:
             self._agent.tell(ConfigErrorRaised())
             return ConfigError(f"{finding}. {_KEEP_EQUAL}")
@@ -141,7 +187,6 @@ class BrokenWeights:
             error = ReplicasDiffer(f"{text}. {_KEEP_EQUAL}")
         # An agent of release 0.9 would blame the checkpoint for the failure, so its job ends.
         if self._agent.is_of_this_release:
-            found_at = CheckpointId(self._choice.generation, finding.step)
             self._agent.tell(WeightsBroken(found_at, has_recurred))
             if not has_recurred:
                 error.code = ExitCode.USER_CODE

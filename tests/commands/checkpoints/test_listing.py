@@ -44,6 +44,7 @@ def test_the_table_and_the_json_describe_each_checkpoint(job, everstep, tmp_path
         "bytes": sum(it.stat().st_size for it in kept.iterdir() if it.is_file()),
         "ranks": 2,
         "objects": ["model", "optimizer"],
+        "skips": [],
         "is_final": True,
         "is_at_break": False,
         "is_kept": True,

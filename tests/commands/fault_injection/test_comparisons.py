@@ -7,13 +7,28 @@ from pathlib import Path
 
 import pytest
 
-from everstep.commands.fault_injection.comparison.faults import DESCRIPTIONS
+from everstep.commands.fault_injection.comparison.faults import BAD_SAMPLE, DESCRIPTIONS
 from everstep.commands.fault_injection.sandbox import why_not
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PORTED = Path(__file__).with_name("ported.py")
 SMALL = "--nodes 1 --failures 1 --kinds process"
 DEADLINE_S = 900.0
+SKIPPING = """
+import torch
+import everstep as es
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+loader = torch.utils.data.DataLoader(torch.randn(80, 4), batch_size=4, shuffle=True)
+memory = es.MemoryCheckpointer({"model": model, "optimizer": optimizer}, max_skips=1)
+for epoch in memory.epochs(3):
+    for _, x in memory.enumerate(loader):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+"""
 
 pytestmark = [pytest.mark.soak, pytest.mark.cold]
 
@@ -38,7 +53,16 @@ def campaign(spawn, tmp_path, monkeypatch):
 
 def test_a_correct_port_passes_every_fault(campaign):
     passed = campaign(f"{PORTED} directory", 0)
-    assert set(passed) >= {*DESCRIPTIONS.values(), "object model", "object ema", "variable tokens"}
+    faults = {it for kind, it in DESCRIPTIONS.items() if kind != BAD_SAMPLE}
+    assert set(passed) >= {*faults, "object model", "object ema", "variable tokens"}
+
+
+def test_a_bad_sample_is_skipped_and_the_result_is_that_of_a_run_without_it(campaign, tmp_path):
+    (tmp_path / "train.py").write_text(SKIPPING)
+    passed = campaign("--nodes 1 --failures 2 --kinds bad-sample,process train.py", 0)
+
+    assert passed["a bad sample"].endswith("its data was skipped")
+    assert {"a killed process", "object model"} <= set(passed)
 
 
 def test_no_real_file_changes(campaign):

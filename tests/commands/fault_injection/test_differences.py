@@ -140,7 +140,7 @@ def test_faults_follow_the_first_save_and_reach_the_end_of_the_scripts_own_range
     began = Began(0, 1, Place("", 5000), has_directory=True)
     orders = faults.plan_faults(plan, [began, Saved(Place("", 5010)), Ended(Place("", 5100))])
     steps = {fault.kind: fault.place.step for fault in orders.faults}
-    assert set(steps) == set(faults.DESCRIPTIONS)
+    assert set(steps) == set(faults.DESCRIPTIONS) - {faults.BAD_SAMPLE}
     assert steps["after-save"] == 5011
     assert 5090 < max(steps.values()) < 5100
     with pytest.raises(ConfigError, match="has made 4 steps"):

@@ -1,5 +1,6 @@
 """checkpoint_in_memory gives the weights, counters and files of an undisturbed torchtitan."""
 
+import importlib.metadata
 import importlib.util
 import shutil
 
@@ -47,6 +48,15 @@ def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
 def test_broken_weights_make_the_job_go_back_once(jobs):
     # Before the last step, torchtitan itself raises for a loss that is not finite.
     jobs.assert_broken_weights_end_the_attempt(late_step=11)
+
+
+def test_a_step_that_fails_twice_is_made_with_the_next_data(jobs):
+    if importlib.metadata.version("torchtitan") >= "0.4":
+        pytest.skip("the script injects the fault through a method of release 0.3")
+    log = jobs.run(bad_step=6, restarts=1, adapter={"max_skips": 1})
+
+    assert "skipped at step 6:" in log
+    assert jobs.results()[0]["state"]["step"] == 12
 
 
 def test_a_newly_named_load_step_stands_once(jobs):

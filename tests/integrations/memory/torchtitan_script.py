@@ -5,6 +5,7 @@
 
 import dataclasses
 import sys
+from pathlib import Path
 
 import torch
 
@@ -43,6 +44,16 @@ class Failing(Trainer):
         super().train_step(batches)
         self.count += self.attempt.get("increment", 0)
         self.attempt.within_step(getattr(self, "engine", self).state_dict()["step"] - 1)
+
+    def post_dataloading_process(self, inputs, *args, **kwargs):
+        """Raise for the tokens that the plan's `bad_step` has got at its first execution."""
+        bad = Path("bad-tokens")
+        tokens = str(inputs["input"].tolist())
+        if self.step == self.attempt.get("bad_step") and not bad.exists():
+            bad.write_text(tokens)
+        if bad.exists() and bad.read_text() == tokens:
+            raise ValueError("bad tokens")
+        return super().post_dataloading_process(inputs, *args, **kwargs)
 
     def train(self):
         super().train()

@@ -36,6 +36,14 @@ _CHOSEN = (
 _Whole = TypeVar("_Whole")
 
 
+class SkipSummary(msgspec.Struct):
+    """Data that a training has skipped. `step` is the one that was made with the following data."""
+
+    step: int
+    steps: int
+    text: str
+
+
 class Summary(msgspec.Struct, kw_only=True):
     """One checkpoint. The fields are the keys of `--json`, and None means unknown."""
 
@@ -54,6 +62,8 @@ class Summary(msgspec.Struct, kw_only=True):
     bytes: int
     ranks: int | None = None
     objects: list[str] = []
+    # The skips that have led to it. Only an es.MemoryCheckpointer records them.
+    skips: list[SkipSummary] = []
     # It was saved after the training loop.
     is_final: bool = False
     # It has the weights at a `break`, and serves only an export.
@@ -145,6 +155,9 @@ def _summarize_memory(whole: of_memory.WholeCheckpoint, verifying: Progress | No
     if checkpoint.record is None:
         return summary
     summary.saved_at = checkpoint.record.saved_at
+    summary.skips = [
+        SkipSummary(it.step, it.steps, it.describe()) for it in checkpoint.record.skips
+    ]
 
     def verify(part: PartId) -> None:
         assert verifying is not None
@@ -245,7 +258,19 @@ def _table(summaries: list[Summary], location: str) -> str:
         for it, at in zip(summaries, folders, strict=True)
         if it.reason
     ]
-    return "\n".join(lines + ([""] if reasons else []) + reasons)
+    notes = reasons + _about_skips(summaries)
+    return "\n".join(lines + ([""] if notes else []) + notes)
+
+
+def _about_skips(summaries: list[Summary]) -> list[str]:
+    """Return a line for each skip of the training that each stage's next start resumes."""
+    lines = {
+        one_line(f"{it.stage}: {skip.text}" if it.stage else skip.text): None
+        for it in summaries
+        if it.training in (None, CURRENT)
+        for skip in it.skips
+    }
+    return list(lines)
 
 
 def _cells(summary: Summary) -> tuple[str, ...]:
@@ -255,6 +280,8 @@ def _cells(summary: Summary) -> tuple[str, ...]:
         "kept": summary.is_kept,
         "verified": summary.is_verified,
     }
+    if count := len(summary.skips):
+        flags["1 skip" if count == 1 else f"{count} skips"] = True
     objects = ",".join(summary.objects[:_OBJECTS_SHOWN_MAX])
     if (more := len(summary.objects) - _OBJECTS_SHOWN_MAX) > 0:
         objects += f" and {more} more"

@@ -64,6 +64,11 @@ class AttemptProgress(msgspec.Struct, frozen=True, kw_only=True):
     has_new_count: bool = False
     # That number of steps is also the highest of the recent attempts. failed_attempt.py reads this.
     has_highest_count: bool = False
+    # It has failed at the same place as the last one, so its time has only repeated earlier steps.
+    is_stuck: bool = False
+
+    def has_run_long(self, policy: BudgetPolicy) -> bool:
+        return self.ran_s >= policy.progress_s and not self.is_stuck
 
 
 class Exhausted(msgspec.Struct, frozen=True):
@@ -103,6 +108,7 @@ class RestartBudget:
         # This many attempts in a row, of any group, have failed quickly.
         self._quick_failures = 0
         self._do_others_train = False
+        self._refunds = 0
 
     def adopt_count(self, group: str, restarts: int) -> None:
         """Adopt the count of restarts that the nodes of a new rendezvous round have agreed on."""
@@ -126,9 +132,7 @@ class RestartBudget:
         failures = self._failures.setdefault(group, _Failures())
         if refusal := self._count_cycle(failures, attempt):
             return refusal
-        has_run_well = (
-            attempt.ran_s >= policy.progress_s or (attempt.steps or 0) >= STEPS_OF_PROGRESS
-        )
+        has_run_well = attempt.has_run_long(policy) or (attempt.steps or 0) >= STEPS_OF_PROGRESS
         if policy.is_automatic:
             failures.in_series = 1 if has_run_well else failures.in_series + 1
             self._restarts[group] = self.restarts(group) + 1
@@ -161,6 +165,18 @@ class RestartBudget:
         # After a rollback, the job may take days to come as far again.
         self._failures.pop(group, None)
 
+    def refund(self, group: str, total: int) -> bool:
+        """Give restarts back for skipped data, up to this `total`. Return whether any were due."""
+        due = total - self._refunds
+        if due <= 0:
+            return False
+        self._refunds = total
+        forgiven = self._forgiven_restarts.get(group, 0) + due
+        self._forgiven_restarts[group] = min(forgiven, self.restarts(group))
+        self._quick_failures = 0
+        self._failures.pop(group, None)
+        return True
+
     def describe(self, group: str) -> str:
         """Describe the most recent restart for the log, such as "restart 2 of 10"."""
         in_all = self.restarts(group)
@@ -186,7 +202,7 @@ class RestartBudget:
         frontier.begin_pass()
         if attempt.steps is None:
             # The script has no Manager. With `--max-restarts N`, only N limits it, as in torchrun.
-            has_run_long = attempt.ran_s >= policy.progress_s
+            has_run_long = attempt.has_run_long(policy)
             is_progress = not policy.is_automatic or has_run_long or attempt.has_new_count
         else:
             is_progress = frontier.advances_to(attempt.position)

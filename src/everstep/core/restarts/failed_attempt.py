@@ -29,16 +29,25 @@ def counts_steps(group: GroupState, exited: WorkerExited) -> bool:
     return is_replica_group or exited.steps is not None
 
 
-def describe_attempt(group: GroupState, exited: WorkerExited, now: float) -> AttemptProgress:
-    """Describe the group's latest attempt, in which `exited` was the first worker to fail."""
+def describe_attempt(
+    group: GroupState, exited: WorkerExited, now: float, *, has_skipped: bool
+) -> AttemptProgress:
+    """Describe the group's latest attempt, in which `exited` was the first worker to fail.
+
+    `has_skipped` means that the job has skipped bad data since the last failure that has counted.
+    """
+    is_stuck = exited.review.is_at_same_place
+    has_new_count = exited.counted_steps not in (0, *group.earlier_counts)
+    has_highest_count = exited.counted_steps > max(group.earlier_counts, default=0)
     return AttemptProgress(
         ran_s=now - group.started_at,
         steps=group.steps if counts_steps(group, exited) else None,
         # The step alone would not do: a converted script that resumes forgets its earlier steps.
         position=(*exited.note.place, group.reached) if group.steps else NOWHERE,
         has_own_error=exited.error is not None and exited.error.kind is not ErrorKind.TRANSIENT,
-        has_new_count=exited.counted_steps not in (0, *group.earlier_counts),
-        has_highest_count=exited.counted_steps > max(group.earlier_counts, default=0),
+        has_new_count=(has_new_count or has_skipped) and not is_stuck,
+        has_highest_count=(has_highest_count or has_skipped) and not is_stuck,
+        is_stuck=is_stuck,
     )
 
 
@@ -94,7 +103,7 @@ def _without_manager(
         attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
     return msgspec.structs.replace(
         attempt,
-        is_progress=progress.has_new_count or progress.ran_s >= policy.progress_s,
+        is_progress=progress.has_new_count or progress.has_run_long(policy),
         # A bug that strikes at a random step must still end the job.
         has_passed_error=progress.has_highest_count,
         is_of_main=True,

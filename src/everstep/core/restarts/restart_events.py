@@ -56,6 +56,17 @@ class ScriptError(msgspec.Struct, frozen=True, kw_only=True):
     note: ScriptNote = ScriptNote()
 
 
+class FailureReview(msgspec.Struct, frozen=True, kw_only=True):
+    """What in-memory checkpoints know of a failure (core/memory/inventory.py)."""
+
+    # Why the failure uses up no restart, or "".
+    why_free: str = ""
+    # Skips of bad data have given back this many restarts since the job began.
+    refunds: int = 0
+    # The loop's own numbers prove that the previous failure has come at the same place.
+    is_at_same_place: bool = False
+
+
 class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
     """A worker has ended, with all processes that it started. Or it could not be started."""
 
@@ -81,8 +92,7 @@ class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
     was_never_started: bool = False
     # The worker has ended by an exception or an exit code of its own, or another of its group has.
     has_raised: bool = False
-    # A resume from an in-memory checkpoint may have caused the failure (core/memory/inventory.py).
-    may_be_bad_resume: bool = False
+    review: FailureReview = FailureReview()
     note: ScriptNote = ScriptNote()
     # The script has no es.Manager, and the agent has counted this many steps of its optimizer.
     counted_steps: int = 0

@@ -53,6 +53,7 @@ def checkpoint_in_memory(
     resizable: bool = False,
     per_rank: Mapping[str, str] | None = None,
     check_weights: bool | str = True,
+    max_skips: int = 0,
 ) -> Any:
     """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
 
@@ -83,6 +84,7 @@ def checkpoint_in_memory(
         resizable=resizable,
         per_rank=per_rank,
         check_weights=check_weights,
+        max_skips=max_skips,
         keep=keep,
         keep_every=keep_every,
         allow_finished=allow_finished,
@@ -156,6 +158,10 @@ class _Training:
     def install(self) -> None:
         trainer = self._trainer
         undo = self._undo
+        if (target := self._steps.target) is not None and target.passes:
+            # The loader has a single pass, from which each step reads equally many batches.
+            accumulation, rest = divmod(target.passes[0].index, max(target.trainer_step, 1))
+            self._steps.derive_cursor(0 if rest else accumulation)
         if self._engine is None:
             undo.callback(wrap_methods(trainer.checkpointer, self._load, "load"))
         else:

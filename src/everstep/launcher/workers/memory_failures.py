@@ -31,6 +31,8 @@ def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) ->
         cause=f"rank {failure.rank}: {failure.cause}",
         error="" if failure.raised is None else failure.raised.type_and_line,
         is_outage=failure.raised is not None and is_outage(failure.raised.stack),
+        may_be_innocent=failure.is_caused_by_peer or _is_unexplained_kill(failure),
+        has_child_died=failure.raised is not None and has_child_died(failure.raised.stack),
     )
 
 
@@ -42,6 +44,12 @@ def may_lack_host_memory(failure: Failure) -> bool:
     if failure.raised is not None:
         return has_child_died(failure.raised.stack)
     return _signal_of(failure) == signal.SIGKILL
+
+
+def _is_unexplained_kill(failure: Failure) -> bool:
+    """Return whether neither the agent nor the OOM killer is known to have sent a SIGKILL."""
+    is_explained = bool(failure.detail) or failure.status.is_oom_killed
+    return _signal_of(failure) == signal.SIGKILL and not is_explained
 
 
 def _signal_of(failure: Failure) -> int | None:

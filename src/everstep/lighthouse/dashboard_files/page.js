@@ -303,7 +303,7 @@ function ticks(low, high) {
 
 // The kinds of vertical marks, each with its words in the legend.
 const MARKS = { failure: "a failure", restart: "a planned restart", rollback: "a rollback", resize: "a resize",
-  stored: "a stored checkpoint", spike: "a spike", gap: "not finite" };
+  stored: "a stored checkpoint", spike: "a spike", skip: "skipped data", gap: "not finite" };
 // A loss is a spike if it is this many times as far above the median as the curve's usual range is wide.
 const SPIKE_FACTOR = 10;
 const LISTED_MAX = 10;
@@ -379,8 +379,15 @@ function lossChart(summary) {
   });
   const stored = summary.memory?.stored_steps ?? [];
   const storedMarks = stored.map(({ step, saved_s_ago: ago }) => [ago, "stored", `step ${formatCount(step)} was stored`]);
-  const curve = chart("Loss", points, summary, undefined, [...storedMarks, ...incidentMarks(summary), ...spikes]);
+  // A skip is marked where the curve has last passed its step, since a rollback repeats steps.
+  const skipped = summary.memory?.skipped ?? [];
+  const skipMarks = skipped.flatMap(({ step, text }) => {
+    const point = summary.losses.findLast(([, reached], i) => reached >= step && (summary.losses[i - 1]?.[1] ?? reached - 1) < step);
+    return point ? [[point[0], "skip", text]] : [];
+  });
+  const curve = chart("Loss", points, summary, undefined, [...storedMarks, ...incidentMarks(summary), ...spikes, ...skipMarks]);
   return [curve, latestOf("Spikes", spikes.map(([, , text]) => text)), latestOf("Not finite", gaps),
+    points.length > 0 && latestOf("Skipped steps", skipped.map(({ step }) => formatCount(step))),
     points.length > 0 && latestOf("Stored steps", stored.map(({ step }) => formatCount(step)),
       ". `everstep checkpoints` lists those that remain.")];
 }

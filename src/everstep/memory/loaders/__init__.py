@@ -28,6 +28,8 @@ These serve them:
     range_reader.py      the reader for `memory.steps()`
     parts.py             the generators and epoch counters of a loader's sampler and dataset
     loader_copy.py       a DataLoader whose workers report their generators
+    watcher.py           tells a reader which batches are skipped
+    worker_deaths.py     finds the batch that has crashed a worker
     libraries.py         recognizes the loaders and datasets of other libraries
     progress.py          shows that reading forward advances
 """

@@ -85,7 +85,8 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
             # The user expects checkpoints here, so a line of information is not enough.
             _warn_without_checkpoints(agent, node)
         elif rank == 0:
-            announce(log, "in-memory checkpoints are off: %s", node)
+            also = ", and so is max_skips" if options.max_skips else ""
+            announce(log, "in-memory checkpoints are off%s: %s", also, node)
         return None
     if size > 1 and not has_group:
         raise ConfigError(_NO_PROCESS_GROUP)

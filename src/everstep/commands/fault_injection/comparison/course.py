@@ -19,7 +19,12 @@ from typing import Any
 from everstep.commands.fault_injection import sandbox
 from everstep.commands.fault_injection.comparison import faults
 from everstep.commands.fault_injection.comparison.private_files import existing_directory
-from everstep.commands.fault_injection.comparison.records import Began, Orders, ReadOnly
+from everstep.commands.fault_injection.comparison.records import (
+    Began,
+    Orders,
+    ReadOnly,
+    bad_batches,
+)
 from everstep.commands.fault_injection.comparison.run import Run
 from everstep.commands.fault_injection.plan import AUTOMATIC_GROUPS, NODES_MIN, Plan
 from everstep.errors import ConfigError, EverstepError
@@ -57,13 +62,24 @@ def run(plan: Plan, environ: Mapping[str, str]) -> int | None:
     _print("It runs again without faults, to show how much of a difference is noise.")
     # DDP adds in another order in the first step of a process. No undisturbed run would show that.
     varies_rounding = plan.nodes * plan.nproc_per_node > EXACT_RANKS_MAX
-    second = Run(plan, "undisturbed-2", Orders(varies_rounding=varies_rounding), _print)
-    second.perform(environ, writable)
-    if second.failure:
-        raise EverstepError(f"without faults, {second.failure}. {second.log_tail()}")
+
+    def run_undisturbed(name: str, orders: Orders) -> Run:
+        undisturbed = Run(plan, name, orders, _print)
+        undisturbed.perform(environ, writable)
+        if undisturbed.failure:
+            raise EverstepError(f"without faults, {undisturbed.failure}. {undisturbed.log_tail()}")
+        return undisturbed
+
+    second = run_undisturbed("undisturbed-2", Orders(varies_rounding=varies_rounding))
     _print("It runs with faults.")
     faulty = Run(plan, "faults", orders, _print)
     faulty.perform(environ, writable)
+    if (skipped := bad_batches(faulty.records)) and not faulty.failure:
+        _print("It runs twice without faults, and without the data of the bad samples' steps.")
+        first = run_undisturbed("skipping-1", Orders(skipped=skipped))
+        second = run_undisturbed(
+            "skipping-2", Orders(skipped=skipped, varies_rounding=varies_rounding)
+        )
 
     # This imports torch, which a campaign with replica groups can do without.
     from everstep.commands.fault_injection.comparison.report import write_report

@@ -23,12 +23,14 @@ from everstep.errors import ConfigError
 PROCESS = "process"
 NODE = "node"
 EXCEPTION = "exception"
+BAD_SAMPLE = "bad-sample"
 AFTER_SAVE = "after-save"
 STOP = "stop"
 DESCRIPTIONS = {
     PROCESS: "a killed process",
     NODE: "a lost node",
     EXCEPTION: "an exception",
+    BAD_SAMPLE: "a bad sample",
     AFTER_SAVE: "a kill after the script's first save",
     STOP: "a stop, and a new job",
 }
@@ -37,15 +39,21 @@ STEPS_PER_FAULT_MIN = 4
 CHECKPOINTS_PER_FAULT = 5
 
 
-def kinds_of(plan: Plan) -> list[str]:
-    """Return the kinds of the `--failures`. Raises ConfigError."""
-    possible = [EXCEPTION, NODE, PROCESS] if plan.nodes > 1 else [EXCEPTION, PROCESS]
+def kinds_of(plan: Plan, *, may_skip: bool) -> list[str]:
+    """Return the kinds of the `--failures`. `may_skip` says that the script has `max_skips`."""
+    usual = [EXCEPTION, NODE, PROCESS] if plan.nodes > 1 else [EXCEPTION, PROCESS]
+    possible = [*usual, BAD_SAMPLE] if may_skip else usual
+    if BAD_SAMPLE in plan.kinds and not may_skip:
+        raise ConfigError(
+            f"--kinds {BAD_SAMPLE} needs a script that skips bad data. Pass max_skips=N to "
+            "es.MemoryCheckpointer or the trainer's adapter (`everstep help bad-data`)"
+        )
     if others := sorted(set(plan.kinds) - {*possible, ALL_KINDS}):
         raise ConfigError(
             f"--kinds: {others[0]!r} is not possible without replica groups, with --nodes "
             f"{plan.nodes}; choose from {', '.join(possible)}"
         )
-    return possible if ALL_KINDS in plan.kinds else list(plan.kinds) or possible
+    return possible if ALL_KINDS in plan.kinds else list(plan.kinds) or usual
 
 
 def steps_by_stage(records: Sequence[Record]) -> dict[str | None, range]:
@@ -81,11 +89,17 @@ def plan_faults(plan: Plan, records: Sequence[Record]) -> Orders:
         faults.append(Fault(STOP, stoppable[len(stoppable) // 2]))
 
     generator = random.Random(plan.seed)
-    for number, kind in enumerate(itertools.islice(itertools.cycle(kinds_of(plan)), plan.failures)):
+    may_skip = all(it.max_skips for it in records if isinstance(it, Began))
+    kinds = itertools.cycle(kinds_of(plan, may_skip=may_skip))
+    for number, kind in enumerate(itertools.islice(kinds, plan.failures)):
         # The last fault comes near the end, since a moving average that was not restored would
         # otherwise converge again.
         share = (number + generator.uniform(0.8, 1.0)) / plan.failures
         faults.append(Fault(kind, places[int(share * (len(places) - 1))]))
+    # Each skip may take a step from the training's end, where a later fault would never come.
+    if bad_samples := sum(it.kind == BAD_SAMPLE for it in faults):
+        last = len(places) - 1 - bad_samples
+        faults = [Fault(it.kind, places[min(places.index(it.place), last)]) for it in faults]
     faults.sort(key=lambda fault: places.index(fault.place))
     # An odd interval seldom falls on the end of an epoch.
     checkpoints = CHECKPOINTS_PER_FAULT * max(1, len(faults))

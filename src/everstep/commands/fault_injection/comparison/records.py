@@ -3,9 +3,12 @@
 The campaign writes `Orders` before a run. The observer in each worker appends `Record`s.
 """
 
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
+
+from everstep.core.memory.skips import Hole
 
 ORDERS = "orders.json"
 RECORDS = "records.jsonl"
@@ -32,10 +35,20 @@ class Fault(msgspec.Struct, frozen=True):
     place: Place
 
 
+class BadBatch(msgspec.Struct, frozen=True, tag=True):
+    """Rank 0 raises for the fault of this number, since the step at `place` has this data."""
+
+    number: int
+    place: Place
+    holes: tuple[Hole, ...]
+
+
 class Orders(msgspec.Struct, frozen=True, kw_only=True):
     """What the observers of one run are to do."""
 
     faults: tuple[Fault, ...] = ()
+    # A run without faults leaves this data out.
+    skipped: tuple[BadBatch, ...] = ()
     # The interval for each checkpointer, unless the script has given one.
     every_steps: dict[str, int] = {}
     # Change the last bit of the gradients, as another order of their sum would.
@@ -63,12 +76,15 @@ class Began(msgspec.Struct, frozen=True, tag=True):
     # Whether its MemoryCheckpointer has restored a checkpoint, and whether it has a `directory`.
     has_resumed: bool = False
     has_directory: bool = False
+    max_skips: int = 0
 
 
 class Ended(msgspec.Struct, frozen=True, tag=True):
     """Rank 0 has left its loop."""
 
     place: Place
+    # The data that the training has skipped.
+    skipped: tuple[tuple[Hole, ...], ...] = ()
 
 
 class Saved(msgspec.Struct, frozen=True, tag=True):
@@ -84,7 +100,7 @@ class FaultDue(msgspec.Struct, frozen=True, tag=True):
     place: Place
 
 
-Record = HasManager | ReadOnly | Began | Ended | Saved | FaultDue
+Record = HasManager | ReadOnly | Began | Ended | Saved | FaultDue | BadBatch
 _DECODER = msgspec.json.Decoder(Record)
 
 
@@ -96,6 +112,11 @@ def append(folder: Path, record: Record) -> None:
 def read(folder: Path) -> list[Record]:
     complete_lines, _, _ = (folder / RECORDS).read_bytes().rpartition(b"\n")
     return _DECODER.decode_lines(complete_lines)
+
+
+def bad_batches(records: Iterable[Record]) -> tuple[BadBatch, ...]:
+    """Return one record for each fault, which has one for each attempt that it has ended."""
+    return tuple({it.number: it for it in records if isinstance(it, BadBatch)}.values())
 
 
 def injected_marker(folder: Path, number: int) -> Path:
