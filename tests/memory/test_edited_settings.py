@@ -81,6 +81,9 @@ def warm_cosine(optimizer, length):
 SCHEDULES = {
     "cosine": lambda it, length: lrs.CosineAnnealingLR(it, length, eta_min=1e-4),
     "sequence": warm_cosine,
+    "chain": lambda it, length: lrs.ChainedScheduler(
+        [lrs.LinearLR(it, 0.1, total_iters=3), lrs.CosineAnnealingLR(it, length)]
+    ),
     "milestones": lambda it, length: lrs.MultiStepLR(it, [length // 2, length - 2]),
     "cycle": lambda it, length: lrs.OneCycleLR(it, float(it.defaults["lr"]), length + 1),
     "restarts": lambda it, length: lrs.CosineAnnealingWarmRestarts(it, length // 3, 2),

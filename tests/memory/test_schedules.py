@@ -46,13 +46,19 @@ def cosine(length, first, stop=None):
     return [(1 + math.cos(math.pi * it / length)) / 2 for it in range(first, stop or length)]
 
 
-def test_a_found_schedule_follows_half_the_batch_and_more_epochs(job):
-    run(job, script(), "2 4 1 8", code=1)
-    halved = run(job, script(), "2 2 1 -1")
-    assert rates(halved) == cosine(24, 16)
-    assert "scheduler.T_max=24 (the checkpoint has 12)" in halved.log
+CHAINED = f"{COSINE}; scheduler = lr_scheduler.ChainedScheduler([scheduler])"
 
-    assert rates(run(job, script(), "3 4 1 -1")) == cosine(18, 12)
+
+@pytest.mark.parametrize(
+    "setup", [COSINE, pytest.param(CHAINED, marks=SOAK)], ids=["cosine", "chained"]
+)
+def test_a_found_schedule_follows_half_the_batch_and_more_epochs(job, setup):
+    run(job, script(setup), "2 4 1 8", code=1)
+    halved = run(job, script(setup), "2 2 1 -1")
+    assert rates(halved) == cosine(24, 16)
+    assert ".T_max=24 (the checkpoint has 12)" in halved.log
+
+    assert rates(run(job, script(setup), "3 4 1 -1")) == cosine(18, 12)
 
 
 def test_a_passed_schedule_follows_a_resize_unless_the_accumulation_makes_up_for_it(job):

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from everstep.state.object_settings import Setting, settings_in, tables_of
 from everstep.state.optimizer_settings import scheduled_keys
 from everstep.state.param_groups import groups_of
-from everstep.torch_private.schedulers import NOT_SETTINGS, last_rates
+from everstep.torch_private.schedulers import NOT_SETTINGS, count_in, last_rates
 
 # These say which learning rate a schedule is scaled to.
 RATE_KEYS = frozenset({"lr", "initial_lr", "base_lrs"})
@@ -34,12 +34,8 @@ class Snapshot:
         self.group_count = len(groups_of(it)) if is_optimizer else 0
         tables = () if is_optimizer else tables_of("", it)
         self._tables = [(table, _copied(table)) for _, table in tables]
-
-    @property
-    def count(self) -> int:
-        """The number of steps that a scheduler had made, or 0 if it does not show that."""
-        count = self.values.get(".last_epoch")
-        return count if type(count) is int else 0
+        # The number of steps that a scheduler had made.
+        self.count = count_in(vars(it)) if isinstance(it, LRScheduler) else 0
 
     def of_group(self, number: int, key: str) -> Any:
         return self.values.get(f".param_groups[{number}].{key}")
@@ -92,7 +88,7 @@ class Replay:
 
     def to(self, count: int, *, is_edited: bool) -> None:
         """Act as if the checkpoint had this count, and repeat the scheduler's steps since then."""
-        later_steps = self.scheduler.last_epoch - self._count
+        later_steps = count_in(vars(self.scheduler)) - self._count
         self._count = count
         try:
             if is_edited or count != self.saved_count:
@@ -102,7 +98,8 @@ class Replay:
                 self._loaded[1].restore_attributes()
             self._step(later_steps)
         finally:
-            self.scheduler.last_epoch = count + later_steps
+            if hasattr(self.scheduler, "last_epoch"):
+                self.scheduler.last_epoch = count + later_steps
 
     def _replay(self, count: int) -> None:
         optimizer, scheduler = self._built
@@ -156,7 +153,7 @@ def can_replay(optimizer: Snapshot, scheduler: Snapshot) -> bool:
     # Otherwise the script has built the scheduler after `restore()`, or has added a group since.
     has_start = optimizer.of_group(0, "initial_lr") is not None
     has_start &= optimizer.group_count == len(groups_of(optimizer.it))
-    steps = it.last_epoch - scheduler.count
+    steps = count_in(vars(it)) - scheduler.count
     return has_start and (steps > 0 or (steps == 0 and _is_of_torch(it)))
 
 

@@ -27,7 +27,7 @@ from everstep.state.optimizer_settings import Settings, describe, scheduled_keys
 from everstep.state.optimizers import steps_made_by
 from everstep.state.param_groups import groups_of
 from everstep.state.schedules import RATE_KEYS, Replay, Snapshot
-from everstep.torch_private.schedulers import NOT_SETTINGS
+from everstep.torch_private.schedulers import NOT_SETTINGS, count_in
 
 # These choose among equivalent kernels, and the loaded state is placed for the former choice.
 _KERNEL_KEYS = frozenset({"foreach", "fused", "capturable", "differentiable"})
@@ -226,7 +226,7 @@ class SettingEdits:
     def counts(self) -> dict[str, int]:
         """Return the counts of those schedulers whose rates depend on them."""
         return {
-            name: it.last_epoch
+            name: count_in(vars(it))
             for name, it in self._objects().items()
             if isinstance(it, LRScheduler) and not schedules.needs_metric(it)
         }

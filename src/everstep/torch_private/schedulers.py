@@ -39,6 +39,14 @@ def inner_schedulers(attributes: Mapping[str, Any]) -> Sequence[Any]:
     return attributes.get("_schedulers") or ()
 
 
+def count_in(attributes: Mapping[str, Any]) -> int:
+    """Return how often the scheduler was stepped, or 0 if it does not show that."""
+    # A ChainedScheduler has no counter of its own.
+    if "last_epoch" not in attributes and (inner := inner_schedulers(attributes)):
+        return count_in(inner[0] if isinstance(inner[0], Mapping) else vars(inner[0]))
+    return int(attributes.get("last_epoch", 0))
+
+
 def repeat_first_step(scheduler: Any) -> None:
     """Have a scheduler that was just built set its optimizer's rates once more."""
     scheduler.last_epoch -= 1

@@ -2,7 +2,13 @@
 
 import pytest
 import torch
-from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau, StepLR
+from torch.optim.lr_scheduler import (
+    CosineAnnealingLR,
+    LambdaLR,
+    OneCycleLR,
+    ReduceLROnPlateau,
+    StepLR,
+)
 
 import everstep as es
 from tests.support.kit.groups import Crash, run_groups
@@ -110,6 +116,25 @@ def test_a_longer_schedule_applies_and_a_shorter_one_is_mentioned(tmp_path, capl
     assert rates == pytest.approx(expected)
     assert caplog.text.count("not used") == 1
     assert "CosineAnnealingLR.T_max=5 (the job has 20)" in caplog.text
+
+
+def test_an_edited_rate_applies_to_a_schedule_that_reads_the_jobs_step(tmp_path):
+    def train(steps, lr):
+        net = torch.nn.Linear(4, 1)
+        with es.Manager() as manager:
+            sgd = torch.optim.SGD(net.parameters(), lr=lr)
+            model, optimizer = wrap(manager, net, sgd)
+            es.Checkpointer(manager, tmp_path)
+            is_built = False
+            scheduler = LambdaLR(sgd, lambda _: 0.5 ** manager.current_step() if is_built else 1)
+            is_built = True
+            for _ in manager.steps(steps):
+                make_step(model, optimizer, torch.ones(2, 4))
+                scheduler.step()
+        return sgd.param_groups[0]["lr"]
+
+    train(2, 1.0)
+    assert train(3, 8.0) == 1.0
 
 
 def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):

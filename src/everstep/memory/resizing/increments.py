@@ -13,9 +13,12 @@ gets a warning, unless it has changed in proportion to the global batch.
 from collections.abc import Callable
 from typing import Any
 
+from torch.optim.lr_scheduler import ChainedScheduler
+
 from everstep.errors import StateMismatch
 from everstep.memory.objects import Objects
 from everstep.memory.resizing.per_rank import Rules
+from everstep.torch_private.schedulers import count_in
 
 # The counters are read after this many steps that follow a start, a resume or a save.
 STEPS_MEASURED = 4
@@ -137,7 +140,10 @@ class Increments:
         for name, it in (self.found_schedulers() | self._objects.by_name).items():
             if hasattr(type(it), "step") and self._rules.applying_to(name) is None:
                 # accelerate wraps the scheduler.
-                count = getattr(getattr(it, "scheduler", it), "last_epoch", None)
+                scheduler = getattr(it, "scheduler", it)
+                count = getattr(scheduler, "last_epoch", None)
+                if isinstance(scheduler, ChainedScheduler):
+                    count = count_in(vars(scheduler))
                 if type(count) is int:
                     counts[name] = count
         return counts

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, SequentialLR
 
-from everstep.torch_private.schedulers import inner_schedulers, milestones_of
+from everstep.torch_private.schedulers import count_in, inner_schedulers, milestones_of
 
 # The rates of this many steps are recorded at even distances, and of as many at growing ones.
 SAMPLES = 100
@@ -52,7 +52,7 @@ def stepped_per_rank(objects: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def record_schedule(scheduler: Any, ranks: int, steps_left: int) -> RankSchedule:
-    count = getattr(scheduler, "last_epoch", 0)
+    count = count_in(vars(scheduler))
     even = {steps_left * it // SAMPLES for it in range(SAMPLES)}
     growing = {int(steps_left ** (it / SAMPLES)) for it in range(SAMPLES)}
     rates = {}

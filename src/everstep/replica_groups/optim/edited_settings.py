@@ -6,7 +6,7 @@ the state from another. After a checkpoint, the edits apply as with in-memory ch
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch.optim import Optimizer
@@ -43,31 +43,26 @@ class EditedSettings:
     def note_step(self) -> None:
         self._edits = None
 
-    def apply(self, loaded: Mapping[str, str]) -> None:
-        """Apply the edits to a loaded checkpoint, which has these settings.
+    def apply(self, read_settings: Callable[[], Mapping[str, str]]) -> None:
+        """Apply the edits to a loaded checkpoint. The argument returns the present settings.
 
         Raises StateMismatch if one cannot apply. The checkpoint must then be loaded again.
         """
         script, initial = self._script_settings, self._initial_job_settings
-        if self._edits is None or not initial:
+        if self._edits is None or not (script and initial):
             return
+        loaded = read_settings()
         names = [it for it in overridden(script, initial, loaded) if it in initial]
         former = script | {name: initial[name] for name in names}
         # An optimizer's settings have no owner in their names.
         built = former | {f"{_OPTIMIZER}.{name}": value for name, value in former.items()}
-        kept: set[str] = set()
-
-        def choose_length(length: Length) -> float:
-            # A shorter length may follow from a larger batch, and the count would then be past it.
-            if length.built >= length.former:
-                return length.built
-            kept.add(length.name)
-            return length.loaded
-
         self._edits.complete_load(SettingsRecord(built=built, loaded_at=()), ())
-        line = self._edits.apply(may_have_new_function=False, choose_length=choose_length)
+        line = self._edits.apply(may_have_new_function=False, choose_length=_unless_shorter)
         self._edits.advance({})
-        self._initial_job_settings = script | {it: initial[it] for it in kept & initial.keys()}
+        # An edit that has had no effect is still one at the next start.
+        present = read_settings()
+        unused = {it: initial[it] for it in names if present.get(it) == loaded[it]}
+        self._initial_job_settings = script | unused
         if line:
             self.applied = line
             log.info("%s", line)
@@ -95,3 +90,8 @@ class EditedSettings:
             )
             # The state may be loaded again, and one warning is enough.
             self._script_settings = {}
+
+
+def _unless_shorter(length: Length) -> float:
+    """A shorter length may follow from a larger batch, and the count would then be past it."""
+    return length.built if length.built >= length.former else length.loaded

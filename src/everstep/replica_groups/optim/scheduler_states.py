@@ -31,7 +31,7 @@ from everstep.state.layout import check_travels
 from everstep.state.optimizer_settings import flatten_setting
 from everstep.torch_private.schedulers import (
     STEP_COUNTERS,
-    inner_schedulers,
+    count_in,
     last_rates,
 )
 
@@ -101,7 +101,7 @@ class FollowedScheduler:
     @property
     def count(self) -> int:
         """How often the scheduler has been stepped."""
-        return _count_in(self.state())
+        return count_in(self.state())
 
     def state(self) -> dict[str, Any]:
         """Return the scheduler's state, without any scheduler or optimizer that it merely holds.
@@ -125,7 +125,7 @@ class FollowedScheduler:
         It may have stepped it there. Or it has added the job's step within a LambdaLR's function,
         which then gives the job's rate at count 0.
         """
-        if self.count == _count_in(saved.state) > 0:
+        if self.count == count_in(saved.state) > 0:
             return True
         rates = last_rates(self._attributes)
         return issubclass(self.kind, LambdaLR) and are_equal(rates, last_rates(saved.state))
@@ -330,7 +330,7 @@ class SchedulerStates:
         followed.began_with = saved.began_with or followed.own_settings
         followed.cycle_length = saved.cycle_length
         # A checkpoint at the end of a cycle has the scheduler that the script is about to replace.
-        if _count_in(saved.state) == saved.cycle_length and not followed.required_name:
+        if count_in(saved.state) == saved.cycle_length and not followed.required_name:
             self._say(logging.INFO, _NEXT_CYCLE, name)
             return None
         # If no settings were alike, the match came from `stands_at`, and nothing is left to load.
@@ -346,7 +346,7 @@ class SchedulerStates:
         counterparts = {it: saved for it in new if (saved := self._claim(it, loaded))}
         stepped = []
         for followed, saved in counterparts.items():
-            saved_count = _count_in(saved.state)
+            saved_count = count_in(saved.state)
             # The script may have stepped the scheduler once already, and the load undoes that. The
             # script has created it either at count 0 or at the saved count, so one step gives 1 or
             # the saved count plus 1. If the saved count is 1 too, only an update of the optimizer
@@ -377,7 +377,7 @@ class SchedulerStates:
         if updates_since_load > 1:
             self._loaded = None
             for saved in loaded.waiting:
-                self._say(logging.ERROR, _NOT_MADE, saved.class_name, _count_in(saved.state))
+                self._say(logging.ERROR, _NOT_MADE, saved.class_name, count_in(saved.state))
 
     def _say(self, level: int, text: str, class_name: str, *values: object) -> None:
         """Log this once for each class. A group that is catching up loads the state many times."""
@@ -395,14 +395,6 @@ def _saved_in(state: Mapping[str, Any]) -> tuple[list[_Saved], list[_Saved]]:
     return required, [_Saved(**saved) for saved in state.get(FURTHER_SCHEDULERS_KEY, {}).values()]
 
 
-def _count_in(state: Mapping[str, Any]) -> int:
-    """Return how often the scheduler with this state was stepped."""
-    # A ChainedScheduler has no counter of its own.
-    if "last_epoch" not in state and (inner := inner_schedulers(state)):
-        return _count_in(inner[0])
-    return int(state.get("last_epoch", 0))
-
-
 def _initial_settings(scheduler: Any) -> list[tuple[str, str]]:
     """Return the settings by which a scheduler that was just made is known in another process."""
     attributes = vars(scheduler)
@@ -410,7 +402,7 @@ def _initial_settings(scheduler: Any) -> list[tuple[str, str]]:
     settings = list(flatten_setting("", state))
     if isinstance(scheduler, LambdaLR):
         # Its settings are hidden in its function, and only its rate tells something of them.
-        settings += flatten_setting(f"rate at {_count_in(state)}", last_rates(attributes))
+        settings += flatten_setting(f"rate at {count_in(state)}", last_rates(attributes))
     return settings
 
 
