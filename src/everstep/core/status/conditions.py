@@ -30,6 +30,7 @@ class ConditionKind(str, enum.Enum):
     WRITES_SLOW = "writes-slow"
     SAVES_SLOW = "saves-slow"
     REPLICA_MISSING = "replica-missing"
+    SLOWDOWN = "slowdown"
 
 
 class Condition(msgspec.Struct, frozen=True):
@@ -53,6 +54,8 @@ class Kind(NamedTuple):
     # when a training starts or resumes. Otherwise whoever has opened it must clear it.
     clears_at_commit: bool = False
     clears_at_start: bool = False
+    # Whether the notification is sent again each hour. A job may be slow for a good reason.
+    repeats: bool = True
 
 
 KINDS = {
@@ -110,5 +113,12 @@ KINDS = {
         cleared="the in-memory checkpoint is replicated again",
         clears_at_commit=True,
         clears_at_start=True,
+    ),
+    ConditionKind.SLOWDOWN: Kind(
+        "a lasting slowdown",
+        AlarmCause.LOW_GOODPUT,
+        opened="the job has become slower",
+        cleared="the job no longer counts as slower than usual",
+        repeats=False,
     ),
 }

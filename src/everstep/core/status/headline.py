@@ -16,9 +16,8 @@ from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.job_anomalies import about_divergence
 from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
+from everstep.core.status.usual_speed import DEGRADED_SHARE, about_slowdown
 
-# A job that steps at less than this share of its usual speed is degraded.
-DEGRADED_SHARE = 0.67
 # A job that lacks groups or nodes is degraded anyway.
 # Its headline adds the speed if it is below this share.
 MENTIONED_SHARE = 0.9
@@ -41,7 +40,7 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     speed_share = None
     if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
         speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
-    conditions = open_conditions(summary)
+    conditions = open_conditions(summary, has_ended=ending is not None)
     problems = [KINDS[it.kind].phrase for it in conditions]
     # Before the first step, groups are missing only because they are still starting.
     if is_stepping and summary["step"]:
@@ -77,7 +76,7 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     }
 
 
-def open_conditions(summary: Job) -> list[Condition]:
+def open_conditions(summary: Job, *, has_ended: bool) -> list[Condition]:
     """Return the conditions that the agents report, and those that the members' heartbeats show."""
     texts = dict(summary["memory"]["conditions"]) if summary["memory"] else {}
     if summary["diverged"]:
@@ -86,6 +85,10 @@ def open_conditions(summary: Job) -> list[Condition]:
     if summary["save_failure"] and summary["state"] != OverallState.FINISHED:
         why = f"the latest checkpoint was not written: {summary['save_failure']}"
         texts[ConditionKind.WRITES_FAIL.value] = why
+    # The speed of a job that has ended is no problem any more.
+    is_over = has_ended or summary["state"] == OverallState.FINISHED
+    if summary["slowdown"] and not is_over:
+        texts[ConditionKind.SLOWDOWN.value] = about_slowdown(summary["slowdown"], summary["job"])
     return [Condition(kind, texts[kind.value]) for kind in ConditionKind if kind.value in texts]
 
 

@@ -3,6 +3,7 @@
 import collections
 import itertools
 import statistics
+from collections.abc import Hashable
 from typing import NamedTuple
 
 import msgspec
@@ -16,6 +17,8 @@ from everstep.core.status.loop_position import LoopPosition
 from everstep.core.status.loss_curve import LossCurve
 from everstep.core.status.saves import Saves
 from everstep.core.status.stall_time import STALLED_S, StallTime
+from everstep.core.status.usual_speed import UsualSpeed
+from everstep.core.types import BoundedDict
 
 # The job's step is sampled this often.
 SAMPLE_S = 1.0
@@ -24,7 +27,7 @@ RECENT_S = 15.0
 # The job's status includes a *graph* of the speed over time, with at most this many points. When
 # the graph is full, every other point is dropped, and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The usual speed, a median over the graph, needs at least this many points.
+# A median over the graph needs at least this many points.
 POINTS_MIN = 3
 # If steps take longer than this, too few fit into RECENT_S, so the speed comes from their
 # durations.
@@ -32,6 +35,8 @@ SLOW_STEP_S = 2.0
 # The current speed is then the average over this many steps.
 RECENT_SLOW_STEPS = 3
 DURATIONS_MAX = 200
+# The usual speeds of this many stages and sizes are kept.
+USUAL_SPEEDS_MAX = 100
 # No heartbeat has reported a step yet.
 _NO_STEP = -1
 
@@ -82,6 +87,13 @@ class TrainingStats:
         self._point_interval_s = SAMPLE_S
         # The durations of the latest steps in seconds, as estimated from heartbeats.
         self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
+        # The current stage, as given to `note_stage`, and the number of groups that train.
+        self._stage: Hashable = None
+        self._groups = 1
+        # Each stage and number of groups has its own usual speed, which applies again when the job
+        # returns to it.
+        self._usual_speeds: dict[tuple[Hashable, int], UsualSpeed] = BoundedDict(USUAL_SPEEDS_MAX)
+        self._usual_speed = self._usual_speeds[self._stage, self._groups] = UsualSpeed()
 
     def for_next_history(self, history: str, now: float) -> "TrainingStats":
         """Return the stats of the history that follows. Only a failure to save carries over."""
@@ -91,6 +103,7 @@ class TrainingStats:
 
     def record_heartbeat(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
+        self._select_usual_speed(self._stage, groups)
         self._note_step(beat, now)
         self._stalls.record_heartbeat(beat, now)
         self.saves.record_heartbeat(beat, now)
@@ -99,10 +112,24 @@ class TrainingStats:
         if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
             self._sample(groups, now)
 
+    def note_stage(self, stage: Hashable) -> None:
+        """Note what the job's speed depends on, such as its training stage and its nodes."""
+        self._select_usual_speed(stage, self._groups)
+
+    def _select_usual_speed(self, stage: Hashable, groups: int) -> None:
+        if (stage, groups) == (self._stage, self._groups):
+            return
+        self._stage = stage
+        self._groups = groups
+        self._usual_speed.note_break()
+        self._usual_speed = self._usual_speeds.pop((stage, groups), None) or UsualSpeed()
+        self._usual_speeds[stage, groups] = self._usual_speed
+
     def note_restart(self) -> None:
         """Keep the time until the next step out of the current speed, since all workers restart."""
         self._recent.clear()
         self._first_step = self._step
+        self._usual_speed.note_break()
         self.losses.note_restart()
 
     def record_leaver_heartbeat(self, beat: Heartbeat, now: float) -> None:
@@ -135,6 +162,8 @@ class TrainingStats:
             # durations are recorded only from step 101 on.
             if self._step > self._first_step:
                 self._durations.append((now - self._stepped_at) / (beat.step - self._step))
+            if beat.step > self._first_step:
+                self._usual_speed.note_step(beat.step, now)
             self._step = beat.step
             self._stepped_at = now
         if self._position.has_replay_advanced():
@@ -153,7 +182,11 @@ class TrainingStats:
     def _current_stall_s(self, now: float) -> float:
         if self._step == self._first_step or self._step == _NO_STEP:
             return 0.0
-        return self._stalls.current_s(self._stepped_at, self._usual_rate(self._graph()), now)
+        if self._usual_speed.slow_since is None:
+            expected = self._usual_rate(self._graph())
+        else:
+            expected = self._usual_speed.recent_steps_per_s
+        return self._stalls.current_s(self._stepped_at, expected, now)
 
     def _graph(self) -> list[tuple[_Point, float]]:
         """Pair each point with the steps a second since the previous point."""
@@ -180,7 +213,7 @@ class TrainingStats:
     def status(self, now: float) -> dict[str, object]:
         """Return the entry "pace" of the job's status, as plain JSON values.
 
-        "steps_per_s" is the speed of the last moments. "usual_steps_per_s" is the median speed with
+        "steps_per_s" is the speed of the last moments. "usual_steps_per_s" is the usual speed with
         all groups, for comparison. The key "history" has the graph, oldest first. Each point has
         its age in seconds, and the steps per second since the previous point.
         """
@@ -191,6 +224,8 @@ class TrainingStats:
             "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
             "steps_per_s": _rounded(self._current_rate(now)),
             "usual_steps_per_s": _rounded(self._usual_rate(graph)),
+            "former_steps_per_s": _rounded(self._usual_speed.former_steps_per_s),
+            "slowdown": self.slowdown(now),
             **self.losses.status(now),
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
             "saves_to": self.saves.folder,
@@ -200,6 +235,17 @@ class TrainingStats:
             "time": msgspec.structs.asdict(self._job_time),
             "stalls": {"past_s": self._stalls.past_s, "current_s": self._current_stall_s(now)},
             "history": [[round(now - point.at, 1), round(rate, 3)] for point, rate in graph],
+        }
+
+    def slowdown(self, now: float) -> dict[str, float | None] | None:
+        """Return the figures of a lasting slowdown, or None if there is none."""
+        speed = self._usual_speed
+        if speed.slow_since is None:
+            return None
+        return {
+            "steps_per_s": _rounded(speed.recent_steps_per_s),
+            "usual_steps_per_s": _rounded(speed.steps_per_s),
+            "found_s_ago": round(now - speed.slow_since, 1),
         }
 
     @property
@@ -225,8 +271,10 @@ class TrainingStats:
 
         1. The speed that the members report, if this lighthouse has hardly seen the job step with
            all its groups. It may have started only after a group had failed.
-        2. The median duration of a step, if steps take longer than SLOW_STEP_S.
-        3. The median speed in the graph.
+        2. The UsualSpeed of the current stage with all groups.
+        3. Nothing, if an earlier stage has one, since the remaining sources describe that stage.
+        4. The median duration of a step, if steps take longer than SLOW_STEP_S.
+        5. The median speed in the graph.
         """
         most_groups_ever = self._full_speed.groups
         points_with_all_groups = [
@@ -236,23 +284,22 @@ class TrainingStats:
         reported_by_members = self._full_speed.steps_per_s
         if has_hardly_seen_all_groups and reported_by_members:
             return reported_by_members
+        stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
+        # This is the largest number of groups that at least POINTS_MIN points have reached. If the
+        # points have 2, 4, 4, 4 and 5 groups, it is 4. So a long shortage sets no usual speed.
+        all_groups = self._groups
+        if len(stepping) >= POINTS_MIN:
+            all_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
+        learned = {key: it.steps_per_s for key, it in self._usual_speeds.items() if it.steps_per_s}
+        if (self._stage, all_groups) in learned:
+            return learned[self._stage, all_groups]
+        if any(stage != self._stage for stage, _ in learned):
+            return None
         if self._has_slow_steps:
             return 1 / statistics.median(self._durations)
-        return _median_rate(graph)
-
-
-def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
-    """Return the median steps per second, over the graph's points with the most groups.
-
-    Points with fewer groups are ignored, so that a long shortage does not set the usual speed.
-    """
-    stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
-    if len(stepping) < POINTS_MIN:
-        return None
-    # This is the largest number of groups that at least POINTS_MIN points have reached. If the
-    # points have 2, 4, 4, 4 and 5 groups, it is 4.
-    enough_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
-    return statistics.median_high(rate for groups, rate in stepping if groups >= enough_groups)
+        if len(stepping) < POINTS_MIN:
+            return None
+        return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
 
 
 def _rounded(steps_per_s: float | None) -> float | None:

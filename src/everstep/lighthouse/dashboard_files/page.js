@@ -157,6 +157,7 @@ function epochAndBatch({ loop }) {
 function headline(summary) {
   const rate = summary.steps_per_s;
   const usual = summary.usual_steps_per_s;
+  const formerly = summary.former_steps_per_s ? `, formerly ${speed(summary.former_steps_per_s)}` : "";
   return h("div", { class: "headline" },
     h("h1", { class: toneOfJob(summary) }, headlineOf(summary)),
     isStale(summary) && h("span", {}, `last seen at ${clock(summary.at, Date.now() / 1000)}`),
@@ -168,7 +169,7 @@ function headline(summary) {
         summary.counts_from_restart && " since the restart",
         summary.script_last_step && ` of ${formatCount(summary.script_last_step)}`),
     isStepping(summary) && rate !== null &&
-      h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
+      h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}${formerly}`) : ""),
     summary.done_in_s !== null && !isOffline &&
       h("span", {}, "done in ", h("b", {}, exactDuration(summary.done_in_s)),
         h("span", { class: "dim" }, ` ${dayAndTime(summary.at + summary.done_in_s)}`)),
