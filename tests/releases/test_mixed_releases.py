@@ -98,6 +98,23 @@ def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthou
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
 
 
+@pytest.mark.soak
+def test_a_job_of_the_last_release_refuses_todays_new_orders_and_trains_on(start, tmp_path):
+    (tmp_path / "endless.py").write_text(IN_MEMORY.replace("(12)", "(10**9)"))
+    meeting = ("--lighthouse", lighthouse_of("today", start))
+    job = start(
+        LAST, "run", *meeting, "--node-name=old", "--no-standby", "--max-restarts=1", "endless.py"
+    )
+    job.expect_line("step 20", DEADLINE_S)
+    for arguments in (["stragglers"], ["nodes", "exclude", "old"]):
+        command = start("today", *arguments, *meeting)
+        assert command.wait(DEADLINE_S) == 90
+        assert "node old runs Everstep 0.9, whose jobs cannot" in command.output()
+    assert start("today", "stop", *meeting).wait(DEADLINE_S) == 0
+    assert job.wait(DEADLINE_S) == 0
+    assert "undecodable" not in job.output()
+
+
 @pytest.mark.parametrize(
     ("release", "options"),
     [

@@ -164,6 +164,14 @@ def why(args: Namespace) -> None:
         print_line(status_view.why(summary, args.group, target))
 
 
+@command(JSON, *JOB_OPTIONS)
+def stragglers(args: Namespace) -> None:
+    """Measure a running job, and name the rank or the line that slows it down."""
+    from everstep.commands.stragglers import find_stragglers
+
+    find_stragglers(target_of(args), as_json=args.json)
+
+
 @command(
     option(
         "file",

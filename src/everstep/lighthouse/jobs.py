@@ -17,7 +17,6 @@ from typing import Any
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.failover.messages import Course, DuplicateJob
-from everstep.core.hangs.inquiry import HangNotice
 from everstep.core.job_mode import WORLD
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
@@ -28,17 +27,19 @@ from everstep.core.lighthouse.lighthouse import (
     StartNewHistory,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
-from everstep.core.node_reports import LastWrite, Order
+from everstep.core.node_reports import LastWrite
 from everstep.core.status.alarms import Alarms, Answer, Ask
 from everstep.core.status.incidents import Reason
 from everstep.core.status.memory_status import about_stop
 from everstep.core.status.summary import graphs
+from everstep.core.stragglers import measurement
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
 from everstep.lighthouse.event_stream import EventStreams
+from everstep.lighthouse.exclusion import exclude_node
 from everstep.lighthouse.job import Job, make_machine
 from everstep.lighthouse.journal import Journals
-from everstep.lighthouse.orders import STOPPED, Orders
+from everstep.lighthouse.orders import STOPPED, Orders, ToAgent
 from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
@@ -155,6 +156,14 @@ class Jobs:
         summary = self._summarize(job_id, status, ALARM_ROWS_MAX)
         return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary, time.monotonic())
 
+    def measure(self, job_id: str, asker: str, *, is_last: bool) -> measurement.Answer:
+        """Answer one request of `everstep stragglers`. Raises LookupError."""
+        self._require_job(job_id)
+        if is_last:
+            self.orders(job_id).registry.measurement.release(asker)
+            return measurement.Answer()
+        return self.orders(job_id).measure(asker, self._status_of(job_id) or {})
+
     def note_last_write(self, job_id: str, write: LastWrite) -> None:
         """Take in an exiting agent's report. An unknown job raises LookupError."""
         self._require_job(job_id)
@@ -183,10 +192,10 @@ class Jobs:
 
     def orders(self, job_id: str) -> Orders:
         if job_id not in self._orders:
-            self._orders[job_id] = Orders(self._send_order)
+            self._orders[job_id] = Orders(self._send_order, job_id)
         return self._orders[job_id]
 
-    def _send_order(self, order: Order | HangNotice, links: list[int]) -> None:
+    def _send_order(self, order: ToAgent, links: list[int]) -> None:
         assert self._server is not None
         self._server.send(order, links)
 
@@ -250,8 +259,8 @@ class Jobs:
                 return answer
             case "drain" if not members_and_absent and orders.registry.groups() == [WORLD]:
                 raise LookupError(
-                    f"job {job_id!r} has no replica groups. To take a node out of it, send SIGTERM "
-                    "to that node's `everstep run`"
+                    f"job {job_id!r} has no replica groups. To take a node out of it, run "
+                    "`everstep nodes exclude NODE`"
                 )
             # A group that does not train reaches no step boundary, so its agent must end it.
             case "drain" if name not in members_and_absent:
@@ -299,6 +308,8 @@ class Jobs:
                     answer = "no group is running, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     answer += f"; but the job is currently waiting: {waits}"
+            case "exclude-node":
+                return exclude_node(name, status, orders, job.machine.needs())
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may rejoin"

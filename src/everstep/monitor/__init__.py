@@ -6,10 +6,10 @@ Heartbeats go into the *page*, a block of memory that a worker shares with its a
 core/hangs/ explains intervals and their limits.
 
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
-                     step_hook.py, flight_recorder.py
+                     step_hook.py, flight_recorder.py, sampler.py, sampled_thread.py, sampled_gpu.py
     between them     page.py, events.py, agent_notes.py, steps_file.py, life_mutex.py
     in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py,
-                     step_probe.py, collective_probe.py, activity.py, tcp_traffic.py
+                     step_probe.py, collective_probe.py, sampler_probe.py, activity.py, tcp_traffic.py
 
 Nothing here imports torch. The names below are loaded when they are first used, because every
 worker imports this package before its script begins.

@@ -30,6 +30,8 @@ class ConditionKind(str, enum.Enum):
     WRITES_SLOW = "writes-slow"
     SAVES_SLOW = "saves-slow"
     REPLICA_MISSING = "replica-missing"
+    SLOW_RANK = "slow-rank"
+    UNEVEN_WORK = "uneven-work"
     SLOWDOWN = "slowdown"
 
 
@@ -114,8 +116,21 @@ KINDS = {
         clears_at_commit=True,
         clears_at_start=True,
     ),
+    ConditionKind.SLOW_RANK: Kind(
+        "a late rank",
+        AlarmCause.LOW_GOODPUT,
+        opened="a rank holds up the others",
+        cleared="no rank holds up the others any more",
+    ),
+    ConditionKind.UNEVEN_WORK: Kind(
+        "uneven work",
+        AlarmCause.LOW_GOODPUT,
+        opened="the ranks have uneven work",
+        cleared="the ranks have even work again",
+        repeats=False,
+    ),
     ConditionKind.SLOWDOWN: Kind(
-        "a lasting slowdown",
+        "a slowdown",
         AlarmCause.LOW_GOODPUT,
         opened="the job has become slower",
         cleared="the job no longer counts as slower than usual",

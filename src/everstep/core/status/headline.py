@@ -9,6 +9,8 @@ does not show that, because programs rely on its values. Only its `headline` doe
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import msgspec
+
 from everstep.core.job_mode import WORLD, JobMode
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.conditions import KINDS, Condition, ConditionKind
@@ -16,7 +18,10 @@ from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.job_anomalies import about_divergence
 from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
-from everstep.core.status.usual_speed import DEGRADED_SHARE, about_slowdown
+from everstep.core.status.speed_conditions import speed_conditions
+from everstep.core.status.usual_speed import DEGRADED_SHARE
+from everstep.core.stragglers import wording
+from everstep.core.stragglers.measurement import Result
 
 # A job that lacks groups or nodes is degraded anyway.
 # Its headline adds the speed if it is below this share.
@@ -40,7 +45,8 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     speed_share = None
     if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
         speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
-    conditions = open_conditions(summary, has_ended=ending is not None)
+    watched: Result | None = msgspec.convert(agents.get("stragglers"), Result | None)
+    conditions = open_conditions(summary, watched, has_ended=ending is not None)
     problems = [KINDS[it.kind].phrase for it in conditions]
     # Before the first step, groups are missing only because they are still starting.
     if is_stepping and summary["step"]:
@@ -67,6 +73,9 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
             {"kind": it.kind.value, "phrase": KINDS[it.kind].phrase, "text": it.text}
             for it in conditions
         ],
+        "stragglers": None
+        if watched is None
+        else {**agents["stragglers"], "limits": wording.limits(watched)},
         "speed_share": speed_share,
         "last_step": last_step if has_last_step else None,
         "script_step": as_script_counts(summary, summary["step"]),
@@ -76,8 +85,8 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     }
 
 
-def open_conditions(summary: Job, *, has_ended: bool) -> list[Condition]:
-    """Return the conditions that the agents report, and those that the members' heartbeats show."""
+def open_conditions(summary: Job, watched: Result | None, *, has_ended: bool) -> list[Condition]:
+    """Return the conditions that the agents report, and those that the lighthouse finds."""
     texts = dict(summary["memory"]["conditions"]) if summary["memory"] else {}
     if summary["diverged"]:
         texts[ConditionKind.DIVERGED.value] = about_divergence(summary["diverged"])
@@ -86,9 +95,9 @@ def open_conditions(summary: Job, *, has_ended: bool) -> list[Condition]:
         why = f"the latest checkpoint was not written: {summary['save_failure']}"
         texts[ConditionKind.WRITES_FAIL.value] = why
     # The speed of a job that has ended is no problem any more.
-    is_over = has_ended or summary["state"] == OverallState.FINISHED
-    if summary["slowdown"] and not is_over:
-        texts[ConditionKind.SLOWDOWN.value] = about_slowdown(summary["slowdown"], summary["job"])
+    if not has_ended and summary["state"] != OverallState.FINISHED:
+        for kind, text in speed_conditions(summary["slowdown"], watched, summary["job"]).items():
+            texts[kind.value] = text
     return [Condition(kind, texts[kind.value]) for kind in ConditionKind if kind.value in texts]
 
 

@@ -122,7 +122,7 @@ class TrainingStats:
         self._stage = stage
         self._groups = groups
         self._usual_speed.note_break()
-        self._usual_speed = self._usual_speeds.pop((stage, groups), None) or UsualSpeed()
+        self._usual_speed = self._usual_speeds.pop((stage, groups), UsualSpeed())
         self._usual_speeds[stage, groups] = self._usual_speed
 
     def note_restart(self) -> None:
@@ -236,6 +236,11 @@ class TrainingStats:
             "stalls": {"past_s": self._stalls.past_s, "current_s": self._current_stall_s(now)},
             "history": [[round(now - point.at, 1), round(rate, 3)] for point, rate in graph],
         }
+
+    @property
+    def learned_steps_per_s(self) -> float | None:
+        """The usual speed of the current stage and size, once enough steps have shown it."""
+        return self._usual_speed.steps_per_s
 
     def slowdown(self, now: float) -> dict[str, float | None] | None:
         """Return the figures of a lasting slowdown, or None if there is none."""

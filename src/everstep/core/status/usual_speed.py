@@ -13,8 +13,6 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from everstep.core.commands import everstep_command
-
 # A span lasts at least this long, and ends with a step. Steps are reported about once a second.
 SPAN_S = 15.0
 # The usual speed is a median of this many spans. With fewer, luck would raise it.
@@ -107,13 +105,6 @@ class UsualSpeed:
 
 def _median(spans: Iterable[_Span]) -> float:
     return statistics.median_low(it.steps_per_s for it in spans)
-
-
-def about_slowdown(slowdown: Mapping[str, Any], job_id: str) -> str:
-    """Describe the entry "slowdown" of a job's summary."""
-    ratio = slowdown["usual_steps_per_s"] / slowdown["steps_per_s"]
-    command = everstep_command("stragglers", job=None if job_id == "default" else job_id)
-    return f"steps take {ratio:.1f} times as long as usual. To find the cause, run `{command}`"
 
 
 def expected_steps_per_s(pace: Mapping[str, Any]) -> float | None:

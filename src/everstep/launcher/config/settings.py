@@ -261,12 +261,13 @@ def _node_spec(
 
 
 def _max_restarts(options: ParsedOptions) -> int:
-    """Return the maximum number of restarts, and check the options around --restart-on-hang."""
-    if options.restart_on_hang and options.no_step_watch:
-        raise ConfigError(
-            f"{options.named('restart_on_hang')} needs the step counting that "
-            f"{options.named('no_step_watch')} turns off; specify only one"
-        )
+    """Return the maximum number of restarts, and check the options that need step counting."""
+    for name in ("restart_on_hang", "watch_stragglers"):
+        if getattr(options, name) and options.no_step_watch:
+            raise ConfigError(
+                f"{options.named(name)} needs the step counting that "
+                f"{options.named('no_step_watch')} turns off; specify only one"
+            )
     if options.hang_timeout is not None and not options.restart_on_hang:
         raise ConfigError(
             f"{options.named('hang_timeout')} requires --restart-on-hang: pass that too"

@@ -95,5 +95,6 @@ class FailureReporter:
         is_left_to_final_report = bool(incident.ends_with and self._reported_causes)
         if incident.text != self._logged_failure and not is_left_to_final_report:
             # `is_follow_up` means that the line adds to an earlier one, and has no new failure.
-            log.log(logging.INFO if incident.is_follow_up else logging.WARNING, "%s", incident.text)
+            is_warning = incident.is_warning or not incident.is_follow_up
+            log.log(logging.WARNING if is_warning else logging.INFO, "%s", incident.text)
         return True

@@ -1,0 +1,1 @@
+"""Tests of core/stragglers/, on simulated ranks."""
