@@ -153,7 +153,7 @@ soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
 	@scripts/compat.sh '$(COMPAT_PYTHONS)' '$(COMPAT_TORCH)' $(COMPAT_TESTS)
 
-BENCHES := $(addprefix launcher/,rendezvous restart monitor step_watch inprocess) \
+BENCHES := $(addprefix launcher/,rendezvous restart monitor step_watch stragglers inprocess) \
 	$(addprefix memory/,checkpoints directory scale) \
 	$(addprefix replica_groups/,converted timeline steady_state node_cost checkpoints comparison sharded) \
 	$(addprefix replica_groups/,recovery live_recovery failures failover lighthouse scale)

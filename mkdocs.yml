@@ -53,6 +53,7 @@ nav:
           - docs/guides/monitoring.md
           - docs/guides/experiment-trackers.md
           - docs/guides/hangs.md
+          - docs/guides/slow-job.md
           - docs/guides/troubleshooting.md
   - Integrations:
       - docs/integrations/slurm.md

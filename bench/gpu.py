@@ -156,6 +156,15 @@ CHECKS = (
         command=("bench/replica_groups/failures.py", "--times", "1", "--only", "hang", "--json"),
     ),
     Check(
+        name="capture",
+        claim="the sampler of `everstep stragglers` times steps, and breaks no capture of a CUDA graph",
+        limit_s=60,
+        command=("bench/launcher/sampler_capture.py",),
+        takes_device=False,
+        needs_gpu=True,
+        smaller=("--captures", "0"),
+    ),
+    Check(
         name="fsdp",
         claim="FSDP2 in each of two groups",
         limit_s=60,

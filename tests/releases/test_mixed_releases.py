@@ -103,7 +103,14 @@ def test_a_job_of_the_last_release_refuses_todays_new_orders_and_trains_on(start
     (tmp_path / "endless.py").write_text(IN_MEMORY.replace("(12)", "(10**9)"))
     meeting = ("--lighthouse", lighthouse_of("today", start))
     job = start(
-        LAST, "run", *meeting, "--node-name=old", "--no-standby", "--max-restarts=1", "endless.py"
+        LAST,
+        "run",
+        *meeting,
+        "--node-name=old",
+        "--rdzv-id=default",
+        "--no-standby",
+        "--max-restarts=1",
+        "endless.py",
     )
     job.expect_line("step 20", DEADLINE_S)
     for arguments in (["stragglers"], ["nodes", "exclude", "old"]):

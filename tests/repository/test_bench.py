@@ -343,6 +343,14 @@ def test_inprocess_times_an_exception_until_all_are_back(run: Run) -> None:
     assert len(found["es.restartable, 2 ranks"]) == 3
 
 
+@pytest.mark.soak
+def test_the_search_for_stragglers_is_timed_on_jobs_in_which_it_is_right(run: Run) -> None:
+    found = run("bench/launcher/stragglers.py", "--blocks", "3", "--ranks", "800")
+    assert found["worker"]["step_us"] > 0
+    findings = [(it["finding"], it["rank"]) for it in found["lighthouse"].values()]
+    assert findings == [(None, None), ("late-rank", 5), ("uneven-work", None)]
+
+
 def checks_of_a_gpu(
     tmp_path: Path, spawn: Spawner, *only: str, deadline_s: float
 ) -> dict[str, str]:

@@ -87,7 +87,7 @@ def _lines(answer: Answer, target: LinkTarget) -> list[str]:
         exclude = target.command("nodes", "exclude", finding.node) if result.nodes > 1 else ""
         lines = [wording.describe(finding), wording.remedy(finding, exclude)]
     lines += wording.limits(result)
-    if wording.may_be_gpu(result) and answer.clocks:
+    if result.may_be_gpu and answer.clocks:
         lines.append("The GPUs' clocks, by nvidia-smi:")
         lines += [f"  {line}" for line in wording.about_clocks(answer.clocks)]
     return lines

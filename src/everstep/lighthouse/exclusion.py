@@ -25,14 +25,15 @@ def exclude_node(machine: str, status: Status, orders: Orders, needs: Needs) -> 
     orders.require_own_release("cannot exclude a node on request")
     links = orders.registry.specs()
     if machine in status["excluded_nodes"] or any(
-        node.machine_name == machine and orders.is_leaving(node) for _, node in links.values()
+        node.machine_name == machine and orders.is_leaving(link)
+        for link, (_, node) in links.items()
     ):
         raise LookupError(f"node {machine} is excluded already")
     # The agents of excluded machines may still be connected, but are about to go.
     staying = {
         link: node
         for link, (_, node) in links.items()
-        if not orders.is_leaving(node) and node.machine_name not in status["excluded_nodes"]
+        if not orders.is_leaving(link) and node.machine_name not in status["excluded_nodes"]
     }
     here = {link: node for link, node in staying.items() if node.machine_name == machine}
     others = {link: node for link, node in staying.items() if link not in here}

@@ -32,7 +32,8 @@ class SampledThread:
         # Everstep's own code may wait for other ranks too, as in the checks of a checkpointer.
         if next((it for it in files if not is_standard_library(it)), "").startswith(f"{OURS}/"):
             return None
-        is_loading = any(folder in file for file in files for folder in _LOADER_FOLDERS)
+        all_files = "\n".join(files)
+        is_loading = any(folder in all_files for folder in _LOADER_FOLDERS)
         # A file's name need not be valid Unicode.
         line = self._useful_line(frames).encode(errors="replace").decode()
         return Place(Cause.LOADER if is_loading else Cause.LINE, line[-TEXT_CHARS_MAX:])

@@ -223,6 +223,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"export( [A-Z_]+=\S+)+",  # test_examples, and the next
         r"REPLICA_GROUP_ID=\d (python|torchrun --standalone --nproc-per-node 1) examples/train_ddp\.py --steps \d+",
         r"everstep status( --(lighthouse|job) \S+)?",  # lighthouse/test_command
+        r"everstep nodes exclude \w+",  # launcher/workers/test_straggler_watch
         r"everstep rollback \d+( --[\w-]+ \S+)*",  # train/checkpoints/test_rollback
         # lighthouse/test_events
         r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from everstep.core.node_reports import NodeReport
 from everstep.core.stragglers.measurement import Measurement, Reporter
-from everstep.core.stragglers.messages import Cause, Place
+from everstep.core.stragglers.messages import Cause, NodeClocks, Place
 from everstep.core.stragglers.windows import SampledStep, summarize
 
 MODEL = Place(Cause.LINE, "train.py:40")
@@ -71,7 +71,13 @@ class SimulatedJob:
         while self._step_ends_at <= self.now:
             self._begin_step()
         for node in range(len(self._samples) // RANKS_PER_NODE):
-            report = NodeReport(round=self.round, steps=self.step, windows=(*self._windows(node),))
+            wants_clocks = node in self._latest and self._latest[node].wants_clocks
+            report = NodeReport(
+                round=self.round,
+                steps=self.step,
+                windows=(*self._windows(node),),
+                clocks=NodeClocks(error=f"at {self.now}") if wants_clocks else None,
+            )
             reporter = Reporter(f"id{node}", f"gpu{node:02}", RANKS_PER_NODE)
             if request := self.measurement.record_report(
                 reporter, report, self.now, **self.context

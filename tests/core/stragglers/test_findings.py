@@ -32,7 +32,7 @@ def test_a_loader_that_delivers_in_bursts_is_the_cause_of_its_late_rank():
 
     text = said(SimulatedJob(work).measure())
     assert text.startswith("rank 2 on gpu01 holds up the others")
-    assert "at train.py:31, waiting for the DataLoader. Give the DataLoader more workers" in text
+    assert "at train.py:31, waiting for its DataLoader. Give the DataLoader more workers" in text
 
 
 def test_the_slowest_rank_of_a_slow_node_is_named_and_the_others_are_counted():
@@ -86,7 +86,7 @@ def test_a_slowdown_without_a_cause_in_python_says_so():
     job = SimulatedJob(lambda *_: {MODEL: 0.1}, gpu=lambda *_: 2, usual_step_s=1.0)
     result = job.measure()
     assert "No cause shows in Python, so it may be a GPU or the network." in said(result)
-    assert wording.may_be_gpu(result)
+    assert result.may_be_gpu
 
 
 def test_a_slow_gpu_is_named_although_another_ranks_host_is_the_idle_one():
@@ -112,7 +112,7 @@ def test_a_slow_gpu_that_cannot_be_timed_is_admitted_to():
     result = SimulatedJob(lambda *_: {}, gpu=lambda rank, _: 1 + rank, times_gpus=False).measure()
     assert said(result).startswith("no cause was found.")
     assert "cannot tell whether a GPU is slow" in said(result)
-    assert wording.may_be_gpu(result)
+    assert result.may_be_gpu
 
 
 def test_the_stages_of_a_pipeline_are_not_compared():
@@ -128,7 +128,7 @@ def test_a_healthy_job_is_told_where_its_time_goes():
         "no rank holds up the others. A step takes 1 s. Most ranks spend 60 % of it at "
         "train.py:31, waiting for the DataLoader."
     )
-    assert not wording.may_be_gpu(result)
+    assert not result.may_be_gpu
 
 
 def test_validations_of_all_ranks_and_one_long_save_are_no_finding():

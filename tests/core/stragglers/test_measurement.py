@@ -72,6 +72,16 @@ def test_a_watched_finding_outlasts_a_restart_and_clears_only_when_it_is_gone():
     assert job.watch(100) == [None]
 
 
+def test_each_asker_of_a_watched_job_gets_fresh_clocks():
+    job = SimulatedJob(lambda *_: {}, ranks=2, gpu=lambda *_: 1, times_gpus=False)
+    for _ in range(2):
+        job.watch(100)
+        while (answer := job.measurement.ask("me", 1.0, job.now)).result is None:
+            job.pass_second()
+        assert answer.clocks["gpu00"].error == f"at {job.now}"
+        job.measurement.release("me")
+
+
 def test_a_new_stage_is_no_slowdown():
     job = SimulatedJob(lambda *_: {MODEL: 1}, stage="short")
     job.watch(100)

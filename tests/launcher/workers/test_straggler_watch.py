@@ -13,7 +13,8 @@ from everstep.launcher.workers.gpu_clocks import read_clocks
 from tests.launcher.observed_job import PATIENCE_S, lighthouse, start, summary_when, wait_for
 from tests.launcher.workers.plain_scripts import line_of
 from tests.launcher.workers.slow_jobs import IN_MEMORY, PLAIN, SLOW_LINE, SlowJob
-from tests.support.kit.agents import script, stderr_of
+from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 __all__ = ["lighthouse"]
@@ -110,6 +111,47 @@ def test_a_watched_finding_is_in_every_view_and_the_job_shrinks_without_the_node
     steps = job.steps()
     assert steps == list(range(len(steps)))
     job.stop()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_the_lighthouses_node_can_be_excluded_only_with_failover(spawn, tmp_path, has_failover):
+    def run(*arguments):
+        command = spawn(["-m", "everstep.cli", *arguments], env={"TMPDIR": str(tmp_path)})
+        command.wait(PATIENCE_S)
+        return command.output()
+
+    def steps():
+        file = tmp_path / "steps"
+        return [int(it) for it in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+    path = script(tmp_path, IN_MEMORY, "train.py")
+    with reserved_port() as port:
+        options = ["--no-standby", "--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}"]
+        options += ["--rdzv-backend=c10d", "--local-addr=127.0.0.1", *["--failover"] * has_failover]
+
+        def add_node(name):
+            own = (f"--node-name={name}", f"--rdzv-conf=is_host={int(name == 'birch')}")
+            return start_agent(spawn, tmp_path, *options, *own, path, as_typed=True, NODE=name)
+
+        host = add_node("birch")
+        wait_for(host, "waiting")
+        nodes = [host, add_node("alder")]
+        wait_until(lambda: len(steps()) > 3, PATIENCE_S)
+        nodes.append(add_node("cedar"))
+        wait_until(lambda: "1 spare left" in run("status"), PATIENCE_S, every_s=0.5)
+        answer = run("nodes", "exclude", "birch")
+        if has_failover:
+            assert host.wait(PATIENCE_S) == 92, answer
+            left_at = len(steps())
+            wait_until(lambda: len(steps()) > left_at + 3, PATIENCE_S)
+            assert "birch  excluded" in run("nodes")
+        else:
+            assert "can move only with --failover" in answer
+        run("stop")
+        for node in nodes:
+            node.wait(PATIENCE_S)
+    assert steps() == list(range(len(steps())))
 
 
 IN_GROUPS = """

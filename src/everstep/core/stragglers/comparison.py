@@ -5,6 +5,7 @@ Each rank is compared with the median rank. So if over half of the ranks are slo
 
 import collections
 import enum
+import itertools
 import math
 from collections.abc import Sequence
 from statistics import fmean, median_low
@@ -19,6 +20,10 @@ from everstep.core.stragglers.messages import Cause, Place, RankWindow
 SAMPLE_MS = 100
 # The job has become slower if its steps take this many times as long as usual.
 SLOWER_RATIO = 1.25
+# Finding the slowest rank of each slot reads a value of every rank, and blocks the lighthouse. So
+# in a job of thousands of ranks, only the first slots are searched.
+SEARCHED_VALUES_MAX = 128_000
+SEARCHED_SLOTS_MIN = 16
 
 _GPU = Place(Cause.GPU)
 
@@ -151,25 +156,29 @@ class _Series:
         leads = ((total - self.median_ms, index) for index, total in enumerate(self._totals_ms))
         return sorted((it for it in leads if it[0] > limit_ms), reverse=True)
 
-    def waits(self, sample_ms: int) -> list[tuple[float, int]]:
-        """Return how long each slot has certainly waited for its slowest rank, and its index.
+    def turns(self, sample_ms: int) -> tuple[float, dict[int, float]]:
+        """Return the share of the time that is lost because the ranks take turns at being late.
 
+        Also return how many ms the others have certainly waited for each rank, by its index.
         `sample_ms` is the error of one sample.
         """
-        waits = []
-        slots = zip(*self._slots_ms, strict=False)
-        for slot, of_peers in zip(slots, zip(*self._peers_ms, strict=False), strict=False):
+        all_slots = len(self._slots_ms[0])
+        slots = min(all_slots, max(SEARCHED_SLOTS_MIN, SEARCHED_VALUES_MAX // len(self._slots_ms)))
+        of_all = itertools.islice(zip(*self._slots_ms, strict=False), slots)
+        waits_ms: dict[int, float] = collections.defaultdict(float)
+        for slot, of_peers in zip(of_all, zip(*self._peers_ms, strict=False), strict=False):
             most_ms = max(slot)
             usual_ms = median_low(of_peers)
             error_ms = self._deviations * math.sqrt((usual_ms + sample_ms) * sample_ms)
             if most_ms > usual_ms + error_ms:
-                waits.append((most_ms - usual_ms - error_ms, slot.index(most_ms)))
-        return waits
-
-    def uneven_share(self, waits: list[tuple[float, int]]) -> float:
-        """Return the cost of these waits, without what one rank alone explains."""
-        lead_ms = max(self._totals_ms) - self.median_ms
-        return (sum(ms for ms, _ in waits) - lead_ms) / self.window_ms
+                waits_ms[slot.index(most_ms)] += most_ms - usual_ms - error_ms
+        if not waits_ms:
+            return 0.0, waits_ms
+        # What one rank alone explains is no uneven work.
+        lead_ms = max(sum(self._slots_ms[index][:slots]) for index in waits_ms)
+        lead_ms -= median_low(sum(it[:slots]) for it in self._peers_ms)
+        lost_ms = sum(waits_ms.values()) - max(0, lead_ms)
+        return min(1.0, lost_ms * all_slots / slots / self.window_ms), waits_ms
 
 
 def _on_hosts(ranks: Sequence[RankWindow], profile: Profile) -> list[Finding]:
@@ -193,15 +202,14 @@ def _on_hosts(ranks: Sequence[RankWindow], profile: Profile) -> list[Finding]:
     if findings:
         return findings
 
-    waits = series.waits(SAMPLE_MS)
-    share = series.uneven_share(waits)
+    share, waits_ms = series.turns(SAMPLE_MS)
     if share < STRAGGLER_SHARE:
         return []
     by_place_ms: dict[Place | None, float] = collections.defaultdict(float)
-    for ms, index in waits:
+    for index, ms in waits_ms.items():
         by_place_ms[ranks[index].peak_place] += ms
     place = max(by_place_ms, key=by_place_ms.__getitem__)
-    return [Finding(kind=FindingKind.UNEVEN_WORK, share=min(1.0, share), place=place)]
+    return [Finding(kind=FindingKind.UNEVEN_WORK, share=share, place=place)]
 
 
 def _on_gpus(ranks: Sequence[RankWindow], timed_slots: int, profile: Profile) -> list[Finding]:
@@ -223,10 +231,10 @@ def _on_gpus(ranks: Sequence[RankWindow], timed_slots: int, profile: Profile) ->
         findings.append(finding)
     if findings:
         return findings
-    share = series.uneven_share(series.waits(sample_ms=0))
+    share, _ = series.turns(sample_ms=0)
     if share < STRAGGLER_SHARE:
         return []
-    return [Finding(kind=FindingKind.UNEVEN_WORK, share=min(1.0, share), place=_GPU)]
+    return [Finding(kind=FindingKind.UNEVEN_WORK, share=share, place=_GPU)]
 
 
 def _kind(lead_ms: float, peaks_ms: float) -> FindingKind:

@@ -19,7 +19,14 @@ import msgspec
 from everstep.core.node_reports import NodeReport
 from everstep.core.status.usual_speed import ACCEPT_AFTER_S
 from everstep.core.stragglers.comparison import BlindSpot, Finding, FindingKind, Profile, compare
-from everstep.core.stragglers.messages import NodeClocks, Place, RankWindow, SampleSteps, Window
+from everstep.core.stragglers.messages import (
+    Cause,
+    NodeClocks,
+    Place,
+    RankWindow,
+    SampleSteps,
+    Window,
+)
 from everstep.core.types import BoundedDict
 
 # A request holds for this long, and is repeated when half of that is over. Agents report each second.
@@ -43,6 +50,8 @@ WINDOWS_MAX = 4
 USUAL_WINDOWS = 9
 # A first window that is slower than the job's usual speed by this ratio does not show a usual step.
 USUAL_RATIO_MAX = 1.1
+# A result in which the GPUs matter waits this long for what nvidia-smi says on each node.
+CLOCKS_TIMEOUT_S = 35.0
 ASKERS_MAX = 100
 NODES_MAX = 10_000
 
@@ -70,6 +79,14 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     # The place at which the median rank has most of its own time, and that place's share of a step.
     main_place: Place | None = None
     main_share: float = 0.0
+
+    @property
+    def may_be_gpu(self) -> bool:
+        """Whether a GPU is the cause, or could be without the measurement showing it."""
+        if self.blind_spot is not None or self.sampled_ranks < self.ranks:
+            return True
+        finding = self.finding
+        return finding is not None and (finding.place is None or finding.place.cause is Cause.GPU)
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,9 +132,6 @@ class _Sampling:
     gathering: _Gathering | None = None
     has_skipped_window: bool = False
     nodes: dict[str, Reporter] = dataclasses.field(default_factory=lambda: BoundedDict(NODES_MAX))
-    clocks: dict[str, NodeClocks] = dataclasses.field(
-        default_factory=lambda: BoundedDict(NODES_MAX)
-    )
     # The findings of the latest windows, each by its subject. The newest window is last.
     findings: collections.deque[dict[int | FindingKind, Finding]] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=WINDOWS_MAX)
@@ -140,6 +154,9 @@ class Measurement:
         self.result = Result()
         # When each asker's request expires.
         self._askers: dict[str, float] = BoundedDict(ASKERS_MAX)
+        # What nvidia-smi has said on each machine, since the first of the current askers came.
+        self._clocks: dict[str, NodeClocks] = BoundedDict(NODES_MAX)
+        self._first_asked_at = 0.0
         self._sampling: _Sampling | None = None
         # The rendezvous round and the training stage of `_sampling`.
         self._context: tuple[str, object] = ("", None)
@@ -151,14 +168,21 @@ class Measurement:
     def ask(self, asker: str, step_s: float | None, now: float) -> Answer:
         """Begin or continue to sample for this asker. `step_s` is the duration of a recent step."""
         self._end_if_unwanted(now)
+        if not self._asked_for_s(now):
+            self._clocks.clear()
+            self._first_asked_at = now
         self._askers[asker] = now + LEASE_S
         sampling = self._sampling
         if sampling is None:
             return Answer(remaining_s=self._remaining_s(step_s, now))
         steps = sampling.step - sampling.requested.step
-        if sampling.is_conclusive:
-            return Answer(result=self.result, steps=steps, clocks=dict(sampling.clocks))
-        return Answer(steps=steps, remaining_s=self._remaining_s(step_s, now))
+        if not sampling.is_conclusive:
+            return Answer(steps=steps, remaining_s=self._remaining_s(step_s, now))
+        lacks_clocks = any(it.machine not in self._clocks for it in sampling.nodes.values())
+        is_patient = now < self._first_asked_at + CLOCKS_TIMEOUT_S
+        if self.result.may_be_gpu and lacks_clocks and is_patient:
+            return Answer(steps=steps)
+        return Answer(result=self.result, steps=steps, clocks=dict(self._clocks))
 
     def release(self, asker: str) -> None:
         """Stop sampling for this asker."""
@@ -212,7 +236,7 @@ class Measurement:
         sampling.nodes[node.node_id] = node
         sampling.step = max(sampling.step, report.steps)
         if report.clocks is not None:
-            sampling.clocks[node.machine] = report.clocks
+            self._clocks[node.machine] = report.clocks
         if (gathering := sampling.gathering) is None:
             _end_window_if_due(sampling, now)
         else:
@@ -227,7 +251,7 @@ class Measurement:
             round=report.round,
             for_s=for_s,
             window=sampling.gathering.window if sampling.gathering else None,
-            wants_clocks=bool(self._asked_for_s(now)) and node.machine not in sampling.clocks,
+            wants_clocks=bool(self._asked_for_s(now)) and node.machine not in self._clocks,
         )
         return self._unless_sent(node, request, now)
 

@@ -100,14 +100,6 @@ def limits(result: Result) -> list[str]:
     return sentences
 
 
-def may_be_gpu(result: Result) -> bool:
-    """Return whether a GPU is the cause, or could be without the measurement showing it."""
-    finding = result.finding
-    if finding is not None and (finding.place is None or finding.place.cause is Cause.GPU):
-        return True
-    return bool(limits(result))
-
-
 def about_clocks(clocks: Mapping[str, NodeClocks]) -> list[str]:
     """Return a line for each node. Those with throttled GPUs or low clocks come first."""
 
@@ -141,15 +133,15 @@ def _cause_of_rank(finding: Finding) -> str:
         return "No cause shows in Python."
     if finding.place.cause is Cause.GPU:
         return f"Its GPU takes {finding.ratio:.1f} times as long as the others for its gradients."
-    return f"It spends that time {_where(finding.place)}."
+    return f"It spends that time {_where(finding.place, whose='its')}."
 
 
-def _where(place: Place) -> str:
+def _where(place: Place, whose: str = "the") -> str:
     match place.cause:
         case Cause.LINE:
             return f"at {place.line}"
         case Cause.LOADER:
-            return f"at {place.line}, waiting for the DataLoader"
+            return f"at {place.line}, waiting for {whose} DataLoader"
         case Cause.GARBAGE_COLLECTION:
             return "in Python's garbage collection"
         case Cause.GPU:
