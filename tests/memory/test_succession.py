@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from everstep.cli import main
-from everstep.memory.resuming.experiment import Experiment, is_chosen
+from everstep.memory.resuming.experiment import Experiment
+from everstep.state.chosen_seed import is_chosen
 from tests.memory.jobs import spans
 from tests.memory.tiny_jobs import folders
 

@@ -24,7 +24,7 @@ from everstep.core.types import Lineage
 from everstep.errors import ConfigError
 from everstep.logs import announce
 from everstep.monitor import agent_notes, saves
-from everstep.replica_groups.checkpoints import bad_marks, files, resuming
+from everstep.replica_groups.checkpoints import bad_marks, files, resuming, shared_folder
 from everstep.replica_groups.checkpoints.agent_reports import report_last_save
 from everstep.replica_groups.checkpoints.background import BackgroundSave
 from everstep.replica_groups.checkpoints.election import Elections
@@ -39,9 +39,9 @@ from everstep.replica_groups.checkpoints.tree import StateCopy
 from everstep.replica_groups.engine.member.rank_exchange import Posted
 from everstep.replica_groups.engine.member.runtime import WAIT_SLICE_S
 from everstep.replica_groups.engine.saving.committed_state import NotCommitted
-from everstep.replica_groups.engine.state.live_state import Checkpoints, Election, Reading
+from everstep.replica_groups.engine.state.live_state import Checkpoints, Election, Members, Reading
 from everstep.replica_groups.manager import Manager, engine_of
-from everstep.settings.checks import check_count
+from everstep.settings.checks import check_count, check_flag
 from everstep.settings.spelling import warning_about_path
 from everstep.storage.file_system import RETRY_S, Storage, StorageFailed
 from everstep.storage.locations import without_login
@@ -93,9 +93,12 @@ class Checkpointer(Checkpoints):
     second for each 10 MB of state. A failing storage operation is attempted up to eight times
     within `retry_s`.
 
-    Raises ConfigError if the directory cannot be written at the start. A later error is logged, and
-    training continues. If the final checkpoint fails, the script runs to its end, and `failure`
-    holds the reason.
+    A job that resumes with no step left raises ConfigError if an optimizer's settings or a chosen
+    seed differ from the checkpoint's. `allow_finished=True` lets it use those weights anyway.
+
+    Raises ConfigError if the directory cannot be written at the start. The first step raises it if
+    the groups do not share the directory. A later error is logged, and training continues. If the
+    final checkpoint fails, the script runs to its end, and `failure` holds the reason.
     """
 
     def __init__(
@@ -109,8 +112,10 @@ class Checkpointer(Checkpoints):
         keep_every: int | None = None,
         timeout_s: float | None = None,
         retry_s: float = RETRY_S,
+        allow_finished: bool = False,
     ) -> None:
         engine = engine_of(manager, "Checkpointer")
+        check_flag("allow_finished", allow_finished)
         check_count("keep", keep, 1, 1 << 20)
         if keep_every is not None:
             check_count("keep_every", keep_every, 1, 1 << 48)
@@ -153,6 +158,8 @@ class Checkpointer(Checkpoints):
         self._resumed_subfolder = ""
         # This object also writes the emergency saves, which the released API calls rescues.
         self.rescuer = self
+        self.refuses_finished = not allow_finished
+        self.can_read_early = True
         engine.set_checkpoints(self)
 
     @property
@@ -192,6 +199,12 @@ class Checkpointer(Checkpoints):
 
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
+
+    def read_early(self, own: Mapping[str, object]) -> dict[str, object] | None:
+        return resuming.read_early(self._storage, self._rank, own)
+
+    def check_shared(self, name: str, folders: Mapping[str, str], members: Members) -> None:
+        shared_folder.check(self._storage, files.digest_of(name.encode()), folders, members)
 
     def begin_history(
         self, lineage: Lineage, own: Callable[[], Mapping[str, object]], *, is_expected: bool

@@ -58,7 +58,7 @@ class Steps:
                     f"step, so it stays at step {step}: call optimizer.step() in every iteration. "
                     "To accumulate gradients, write an inner loop over the batches of one step"
                 )
-        self._engine.loop_runs_out(STEPS)
+        self._engine.loop_runs_out(STEPS, is_job_beyond=step > self._count)
 
     def _start_iteration(self) -> int:
         """Return the number to yield, and begin its step unless the job has made all of them."""

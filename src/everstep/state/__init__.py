@@ -11,6 +11,7 @@ schedules.py advances a new schedule to a saved count.
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
 random number generators. inspection/ finds the state that a script has not registered.
+chosen_seed.py tells whether the user has chosen a seed.
 whole_state.py has what both modes need to read the state of all ranks in one process.
 """
 

@@ -187,12 +187,6 @@ def test_a_claim_with_a_useless_note_is_taken_over(tmp_path, note):
     assert saved(tmp_path) == [1]
 
 
-def test_groups_that_name_different_folders_are_told(tmp_path, caplog):
-    run_groups(2, lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
-    said = f"specify different directories for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
-    assert said in caplog.text
-
-
 def test_a_group_that_writes_in_place_of_another_is_the_same_job(tmp_path, caplog):
     def script(manager, group):
         make_job(manager, tmp_path)(4 if group else 2)

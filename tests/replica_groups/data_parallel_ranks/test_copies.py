@@ -57,7 +57,6 @@ def holds(manager, group, ranks, widths):
     [
         ("copies", True, (8, 8), "", 1, False),
         ("parts", False, (8, 8), "", 2, False),
-        (None, True, (8, 8), "", 2, True),
         (None, True, (8, 8), "automatic", 1, True),
         (None, True, (8, 9), "automatic", 2, False),
         pytest.param(None, True, (8, 9), "", 2, False, marks=pytest.mark.soak),
@@ -72,6 +71,13 @@ def test_ranks_are_one_model_only_where_that_is_said_or_certain_and_a_guess_is_n
     found = run_groups(1, holds, ranks, widths, on=on)
     assert len({bias for bias, _ in found}) == models
     assert ('ranks="parts"' in found[0][1]) == is_named
+
+
+def test_ranks_that_would_each_train_a_model_of_their_own_are_refused():
+    on = Processes(ranks=2, has_process_group=True, may_fail=True)
+    said = "".join(run_groups(1, holds, None, (8, 8), on=on))
+    assert "JobRefused: the 2 ranks of this replica group have different weights" in said
+    assert 'ranks="copies"' in said
 
 
 def test_copies_of_different_shapes_are_refused_on_every_rank():

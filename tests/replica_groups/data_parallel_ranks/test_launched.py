@@ -78,17 +78,15 @@ def test_on_one_node_each_worker_is_a_group_and_comes_back_without_being_asked(s
 
 
 @pytest.mark.soak
-def test_a_script_with_its_own_process_group_stays_one_world_and_the_last_line_warns(
+def test_a_script_with_its_own_process_group_exits_with_90_before_it_trains_two_models(
     spawn, tmp_path
 ):
     program = script(tmp_path, TRAIN)
     arguments = ("--nproc-per-node=2", program, str(tmp_path), "5", "own-group")
     agent = start_agent(spawn, tmp_path, *arguments)
-    ends_well(agent)
-    assert sorted(weights(agent)) == ["None-0", "None-1"]
-    lines = stderr_of(agent).splitlines()
-    assert sum('ranks="copies"' in line for line in lines) == 2
-    assert "2 models are trained" in lines[-1]
+    assert agent.wait(DEADLINE_S) == 90
+    assert not weights(agent)
+    assert 'ranks="copies"' in stderr_of(agent)
 
 
 @pytest.mark.soak

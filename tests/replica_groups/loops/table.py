@@ -158,7 +158,7 @@ ROWS = (
     ),
     Row(
         "PPO, truncated backpropagation through time, distillation, siamese nets",
-        "Nothing. A rejoining group [joins between two iterations](#where-a-group-enters-the-loop).",
+        "Nothing. A rejoining group's first rollout [gets the job's weights](#passes-before-the-first-step).",
         "ppo truncated_backpropagation_through_time distillation a_siamese_net",
     ),
     Row(

@@ -20,6 +20,8 @@ class Joining:
     allows_catch_up: bool = False
     # `allows_catch_up` was set after the first Hello. So the heartbeats carry `serves_at`.
     has_allowed_late: bool = False
+    # Whether this group serves its weights for a forward pass of a group that has not joined.
+    serves_passes: bool = False
     # At the latest vote, a group that has not joined yet wanted to read this group's state.
     is_state_requested: bool = False
     # Tracks the members' pause while many joiners relay the state to each other, in a tree.

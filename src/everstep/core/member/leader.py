@@ -338,7 +338,9 @@ class Leader(Replica):
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
                 self.joining.serves_at = (self.config.recovery, *follower_addresses)
                 allows_catch_up = all(report.allows_catch_up for report in reports.values())
-                return super().receive(ReadyToJoin(allows_catch_up=allows_catch_up), now)
+                serves_passes = all(report.serves_passes for report in reports.values())
+                ready = ReadyToJoin(allows_catch_up=allows_catch_up, serves_passes=serves_passes)
+                return super().receive(ready, now)
             case BarrierEnded():
                 # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)

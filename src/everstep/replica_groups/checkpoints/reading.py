@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata
 from everstep.errors import ConfigError
 from everstep.replica_groups.checkpoints import dcp_format, files, tree
 from everstep.replica_groups.checkpoints.files import METADATA, Damaged, Intent, Proof, Rollback
-from everstep.state.manifest import Manifest
+from everstep.state.manifest import Manifest, with_only
 from everstep.storage.file_system import SaveAbandoned, Storage, StorageFailed
 
 # Parts that lie side by side are read in one request, up to this size.
@@ -176,16 +176,18 @@ class Checkpoint:
         is_marked_bad = files.bad_mark_name(proof.history) in self.size_by_file
         return Standing(proof.nonfinite, is_marked_bad, proof.is_first, proof.is_kept)
 
-    def load(self, rank: int, script_state: Mapping[str, object]) -> dict[str, object]:
-        """Read this rank's state. Raises ConfigError unless it fits `script_state`."""
-        manifest = self.manifest(rank)
+    def load(
+        self, rank: int, script_state: Mapping[str, object], only: Iterable[str] | None = None
+    ) -> dict[str, object]:
+        """Read this rank's state, or `only` some parts. Raises ConfigError unless that fits."""
+        manifest = self.manifest(rank) if only is None else with_only(self.manifest(rank), only)
         tree.check_same_script(manifest, script_state, self.url)
         state, tensors = tree.empty_state(manifest, script_state)
         metadata = self._index.metadata
         with self._parsing(METADATA):
             loader = dcp_format.TensorLoader(tensors, metadata)
         wanted = set(loader.needed_parts)
-        if rank == 0 and self.proof is not None:
+        if rank == 0 and self.proof is not None and only is None:
             # Values other than tensors are stored twice: in the manifest, from which Everstep takes
             # them, and as parts of their own, for tools such as torch's `load`. Those tools verify
             # nothing, so read these parts too, only to verify their digests.

@@ -10,10 +10,12 @@ A checkpoint's `Standing` is what its folder tells without loading it: which wei
 back. If no checkpoint is finite, `best_of` takes the one with the fewest non-finite weights.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
 
 import msgspec
 
@@ -26,6 +28,7 @@ from everstep.replica_groups.checkpoints.ownership import subfolders_among
 from everstep.replica_groups.checkpoints.plain_dcp import why_not_to_start
 from everstep.replica_groups.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.replica_groups.checkpoints.succession import subfolder_by_step
+from everstep.replica_groups.engine.state.live_state import ENGINE_PART, JOINS_UNMARKED
 from everstep.replica_groups.engine.state.registry import Registry
 from everstep.state.layout import flatten
 from everstep.storage.file_system import Storage
@@ -121,6 +124,32 @@ def resume(
         del state
         if choice:
             choice.note(proposal.step, findings)
+    return None
+
+
+def read_early(storage: Storage, rank: int, own: Mapping[str, object]) -> dict[str, object] | None:
+    """Read the parts that `own` has from the best checkpoint, on this rank alone.
+
+    Return None if there is no checkpoint, or if its script's loop has a marked start. That script
+    gets the job's state before its loop computes anything.
+    """
+    places = subfolder_by_step(storage)
+    damaged: set[int] = set()
+
+    def standings() -> Iterator[tuple[int, Standing]]:
+        for step in _candidates(storage, places, expected_step=None):
+            if step not in damaged:
+                with contextlib.suppress(Damaged):
+                    yield step, Checkpoint.at(storage, places[step], step).standing
+
+    while (step := best_of(standings())) is not None:
+        checkpoint = Checkpoint.at(storage, places[step], step)
+        try:
+            engine_part: Any = checkpoint.load(rank, {}, only=[ENGINE_PART]).get(ENGINE_PART, {})
+            return checkpoint.load(rank, own, only=own) if engine_part.get(JOINS_UNMARKED) else None
+        except Damaged:
+            # `resume` reports the damage, and takes the same older checkpoint.
+            damaged.add(step)
     return None
 
 

@@ -4,10 +4,13 @@ The Manager's `join` argument decides. Without it, groups catch up if the script
 is known to allow that. Some loops always wait. A *learner* is a group that is catching up.
 """
 
+from typing import Any
+
 from everstep.replica_groups.engine.divergence.comparison import Comparison
 from everstep.replica_groups.engine.loop.listeners import Listener
+from everstep.replica_groups.engine.loop.script_loop import ScriptLoop
 from everstep.replica_groups.engine.participant import Participant
-from everstep.replica_groups.engine.state.live_state import LiveState
+from everstep.replica_groups.engine.state.live_state import JOINS_UNMARKED, LiveState
 from everstep.settings.config import JoinMode
 
 
@@ -24,11 +27,15 @@ class JoinChoice(Listener):
         live_state: LiveState,
         comparison: Comparison,
         mode: JoinMode,
+        loop: ScriptLoop,
     ) -> None:
         self._participant = participant
         self._live_state = live_state
         self._comparison = comparison
         self._mode = mode
+        self._loop = loop
+        # This is `loop.has_joined_unmarked` of the group that has begun the job's history.
+        self._does_job_join_unmarked = False
 
     def prefer_catch_up(self) -> None:
         """Let groups catch up, unless a mode is chosen: the script is known to be fit for it."""
@@ -46,15 +53,26 @@ class JoinChoice(Listener):
         return self._participant.session.can_catch_up and self._mode is not JoinMode.WAIT
 
     def session_begins(self) -> None:
-        if self._may_catch_up:
+        session = self._participant.session
+        if session.can_catch_up:
             # If the job is running already, the first forward pass fetches the job's weights.
-            self._participant.session.recovery.first_weights.watch_forward_passes()
+            session.recovery.first_weights.watch_if_job_runs()
+
+    def state_dict(self) -> dict[str, object]:
+        return {JOINS_UNMARKED: self._does_job_join_unmarked}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if not self._live_state.is_from_checkpoint:
+            self._does_job_join_unmarked = state.get(JOINS_UNMARKED, False)
 
     def before_step_begins(self) -> None:
         if self._participant.has_ever_begun:
             return
         if self._may_catch_up:
             self._allow_learners()
+        session = self._participant.session
+        session.stepper.serves_passes = session.can_catch_up and self._loop.has_joined_unmarked
+        self._does_job_join_unmarked = self._loop.has_joined_unmarked
         # `prepare` searches for the schedulers, which is slow. No other group waits for this one
         # yet.
         for optimizer in self._live_state.registry.wrapped_optimizers.values():

@@ -14,6 +14,9 @@ from torch import Tensor
 from everstep.state.inspection.parameter_bytes import samples_of
 from everstep.torch_private.tensors import writes_to
 
+# This is a result of `samples_of`.
+Samples = dict[tuple[torch.device, torch.dtype], Tensor]
+
 
 class Fingerprint:
     """The write counts and sampled values of parameters. Making one does not wait for a GPU."""
@@ -25,10 +28,12 @@ class Fingerprint:
 
     def is_unchanged(self) -> bool:
         now = Fingerprint(self._parameters)
-        if now._writes != self._writes or now._samples.keys() != self._samples.keys():
-            return False
-        # The bytes are compared, since a NaN is not equal to itself.
-        return all(
-            torch.equal(sample.view(torch.uint8), now._samples[kind].view(torch.uint8))
-            for kind, sample in self._samples.items()
-        )
+        return now._writes == self._writes and are_same_samples(now._samples, self._samples)
+
+
+def are_same_samples(one: Samples, other: Samples) -> bool:
+    # The bytes are compared, since a NaN is not equal to itself.
+    return one.keys() == other.keys() and all(
+        torch.equal(sample.view(torch.uint8), other[kind].view(torch.uint8))
+        for kind, sample in one.items()
+    )

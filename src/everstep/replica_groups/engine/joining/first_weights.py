@@ -6,10 +6,14 @@ later, while this group follows the steps.
 
 The fetch happens at whichever of these comes first:
 
-- The first forward pass of a registered module (`watch_forward_passes`). A script may use its model
+- The first forward pass of a registered module (`watch`). A script may use its model
   before its first step, for a rollout or an evaluation. The group does not join at that point,
   since its script may have more to register.
 - The beginning of the first step, just before the group joins (`before_joining`).
+
+Members that let no group catch up serve only the first case, and only if their script's loop has no
+marked start. Such a loop may begin with a rollout. If no job runs, that pass gets the weights from
+the checkpoint.
 
 If all donors are busy with other groups, a forward pass waits for its turn. A group that is about
 to join does so at once: many groups get the state sooner from each other (core/recovery.py).
@@ -75,6 +79,10 @@ class FirstWeights:
         self._modules: dict[str, torch.nn.Module] = {}
         self._submodules: set[torch.nn.Module] = set()
         self._has_tried = False
+        # The lighthouse has named a donor that lets this group catch up.
+        self._has_donor_to_catch_up = False
+        # What the lighthouse has answered when the Manager started.
+        self._first_answer = Donor()
         # The early fetch has completed, though its pieces are from different steps.
         self.is_fetched = False
         # Some of this process's tensors have been overwritten.
@@ -83,9 +91,14 @@ class FirstWeights:
         # moments. They are kept, so catching_up.py need not fetch them again when the group joins.
         self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
-    def watch_forward_passes(self) -> None:
-        """If the job is running, have the first forward pass fetch the weights."""
-        if self._wait_for_answer().exists:
+    def watch_if_job_runs(self) -> None:
+        self._first_answer = self._wait_for_answer()
+        if self._first_answer.exists:
+            self.watch()
+
+    def watch(self) -> None:
+        """Have the first forward pass get the job's weights."""
+        if self._hook is None:
             # Scripts also call submodules directly, and only a global hook sees those calls.
             self._hook = register_module_forward_pre_hook(self._before_forward)
 
@@ -107,13 +120,14 @@ class FirstWeights:
     def before_joining(self) -> bool:
         """Fetch the state now, if there is a donor and the state exceeds SMALL_STATE_BYTES.
 
-        Return whether the lighthouse has named a donor, now or for an earlier forward pass.
+        Return whether the lighthouse has named a donor that lets groups catch up, now or for an
+        earlier forward pass.
         """
-        may_fetch = not self._has_tried and self._ask_for_donor().exists
+        may_fetch = not self._has_tried and _lets_catch_up(self._ask_for_donor())
         # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
         # group call `save()`, or none.
         if not self._is_true_on_any_rank(may_fetch, "first weights"):
-            return self._has_tried
+            return self._has_donor_to_catch_up
         own_state = self._state.save()
         if may_fetch and bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state, self._ask_for_donor)
@@ -154,11 +168,21 @@ class FirstWeights:
             self._submodules = {
                 part for registered in modules.values() for part in registered.modules()
             }
-        if module in self._submodules:
-            self.stop_watching()
-            # Save only the modules. Saving an es.Optimizer would start its search for schedulers,
-            # which the script may not have created yet.
-            self._fetch(self._state.save_parts(modules), self._wait_for_donor)
+        if module not in self._submodules:
+            return
+        # A wrapped module's pass with gradients joins the job, and so gets the whole state.
+        joins = torch.is_grad_enabled() and module in modules.values()
+        if joins and not _lets_catch_up(self._first_answer):
+            return
+        self.stop_watching()
+        # Save only the modules. Saving an es.Optimizer would start its search for schedulers, which
+        # the script may not have created yet.
+        own_state = self._state.save_parts(modules)
+        if self._first_answer.exists:
+            self._fetch(own_state, self._wait_for_donor)
+        elif (saved := self._state.checkpoints.read_early(own_state)) is not None:
+            self.has_written = True
+            self._state.load_parts(saved, modules, own_state)
 
     def _fetch(self, own_state: dict[str, object], find_donor: Callable[[], Donor]) -> None:
         """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
@@ -168,6 +192,7 @@ class FirstWeights:
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
                 donor = find_donor()
+                self._has_donor_to_catch_up |= _lets_catch_up(donor)
                 if not donor.addresses:
                     break
                 should_retry = self._fetch_from(donor, own_state)
@@ -265,6 +290,10 @@ class FirstWeights:
         if view.has_left:
             raise GroupDrained
         return view.donor if has_answer else None
+
+
+def _lets_catch_up(donor: Donor) -> bool:
+    return donor.exists and not donor.is_only_for_passes
 
 
 def bytes_in(value: object) -> int:

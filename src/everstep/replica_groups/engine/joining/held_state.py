@@ -74,6 +74,8 @@ class HeldState:
         self.scripts_step = runtime.view().config.start_step
         # This says whether that state may lack something that rank 0 alone has loaded.
         self.may_lack_rank_zeros_state: Callable[[], bool] = lambda: False
+        # This raises if no history may begin at step 0 with the script's own state.
+        self.check_start_at_zero: Callable[[], None] = lambda: None
         # The state to begin with, if the job only reruns the code after its loop.
         self.kept: KeptStart | None = None
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
@@ -159,6 +161,8 @@ class HeldState:
             self._state.load(self.kept.read(), is_from_checkpoint=True)
             self._checkpoint_step = None
             self.is_torn = False
+        elif read is None and self.scripts_step == 0:
+            self.check_start_at_zero()
 
     def confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.

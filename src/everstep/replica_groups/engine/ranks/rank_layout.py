@@ -12,8 +12,9 @@ and a wrong guess would overwrite their weights. So the wrapper's argument `rank
     no init_process_group() before the first forward pass   copies: parts need a process group
     else                                                    unclear
 
-An unclear module is treated as parts. If its weights turn out to differ between the ranks, a
-warning is logged, because the script may be training a separate model on each rank by mistake.
+An unclear module is treated as parts. If its weights turn out to differ between the ranks, the
+script may be training a separate model on each rank by mistake, and is refused. A script that only
+registers its modules gets a warning instead, since it has no argument `ranks`.
 """
 
 import atexit
@@ -26,7 +27,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, JobRefused
 from everstep.logs import write_line
 from everstep.monitor import agent_notes
 from everstep.replica_groups.collectives.store import MEMBERS_MAX
@@ -52,7 +53,7 @@ _MAY_BE_SEVERAL_MODELS = (
     "not average across them, since the script has its own process group. If each rank holds the "
     'whole model, {size} models are trained: write ranks="copies" in '
     "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups "
-    'auto. If the ranks hold stages or shards, write ranks="parts" to silence this warning'
+    'auto. If the ranks hold stages or shards, write ranks="parts"'
 )
 _TAKEN_FOR_COPIES = (
     "%r has the same names and shapes on all %d ranks of this replica group, so they train one "
@@ -112,7 +113,7 @@ class RankLayout:
         # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_placed_by_launcher = False
-        # This is True as long as `_compare_unclear` may still find a reason to warn.
+        # This is True as long as `_compare_unclear` may still find separate models.
         self._must_compare_unclear = False
         self._commits = 0
 
@@ -300,7 +301,7 @@ class RankLayout:
             copies.share(self._registry.optimizer_state(held.module))
 
     def _compare_unclear(self, group_peers: GroupPeers) -> None:
-        """Warn if the unclear modules have equal shapes on all ranks, but different weights.
+        """Raise JobRefused if unclear modules have equal shapes on all ranks, but other weights.
 
         Every rank must call this, even one without an unclear module. Another rank may have one,
         and waits for the answers of all.
@@ -326,6 +327,8 @@ class RankLayout:
             self._must_compare_unclear = False
             names = ", ".join(map(repr, unclear))
             text = _MAY_BE_SEVERAL_MODELS.format(size=group_peers.size, names=names)
+            if self.has_wrapped_modules:
+                raise JobRefused(text)
             _warn_now_and_at_end(text, group_peers.rank)
 
 

@@ -1,0 +1,99 @@
+"""A loop that begins with a pass without gradients, as PPO's does, gets trained weights for it."""
+
+import pytest
+import torch
+from torch import nn
+
+import everstep as es
+from tests.support.kit.groups import Processes, run_groups
+from tests.support.kit.loop import sgd, wrap
+from tests.support.kit.rejoins import DIES_AFTER, with_a_rejoin
+from tests.support.waiting import wait_until
+
+X = torch.ones(1)
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_chosen(monkeypatch):
+    monkeypatch.delenv("EVERSTEP_JOIN", raising=False)
+
+
+def counter(manager):
+    """Return a model whose output is the number of its updates, and a function that updates it."""
+    net = nn.Sequential(nn.Linear(1, 1, bias=False))
+    nn.init.zeros_(net[0].weight)
+    model, optimizer = wrap(manager, net, sgd(net, lr=1.0))
+
+    def update():
+        optimizer.zero_grad()
+        (-model(X).sum()).backward()
+        return optimizer.step()
+
+    return model, update
+
+
+@torch.no_grad()
+def play(module):
+    return round(module(X).item())
+
+
+def ppo(run):
+    model, update = counter(run.manager)
+    rollouts = []
+    while not run.life.steps or run.life.steps[-1][0] < run.end:
+        rollouts.append(play(model.module[0]))
+        run.note(update())
+    return rollouts
+
+
+@pytest.mark.parametrize(
+    ("join", "on"), [(None, None), ("wait", None), (None, Processes(ranks=2))], ids=str
+)
+def test_a_group_that_rejoins_plays_with_the_jobs_weights(join, on):
+    rejoined = with_a_rejoin(ppo, join=join, on=on)[-1]
+    assert rejoined.seen[0] >= DIES_AFTER
+    assert not rejoined.catch_up_steps
+
+
+def test_a_validation_before_the_loop_makes_no_other_group_wait():
+    def validates_for_long(run):
+        model, update = counter(run.manager)
+        if run.has_rejoined:
+            play(model)
+            run.mark("validating")
+            wait_until(lambda: run.has_mark("trained on"), 60)
+        steps_meanwhile = 0
+        while not run.life.steps or run.life.steps[-1][0] < run.end:
+            run.note(update())
+            steps_meanwhile += run.has_mark("validating")
+            if steps_meanwhile == 5:
+                run.mark("trained on")
+
+    assert len(with_a_rejoin(validates_for_long, join=None)) == 2
+
+
+def test_a_job_that_resumes_plays_with_its_checkpoints_weights(tmp_path):
+    def script(manager, group):
+        model, update = counter(manager)
+        es.Checkpointer(manager, tmp_path)
+        rollouts = []
+        for _ in range(3):
+            rollouts.append(play(model.module[0]))
+            update()
+        return rollouts
+
+    assert run_groups(2, script) == [[0, 1, 2]] * 2
+    assert run_groups(2, script) == [[3, 4, 5]] * 2
+
+
+def test_a_pass_before_a_loop_that_marks_its_start_keeps_the_scripts_weights(tmp_path):
+    def script(manager, group, steps):
+        model, update = counter(manager)
+        es.Checkpointer(manager, tmp_path)
+        reference = play(model)
+        for _ in manager.steps(steps):
+            update()
+        return reference, play(model)
+
+    assert run_groups(1, script, 3) == [(0, 3)]
+    assert run_groups(1, script, 5) == [(0, 5)]
