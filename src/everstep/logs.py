@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
-from everstep.settings.redaction import without_url_passwords
+from everstep.settings.redaction import without_url_secrets
 from everstep.settings.worker_environment import group_and_rank
 
 LogFormat = Literal["text", "json"]
@@ -83,7 +83,7 @@ class _StderrFormatter(TextFormatter):
         if str(record.name).partition(".")[0] != "everstep":
             return logging.Formatter().format(record)
         return for_stream(
-            without_url_passwords(super().format(record)), is_terminal=_is_stderr_a_terminal()
+            without_url_secrets(super().format(record)), is_terminal=_is_stderr_a_terminal()
         )
 
 
@@ -102,7 +102,7 @@ def write_line(level: int, text: str, fd: int = STDERR_FD) -> None:
 
     This takes no lock, so a signal handler or a stuck process may call it.
     """
-    record = logging.LogRecord("everstep", level, "", 0, text, None, None)
+    record = logging.LogRecord("everstep", level, "", 0, without_url_secrets(text), None, None)
     line = for_stream(TextFormatter().format(record), is_terminal=os.isatty(fd)) + "\n"
     data = line.encode(errors="backslashreplace")
     # The disk may be full, or the reader may have gone.
@@ -153,10 +153,13 @@ class JsonFormatter(logging.Formatter):
             text = record.getMessage()
         elif record.args:
             text = text % record.args
-        line["message"] = without_url_passwords(text)
+        line["message"] = text
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line, default=str)
+        shown = {
+            key: without_url_secrets(it) if isinstance(it, str) else it for key, it in line.items()
+        }
+        return json.dumps(shown, default=str)
 
 
 def configure_logging(log_format: LogFormat = "text", level: int | str = logging.INFO) -> None:

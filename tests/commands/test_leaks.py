@@ -4,12 +4,14 @@ import logging
 
 import pytest
 
+import everstep as es
 from everstep import cli
 from everstep.errors import ConfigError
 from everstep.launcher.config_show import show
 from everstep.logs import JsonFormatter
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.kit.agents import script, start_agent, stderr_of
+from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 FAILS = """
@@ -57,6 +59,7 @@ def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
     shown = page.read_text() + "".join(views)
     agent.process.terminate()
     agent.wait(60)
+    shown += "".join(it for it in stderr_of(agent).splitlines() if "group 1 died" in it)
     assert "403 Forbidden" in shown
     assert "pw0rd77" not in shown
     assert "51gn3d77" not in shown
@@ -82,3 +85,36 @@ def test_a_url_with_more_than_a_host_is_refused_only_on_the_command_line(rest):
 def test_the_log_hides_the_password_of_a_url():
     record = logging.makeLogRecord({"msg": "saved to %s", "args": ("sftp://me:pw0rd@host/run",)})
     assert "saved to sftp://me:SECRET@host/run" in JsonFormatter().format(record)
+
+
+def test_the_log_hides_a_signature_in_any_field_and_keeps_the_dashboards_key():
+    url = "https://data.example/a.tar?X-Amz-Signature=51gn3d77"
+    fields = {"msg": f"403 for {url}; see http://host/#key=k3y", "everstep": {"evidence": url}}
+    line = JsonFormatter().format(logging.makeLogRecord(fields))
+    assert "51gn3d77" not in line
+    assert "#key=k3y" in line
+
+
+@pytest.mark.parametrize("is_under_agent", [False, True])
+def test_a_worker_may_start_before_a_plain_lighthouse(spawn, tmp_path, is_under_agent):
+    program = script(tmp_path, FAILS)
+    with reserved_port() as port:
+        address = f"127.0.0.1:{port}"
+        if is_under_agent:
+            options = (f"--lighthouse={address}", "--replica-groups=auto")
+            worker = start_agent(spawn, tmp_path, *options, program, STEPS="1")
+        else:
+            place = {"EVERSTEP_LIGHTHOUSE": address, "REPLICA_GROUP_ID": "0", "STEPS": "1"}
+            worker = spawn(
+                [program], env={"TMPDIR": str(tmp_path), "NUM_REPLICA_GROUPS": "1", **place}
+            )
+        wait_until(lambda: "no lighthouse at" in stderr_of(worker), 60)
+        everstep(spawn, tmp_path, "lighthouse", f"--port={port}")
+        assert worker.wait(60) == 0, worker.output()
+
+
+def test_the_wait_for_a_local_lighthouse_has_the_connect_timeout():
+    with reserved_port() as port, pytest.raises(es.LighthouseUnreachable, match=r"within 0\.2 s"):
+        es.Manager(
+            lighthouse=f"127.0.0.1:{port}", replica_group_id=0, connect_timeout_s=0.2
+        ).start()

@@ -28,33 +28,42 @@ _URL_LOGINS = (
     r"(rediss?://)[^\s:/@]+(?=@)",
     r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
 )
-_WITHIN_TEXT = tuple(
-    re.compile(pattern, re.IGNORECASE)
-    for pattern in (
-        *_URL_LOGINS,
-        r"([?&#](?:key|sig|auth|[\w-]*(?:token|signature|credential))=)[^\s&,'\"`]+",
-        r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
-        # These are for connection strings, commands within an argument, JSON, YAML and HTTP
-        # headers.
-        rf"((?:{_ENDING}|(?<![\w-])(?:--)?token)=['\"]?)[^\s&;'\"`]+",
-        rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token)(?:['\"],)? +['\"]?)[^\s'\"`-][^\s'\"`]*",
-        rf"((?:{_ENDING}|['\"]token)['\"]: *['\"])[^'\"\n]+",
-        rf"([{{,] *[\w.-]*{_ENDING}: +)[^\s,}}]+",
-        r"(authorization['\"]?[:=] *['\"]?\w+ |x-api-key: *)[^\s'\"`]+",
-    )
+_PARAMETER = r"(?:key|sig|auth|[\w-]*(?:token|signature|credential))="
+_WITHIN_URLS = (
+    *_URL_LOGINS,
+    rf"([?&]{_PARAMETER})[^\s&,'\"`]+",
+    r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
+)
+_WITHIN_TEXT = (
+    *_WITHIN_URLS,
+    rf"(#{_PARAMETER})[^\s&,'\"`]+",
+    # These are for connection strings, commands within an argument, JSON, YAML and HTTP
+    # headers.
+    rf"((?:{_ENDING}|(?<![\w-])(?:--)?token)=['\"]?)[^\s&;'\"`]+",
+    rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token)(?:['\"],)? +['\"]?)[^\s'\"`-][^\s'\"`]*",
+    rf"((?:{_ENDING}|['\"]token)['\"]: *['\"])[^'\"\n]+",
+    rf"([{{,] *[\w.-]*{_ENDING}: +)[^\s,}}]+",
+    r"(authorization['\"]?[:=] *['\"]?\w+ |x-api-key: *)[^\s'\"`]+",
 )
 
 
 def redacted(text: str) -> str:
     """Hide the secrets in any text, such as the message of a script's exception."""
-    for pattern in _WITHIN_TEXT:
-        text = pattern.sub(rf"\g<1>{SECRET}", text)
-    return text
+    return _hidden(text, _WITHIN_TEXT)
+
+
+def without_url_secrets(text: str) -> str:
+    """Hide the passwords and signatures of URLs. The log must keep a dashboard's `#key=`."""
+    return _hidden(text, _WITHIN_URLS)
 
 
 def without_url_passwords(text: str) -> str:
-    """Hide only the secrets before a URL's `@`. The log must keep the key of a dashboard's link."""
-    for pattern in _URL_LOGINS:
+    """Hide only the secrets before a URL's `@`."""
+    return _hidden(text, _URL_LOGINS)
+
+
+def _hidden(text: str, patterns: Iterable[str]) -> str:
+    for pattern in patterns:
         text = re.sub(pattern, rf"\g<1>{SECRET}", text, flags=re.IGNORECASE)
     return text
 

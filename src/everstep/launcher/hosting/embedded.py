@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit
 from everstep.core.commands import everstep_command
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
+from everstep.launcher.config.automatic_groups import leaving_on_signals
 from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
@@ -51,14 +52,19 @@ def with_token(settings: JobSettings) -> JobSettings:
     A lighthouse is *local* if one of this user's agents runs it on this machine, on loopback.
     Without a token, any user of the machine could end the job. The default token is in a file that
     only this user can read (link/discovery/local_lighthouses.py). So a group that the user starts
-    by hand finds the token too, and can join the job. Raises ConfigError.
+    by hand finds the token too, and can join the job. Raises ConfigError, and
+    LighthouseUnreachable if a separate lighthouse on this machine does not start in time.
     """
     endpoints = settings.endpoints
     if endpoints.is_lighthouse_in_an_agent:
         is_local = is_loopback(endpoints.lighthouse_bind)
     else:
         if settings.token is None:
-            local_lighthouses.wait_for_start(endpoints.lighthouse or "")
+            timeout_s = settings.rendezvous.connect_timeout
+            with leaving_on_signals(settings):
+                local_lighthouses.wait_for_start(
+                    endpoints.lighthouse or "", timeout_s, "--lighthouse or --rdzv-endpoint"
+                )
         is_local = local_lighthouses.find(endpoints.lighthouse or "") is not None
     if settings.token is not None or not is_local:
         return settings

@@ -12,6 +12,7 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 
 import contextlib
 import hashlib
+import logging
 import os
 import secrets
 import socket
@@ -23,12 +24,15 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.settings.hosts import is_loopback
 
 CONNECT_TIMEOUT_S = 1.0
-START_WAIT_S = 2.0
+WARN_AFTER_S = 2.0
+POLL_S = 0.05
 REPORTS_MAX = 20
+
+log = logging.getLogger("everstep.link")
 
 
 class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,17 +100,27 @@ def find(url: str) -> LocalLighthouse | None:
     return entry if entry is not None and entry.is_private else None
 
 
-def wait_for_start(url: str) -> None:
-    """Wait briefly for a lighthouse on this machine that was started together with the caller."""
-    if "," in url or not is_loopback(urlsplit(url).hostname or ""):
+def wait_for_start(url: str, timeout_s: float, named_by: str) -> None:
+    """If the lighthouse is to run on this machine, wait until it has written its entry or answers.
+
+    Only then does `find` tell whether it wants this user's token. `named_by` is the option or
+    variable that has given `url`. Raises LighthouseUnreachable.
+    """
+    urls = url.split(",")
+    if not all(is_loopback(urlsplit(it).hostname or "") for it in urls):
         return
-    deadline = time.monotonic() + START_WAIT_S
-    while find(url) is None and time.monotonic() < deadline:
-        is_listening = _is_listening(url)
-        # A lighthouse writes its entry just after it has begun to listen.
-        time.sleep(0.05)
-        if is_listening:
-            return
+    remedy = f"start one with `everstep lighthouse`, or correct {named_by}"
+    began_at = time.monotonic()
+    has_warned = False
+    while token_for(url) is None and not any(map(_answers, urls)):
+        waited_s = time.monotonic() - began_at
+        if waited_s >= timeout_s:
+            raise LighthouseUnreachable(f"no lighthouse at {url} within {timeout_s:g} s: {remedy}")
+        if waited_s >= WARN_AFTER_S and not has_warned:
+            has_warned = True
+            text = "no lighthouse at %s yet: %s; retrying for another %.0f s"
+            log.warning(text, url, remedy, timeout_s - waited_s)
+        time.sleep(POLL_S)
 
 
 def token_for(url: str) -> bytes | None:
@@ -258,6 +272,23 @@ def _is_listening(url: str) -> bool:
         socket.create_connection((parts.hostname, parts.port or 0), CONNECT_TIMEOUT_S).close()
     except OSError:
         return False
+    return True
+
+
+def _answers(url: str) -> bool:
+    """Return whether a server listens at `url`, after giving it a moment to begin to serve.
+
+    A lighthouse listens a little before it writes its entry, but answers only afterwards.
+    """
+    parts = urlsplit(url)
+    try:
+        server = socket.create_connection((parts.hostname, parts.port or 0), CONNECT_TIMEOUT_S)
+    except OSError:
+        return False
+    with server, contextlib.suppress(OSError):
+        if parts.scheme == "http":
+            server.sendall(b"HEAD /link HTTP/1.0\r\n\r\n")
+            server.recv(1024)
     return True
 
 

@@ -43,7 +43,7 @@ from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Activity, Goodbye
 from everstep.core.types import DETAIL_CHARS_MAX, QuorumId
 from everstep.errors import GroupDrained, GroupFailed
-from everstep.link.discovery.local_lighthouses import token_for
+from everstep.link.discovery.local_lighthouses import token_for, wait_for_start
 from everstep.replica_groups.collectives.store import HostedStore
 from everstep.replica_groups.engine.member.group_channel import GroupClient, GroupServer
 from everstep.replica_groups.engine.member.group_peers import GroupPeers
@@ -87,7 +87,8 @@ def make_runtime(
     """Return the kind of MemberRuntime that fits this rank's place in its replica group."""
     if settings.token is None and settings.lighthouse is not None:
         # A worker that was started by hand has no token. If its user runs the job's lighthouse on
-        # this host, use that lighthouse's token.
+        # this host, use that lighthouse's token. The lighthouse may be yet to start.
+        wait_for_start(settings.lighthouse, settings.connect_timeout_s, "EVERSTEP_LIGHTHOUSE")
         settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
     if settings.group.size == 1:
         return MemberRuntime(settings, replica, host)
