@@ -10,7 +10,7 @@ DEADLINE_S = 240.0
 DATA = """
 import os, sys, torch
 os.chdir(sys.argv[1])
-x = torch.randn(160, 4)
+x = torch.randn(80, 4)
 
 def loss_of(net, x, step):
     if step == 4 and os.environ["REPLICA_GROUP_ID"] == "1":
@@ -27,10 +27,10 @@ class Net(torch.nn.Linear):
     def forward(self, x):
         return {"loss": loss_of(super().forward, x, trainer.state.global_step)}
 
-options = dict(num_train_epochs=2, per_device_train_batch_size=4, save_strategy="no")
+options = dict(num_train_epochs=4, per_device_train_batch_size=4)
 trainer = Trainer(Net(4, 1), TrainingArguments("out", use_cpu=True, **options), None, [{"x": it} for it in x])
 prepare(trainer)
-trainer.train()
+trainer.train(resume_from_checkpoint=True)
 """
 
 LIGHTNING = """
@@ -50,8 +50,9 @@ class Net(pl.LightningModule):
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
-trainer = pl.Trainer(strategy=EverstepStrategy(), max_epochs=2, enable_progress_bar=False)
-trainer.fit(Net(), torch.utils.data.DataLoader(x, batch_size=4))
+saves = [pl.callbacks.ModelCheckpoint("out", save_last=True)]
+trainer = pl.Trainer(strategy=EverstepStrategy(), max_epochs=4, callbacks=saves)
+trainer.fit(Net(), torch.utils.data.DataLoader(x, batch_size=4), ckpt_path="last")
 """
 
 ACCELERATE = """
@@ -63,14 +64,17 @@ manager = prepare(accelerator)
 net = torch.nn.Linear(4, 1)
 loader = torch.utils.data.DataLoader(x, batch_size=4)
 optimizer = torch.optim.AdamW(net.parameters())
-scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 2 * len(loader))
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 4 * len(loader))
 net, optimizer, loader, scheduler = accelerator.prepare(net, optimizer, loader, scheduler)
-for epoch in loader.epochs(2):
+if os.path.exists("out"):
+    accelerator.load_state("out")
+for epoch in loader.epochs(4):
     for x in loader:
         accelerator.backward(loss_of(net, x, manager.current_step()))
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+    accelerator.save_state("out")
 accelerator.end_training()
 """
 
@@ -87,10 +91,14 @@ def run(spawn, tmp_path, source):
 @pytest.mark.parametrize(
     "source", [HUGGING_FACE, LIGHTNING, ACCELERATE], ids=["huggingface", "lightning", "accelerate"]
 )
-def test_the_training_ends_at_its_planned_step(spawn, tmp_path, source):
+def test_the_training_ends_at_its_planned_step_and_a_second_job_adds_none(spawn, tmp_path, source):
     log = run(spawn, tmp_path, source)
     assert "ends at step 40 with its learning rate schedule. 144 samples" in log, log
     assert (tmp_path / "last").read_text() == "40"
+    (tmp_path / "last").unlink()
+    log = run(spawn, tmp_path, source)
+    assert "Traceback" not in log, log
+    assert not (tmp_path / "last").exists(), log
 
 
 @pytest.mark.extra

@@ -396,12 +396,22 @@ class _TrainingLoader(ReplicaGroupLoader):
             self._group.start()
         self._epoch_count = count
         for epoch in self._sampler.epochs(count):
+            # A job may resume from the checkpoint of its schedule's last step.
+            if self._ends_with_schedule():
+                return
             self._group.update_main()
             self._is_in_epoch = True
             yield epoch
             self._is_in_epoch = False
             if self._has_schedule_ended:
                 return
+
+    def _ends_with_schedule(self) -> bool:
+        schedulers = self._accelerator._schedulers
+        accumulation = self._accelerator.gradient_accumulation_steps
+        return ends_with_schedule(
+            self._group.manager, self, schedulers, self._epoch_count, accumulation
+        )
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of the epoch, and tell accelerate which is the last.
@@ -423,13 +433,7 @@ class _TrainingLoader(ReplicaGroupLoader):
             for batch in self._sampler.batches(self._dataloader):
                 self.end_of_dataloader = self.is_at_end
                 yield batch if to_device is None else to_device(batch, accelerator.device)
-                self._has_schedule_ended = ends_with_schedule(
-                    self._group.manager,
-                    self,
-                    accelerator._schedulers,
-                    self._epoch_count,
-                    accelerator.gradient_accumulation_steps,
-                )
+                self._has_schedule_ended = self._ends_with_schedule()
                 if self._has_schedule_ended:
                     return
         finally:

@@ -11,11 +11,11 @@ from tests.support.kit.loop import make_step, sgd, wrap
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch):
-    """Return a function that runs a job of two groups, and returns how many have exported."""
+def run(tmp_path):
+    """Yield a function that runs a job of two groups, and returns the steps that they export."""
 
     def run_job(words="--seed 1", *, seed=1, lr=0.1, phases=(4,), loop="steps", **options):
-        monkeypatch.setattr(sys, "argv", ["train.py", *words.split()])
+        sys.argv[:] = ["train.py", *words.split()]
         torch.manual_seed(seed)
         exports.clear()
 
@@ -36,7 +36,9 @@ def run(tmp_path, monkeypatch):
         return exports
 
     exports = run_job.exports = []
-    return run_job
+    command = sys.argv[:]
+    yield run_job
+    sys.argv[:] = command
 
 
 @pytest.mark.parametrize(

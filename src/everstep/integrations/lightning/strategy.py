@@ -390,6 +390,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._state is not None
         self._state.has_begun = True
         self._enter_epoch()
+        # A job may resume from the checkpoint of its schedule's last step.
+        if self._manager is not None and self._loader is not None:
+            stop_with_schedule(self._trainer, self._loader, self._manager)
 
     def _enter_epoch(self) -> None:
         """Redo the callbacks' unfreezing and epoch setup that this process has missed."""

@@ -38,7 +38,7 @@ def ends_with_schedule(
 ) -> bool:
     """Return whether the training must end before its epochs do, and if so log and notify.
 
-    Call this after each step. All groups get the same answer.
+    Call this after each step, and after a resume. All groups get the same answer.
     """
     planned = math.ceil(epochs * math.ceil(len(loader) / accumulation))
     if manager.current_step() < planned or not any(map(_may_end, schedulers)):

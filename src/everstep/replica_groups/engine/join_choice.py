@@ -71,7 +71,8 @@ class JoinChoice(Listener):
         if self._may_catch_up:
             self._allow_learners()
         session = self._participant.session
-        session.stepper.serves_passes = session.can_catch_up and self._loop.has_joined_unmarked
+        if session.can_catch_up and self._loop.has_joined_unmarked:
+            session.stepper.serve_early_passes()
         self._does_job_join_unmarked = self._loop.has_joined_unmarked
         # `prepare` searches for the schedulers, which is slow. No other group waits for this one
         # yet.
