@@ -26,7 +26,7 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test test-only test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test test-only test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-other-trainers test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 # A target that is described after ### is listed first, and one with ## below.
 help:
@@ -65,7 +65,7 @@ test-only: $(STAMP)
 	$(PY) $(PYTEST)
 
 test-extra: extra-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
-	$(MAKE) --no-print-directory test-oldest test-oldest-trainers test-torchtitan gpu-emulated
+	$(MAKE) --no-print-directory test-oldest test-oldest-trainers test-torchtitan test-other-trainers gpu-emulated
 
 # An emulated cluster needs the machine to itself.
 extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
@@ -103,6 +103,15 @@ test-torchtitan: ## the tests of torchtitan 0.4; 6 GB
 	.compat/torchtitan/bin/python -m pip install --quiet --disable-pip-version-check \
 	  torch==2.16.0 torchtitan==0.4.0 pytest hypothesis -e .
 	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/{test_torchtitan_0_4.py,memory/test_torchtitan.py}
+
+# Megatron needs a GPU, and OLMo-core an older torch than the emulated GPUs have.
+test-other-trainers: $(STAMP) .venv-gpu/$(firstword $(EMULATED_TORCHES))/.installed ## the recipes for OLMo-core, and for Megatron-Core on emulated GPUs
+	scripts/venv-on-top.sh $(PY) .compat/olmo-core
+	.compat/olmo-core/bin/python -m pip install --quiet --disable-pip-version-check ai2-olmo-core==3.0.0
+	.compat/olmo-core/bin/python -m pytest -m extra -o faulthandler_timeout=900 tests/integrations/other_trainers
+	scripts/venv-on-top.sh .venv-gpu/$(firstword $(EMULATED_TORCHES))/bin/python .compat/megatron
+	.compat/megatron/bin/python -m pip install --quiet --disable-pip-version-check megatron-core==0.16.1
+	.compat/megatron/bin/python -m tests.support.fakegpu -m pytest -m gpu -o faulthandler_timeout=900 tests/integrations/other_trainers
 
 test-clusters: $(STAMP) extra-programs ## the tests on Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters

@@ -62,6 +62,7 @@ nav:
       - docs/integrations/accelerate.md
       - docs/integrations/lightning.md
       - docs/integrations/torchtitan.md
+      - docs/integrations/other-trainers.md
   - Migrate:
       - docs/migrate/from-torchrun.md
       - docs/migrate/from-torchft.md

@@ -117,6 +117,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
         Part("extra", _make("extra-tests")),
         Part("oldest-trainers", _make("test-oldest-trainers")),
         Part("torchtitan", _make("test-torchtitan")),
+        Part("other-trainers", _make("test-other-trainers")),
         *_long_parts(seed, is_full),
         Part("benchmarks", _python(*SOAK, "tests/repository/test_bench.py")),
         Part("goodput", (sys.executable, "bench/replica_groups/goodput.py")),

@@ -8,7 +8,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.memory import random_state
-from everstep.memory.contents import classes, deepspeed, tags
+from everstep.memory.contents import classes, deepspeed, megatron, tags
 from everstep.memory.contents.adapters import Adapter, adapter_of, load_completely
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.contents.optimizers import OptimizerAdapter
@@ -27,6 +27,7 @@ class Objects:
     def __init__(self, objects: Mapping[str, object]) -> None:
         """Raise ConfigError for an object of the wrong kind."""
         _check(objects)
+        objects = {**objects, **megatron.inner_optimizers(objects)}
         self.by_name: dict[str, Any] = dict(objects)
         # While an object is asked for its state or loads one, these are its name and that method.
         self.current_call: tuple[str, str] | None = None
@@ -42,7 +43,7 @@ class Objects:
             for name, it in self.by_name.items()
             if random_state.is_generator(it)
         }
-        return global_generators() | given
+        return global_generators() | megatron.tracked_generators() | given
 
     def state(self, without: Collection[object]) -> dict[str, object]:
         """Return the objects' states. Generators and the objects in `without` get a placeholder."""

@@ -48,11 +48,15 @@ def build():
     model = torch.nn.Linear(4, 2, dtype=torch.float64)
     if RANKS > 1:
         model = torch.nn.parallel.DistributedDataParallel(model)
+    arrange_disturbance()
+    return model, torch.optim.Adam(model.parameters(), lr=0.05)
+
+
+def arrange_disturbance():
     if Path("disturbance").exists():
         kind, step = Path("disturbance").read_text().split()
         steps = itertools.count(1)
         register_optimizer_step_post_hook(lambda *_: _after_step(kind, next(steps) == int(step)))
-    return model, torch.optim.Adam(model.parameters(), lr=0.05)
 
 
 def _after_step(kind, is_due):
@@ -67,7 +71,7 @@ def _after_step(kind, is_due):
         if kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         os.kill(int(Path("agent").read_text()), signal.SIGTERM)
-    while schedule and schedule.stop_step == float("inf"):
+    while kind == "stop" and schedule and schedule.stop_step == float("inf"):
         time.sleep(0.005)
 
 

@@ -1,15 +1,16 @@
 """`python -m tests.support.fakegpu ARGUMENTS` runs `python ARGUMENTS` as if the machine had two GPUs."""
 
 import hashlib
+import importlib.util
 import os
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[2] / "build" / "fakegpu"
-WHEELS = Path(sysconfig.get_path("purelib")) / "nvidia"
+# An environment may borrow torch from another. This does not import it.
+WHEELS = Path(importlib.util.find_spec("torch").origin).parents[1] / "nvidia"
 INCLUDES = (WHEELS / "cu13/include", WHEELS / "nccl/include")
 HEADERS = (INCLUDES[0] / "crt/host_defines.h", INCLUDES[0] / "nv/target", INCLUDES[1] / "nccl.h")
 # One library is the runtime, NCCL and the driver. torch asks for the driver by this name.

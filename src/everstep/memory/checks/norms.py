@@ -57,6 +57,10 @@ def deviation(first: list[float], second: list[float]) -> float:
     return math.dist(first, second) / size if size else 0.0
 
 
+def is_finite(norms: list[float]) -> bool:
+    return all(map(math.isfinite, norms))
+
+
 def _norms_of(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     return [
         torch.linalg.vector_norm(it, dtype=torch.promote_types(it.dtype, torch.float32))

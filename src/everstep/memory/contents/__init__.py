@@ -8,6 +8,7 @@ as a *tag*, which says what it was, and a *content*.
     modules.py      the adapters for modules, also under FSDP1 and ZeRO-3
     optimizers.py   the adapter for optimizers
     deepspeed.py    the adapter for a DeepSpeed engine
+    megatron.py     what the states of Megatron's objects omit
     encoder.py      replaces the other values in a state with tags
     decoder.py      makes those values again
     references.py   finds the one stored copy of an object that occurs several times

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 
 from everstep.errors import StateMismatch, first_line
-from everstep.memory.contents import tags
+from everstep.memory.contents import megatron, tags
 from everstep.memory.contents.deepspeed import EngineAdapter, is_engine
 from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.in_place import refill
@@ -68,6 +68,10 @@ def adapter_of(value: Any) -> Adapter:
         return module_adapter(value)
     if isinstance(value, torch.optim.Optimizer):
         return OptimizerAdapter(value, {})
+    if megatron.is_distributed_optimizer(value):
+        return megatron.DistributedOptimizerAdapter(value)
+    if megatron.is_scheduler(value):
+        return megatron.SchedulerAdapter(value)
     return StatefulAdapter(value) if has_state_dict(value) else DataAdapter(value)
 
 

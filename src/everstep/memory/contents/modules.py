@@ -112,7 +112,8 @@ def _parameter_keys(module: torch.nn.Module, state: Any) -> tuple[str, ...]:
         return names
     # The module renames its keys, as Megatron's wrappers do, and may copy its parameters too. So
     # each tensor counts that is not a buffer's.
-    buffers = set(map(_memory_of, module.buffers()))
+    # Megatron's wrapper has an attribute `buffers`.
+    buffers = {_memory_of(it) for _, it in module.named_buffers()}
     return tuple(
         key
         for key, value in state.items()

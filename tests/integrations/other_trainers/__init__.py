@@ -1,0 +1,1 @@
+"""The recipes of docs/integrations/other-trainers.md. `make test-other-trainers` runs them."""
