@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, StateMismatch
 from everstep.memory import random_state
 from everstep.memory.contents import classes, deepspeed, megatron, tags
 from everstep.memory.contents.adapters import Adapter, adapter_of, load_completely
@@ -27,7 +27,8 @@ class Objects:
     def __init__(self, objects: Mapping[str, object]) -> None:
         """Raise ConfigError for an object of the wrong kind."""
         _check(objects)
-        objects = {**objects, **megatron.inner_optimizers(objects)}
+        self._inner = megatron.inner_optimizers(objects)
+        objects = {**objects, **self._inner}
         self.by_name: dict[str, Any] = dict(objects)
         # While an object is asked for its state or loads one, these are its name and that method.
         self.current_call: tuple[str, str] | None = None
@@ -72,6 +73,9 @@ class Objects:
 
         If another load follows, an optimizer may still lack some of its parameter groups.
         """
+        # The first step would replace the loaded weights by the initial master weights.
+        if lacking := sorted(self._inner.keys() - state.keys()):
+            raise StateMismatch(f"it lacks {lacking[0]}, which has Megatron's master weights")
         for name, it in self.by_name.items():
             if name in state:
                 adapter = self._adapter_of(it, is_final=is_final)

@@ -18,7 +18,8 @@ from everstep.state.param_groups import groups_of
 _UNSAVED = (
     "an optimizer of class {} that updates the model is neither passed nor among the variables that "
     "are saved, so a resume would lose its state. Create it before the loop and pass it to "
-    "es.MemoryCheckpointer. To unfreeze layers later, call its add_param_group()"
+    "es.MemoryCheckpointer. To unfreeze layers later, call its add_param_group(). Since the "
+    "checkpoints so far lack its state, only a training in a new directory is exact"
 )
 
 

@@ -28,7 +28,8 @@ from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
 
 STEPS, MICROBATCHES, MICROBATCH_SIZE, LENGTH = 14, 2, 2, 8
-is_parallel, is_distributed = "tensor" in sys.argv, "distributed" in sys.argv
+is_parallel, overlaps = "tensor" in sys.argv, "overlapping" in sys.argv
+is_distributed = not is_parallel
 torch.cuda.set_device(RANK)
 dist.init_process_group("nccl")
 parallel_state.initialize_model_parallel(tensor_model_parallel_size=RANKS if is_parallel else 1)
@@ -45,9 +46,11 @@ config = TransformerConfig(
 )
 model = GPTModel(config, get_gpt_layer_local_spec(), vocab_size=32, max_sequence_length=LENGTH).cuda()
 model = Float16Module(config, model) if precision else model
-wrapping = DistributedDataParallelConfig(use_distributed_optimizer=is_distributed)
+wrapping = DistributedDataParallelConfig(
+    use_distributed_optimizer=is_distributed, overlap_grad_reduce=overlaps, overlap_param_gather=overlaps
+)
 model = DistributedDataParallel(config, wrapping, model)
-settings = OptimizerConfig(lr=0.01, use_distributed_optimizer=is_distributed, **precision)
+settings = OptimizerConfig(lr=0.01, min_lr=0.0, use_distributed_optimizer=is_distributed, **precision)
 optimizer = get_megatron_optimizer(settings, [model])
 scheduler = OptimizerParamScheduler(optimizer, 0.0, 0.01, 0.0, 2, STEPS, "cosine", 0.1, 0.1, STEPS, "constant")
 seed = torch.Generator().manual_seed(parallel_state.get_data_parallel_rank())

@@ -53,7 +53,7 @@ def assert_same_as_under_torchrun(spawn, folder, template, recipe, plain, *argum
 class TestMegatron:
     pytestmark = EMULATED
 
-    @pytest.mark.parametrize("parallelism", ["distributed", "tensor"])
+    @pytest.mark.parametrize("parallelism", ["distributed", "overlapping", "tensor"])
     def test_the_recipe_is_exact_through_a_stop_and_a_kill(self, spawn, tmp_path, parallelism):
         pytest.importorskip("megatron")
         recipe = recipe_of("Megatron-Core")

@@ -13,6 +13,7 @@ import os, random, torch, everstep as es
 from torch.utils.data import DataLoader, IterableDataset
 from tests.memory.advice.training import *
 os.chdir({folder!r})
+IS_LATER_JOB = os.path.exists("later")
 model, optimizer = build()
 objects = {{"model": model, "optimizer": optimizer}}
 result = []
@@ -47,6 +48,7 @@ class Training:
         (self.folder / "agent").write_text(str(agent.pid))
         self.code = agent.wait(DEADLINE_S)
         self.log = stderr_of(agent)
+        (self.folder / "later").touch()
         return self
 
     def run(self, ranks=1, disturbance="", code=0):

@@ -75,7 +75,9 @@ def _after_step(kind, is_due):
         time.sleep(0.005)
 
 
-def make_loader(batch=BATCH, **options):
+def make_loader(batch=BATCH, shuffle=False, **options):
+    if shuffle:
+        return DataLoader(DATA, batch, shuffle=True, **options)
     sampler = DistributedSampler(DATA, RANKS, RANK, shuffle=False)
     return DataLoader(DATA, batch // RANKS, sampler=sampler, **options)
 

@@ -7,6 +7,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
+from everstep.memory.contents import megatron
 from everstep.memory.contents.adapters import adapter_of
 from everstep.memory.contents.encoder import Encoder
 from everstep.memory.objects import Objects
@@ -69,6 +70,8 @@ class Unrestorable:
 
 def _may_save_position(passed: object) -> bool:
     """Return whether the object has a state that may include anything."""
+    if megatron.is_optimizer(passed) or megatron.is_scheduler(passed):
+        return False
     return has_state_dict(passed) and not isinstance(passed, (*STATEFUL, LRScheduler))
 
 

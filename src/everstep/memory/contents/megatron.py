@@ -19,8 +19,12 @@ _TRACKER_MODULE = "megatron.core.tensor_parallel.random"
 
 def is_distributed_optimizer(value: object) -> bool:
     """Return whether this is Megatron's DistributedOptimizer, or a chain that has one."""
-    parts = _parts_of(value) if _is_a(value, "MegatronOptimizer") else ()
+    parts = _parts_of(value) if is_optimizer(value) else ()
     return any(_is_a(it, "DistributedOptimizer") for it in parts)
+
+
+def is_optimizer(value: object) -> bool:
+    return _is_a(value, "MegatronOptimizer")
 
 
 def is_scheduler(value: object) -> bool:

@@ -150,7 +150,7 @@ class OptimizerAdapter:
             if not by_name.keys() >= set(_names_of(group)):
                 raise StateMismatch(
                     f"the script's {path} lacks parameter group {number} of the checkpoint. Add "
-                    "that group before the loop, or pass the module that has its parameters"
+                    "that group before the loop, and no longer within it"
                 )
             parameters: list[Any] = [
                 by_name[it.module, it.name].requires_grad_(it.requires_grad) for it in group

@@ -30,12 +30,13 @@ _BATCH = (
     "undisturbed run. To prevent that, derive the batch size or the accumulation from the world size"
 )
 _COUNTER = (
-    "{} grew by {:,} in each step, and grows by {:,} now, so what the script derives from it may be "
-    "wrong. Count for the whole job, or name it in per_rank="
+    "{0} grew by {1:,} in each step, and grows by {2:,} now, so what the script derives from it may be "
+    "wrong. Count for the whole job. If it is meant to count for one rank, add "
+    'per_rank={{"{0}": "sum"}}'
 )
 _SCHEDULER = (
-    "{} advanced by {:,} in each step, and advances by {:,} on this number of ranks. Step it once "
-    "after each optimizer step"
+    "{} advanced by {:,} in each step, and advances by {:,} on this number of ranks. Keep its number "
+    "of steps: derive the batch size from the world size, and not the accumulation"
 )
 
 

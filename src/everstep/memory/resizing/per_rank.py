@@ -62,7 +62,12 @@ class Rules:
         """Return the objects that have a value which is combined from several ranks."""
         names = [name for name, rule in self.by_name.items() if rule is not Rule.FIRST]
         named = {*names, *(it for name in names for it in containers_of(name))}
-        return [owner for owner in owners if trees.name_of((owner,)) in named]
+        # Each attribute of a variable is an object of its own, to which the variable's rule applies.
+        return [
+            owner
+            for owner in owners
+            if trees.name_of((owner,)) in named or self.applying_to(owner) not in (None, Rule.FIRST)
+        ]
 
 
 def buffers_of_rank_0(objects: Objects) -> list[str]:

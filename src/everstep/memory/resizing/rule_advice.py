@@ -29,17 +29,21 @@ _RULES_BY_KEY = {
 _TYPO = "per_rank names {!r}, which matches nothing in {}. {}"
 
 
-def suggested_rules(differing: Iterable[str], unruled: Collection[str]) -> str:
+def suggested_rules(
+    differing: Iterable[str], unruled: Collection[str], trained: Collection[str]
+) -> str:
     """Return a value of `per_rank` for the differing values. `unruled` has all without a rule.
 
-    A meter's count is equal on all ranks, but its mean is right only if that is summed too.
+    A meter's count is equal on all ranks, but its mean is right only if that is summed too. So a
+    rule names the whole container, unless that lies within one of the `trained` objects.
     """
     rules: dict[str, str] = {}
     for name in differing:
         container, _, key = name.rpartition(".")
         if container:
             members = [it for it in unruled if it.startswith(f"{container}.")]
-            if not any(_OF_JOB.search(it.removeprefix(f"{container}.")) for it in members):
+            is_of_job = any(_OF_JOB.search(it.removeprefix(f"{container}.")) for it in members)
+            if not is_of_job and not any(it in trained for it in containers_of(name)):
                 rules[container] = "sum"
             else:
                 counts = (it for it in members if _is_count(it.removeprefix(f"{container}.")))
