@@ -94,6 +94,7 @@ nav:
           - docs/reference/command-line.md
           - docs/reference/trainers.md
           - docs/reference/launcher.md
+          - docs/reference/buckets.md
           - docs/reference/failures.md
           - docs/reference/timeouts.md
           - docs/reference/metrics.md

@@ -1,7 +1,7 @@
 """Times a checkpoint's write to S3 and its read, in turns with s3fs's `put_file` and `get_file`.
 
-It also samples the memory of the writing process that is not the checkpoint itself. Without --url it
-starts the tests' S3 server on loopback.
+It also samples the agent's memory that is not the checkpoint itself. Without --url it starts the
+tests' S3 server on loopback.
 
     python bench/memory/bucket.py [--mib 1024] [--rounds 3] [--url s3://bucket/folder] [--json]
 """

@@ -30,7 +30,7 @@ spec:
           template:
             spec:
               restartPolicy: Never
-              terminationGracePeriodSeconds: 300 # for the current step and the write: --term-timeout, and some
+              terminationGracePeriodSeconds: 720 # for the current step and two writes: --term-timeout, and some
               automountServiceAccountToken: false
               securityContext:
                 runAsNonRoot: true
@@ -49,7 +49,7 @@ spec:
                     - --nproc-per-node=gpu
                     - --max-restarts=auto # within the pod: a new pod would come after pauses that keep growing
                     - --restart-on-hang
-                    - --term-timeout=290
+                    - --term-timeout=710
                     - --rdzv-conf=connect_timeout=600,join_timeout=7200 # to wait for the lighthouse, and for a missing pod
                     - --local-addr=$(POD_IP)
                     - /app/fsdp_in_memory.py

@@ -16,11 +16,11 @@
 #SBATCH --requeue
 # Take all of a node's memory. A default per CPU may leave no room for the checkpoints.
 #SBATCH --mem=0
-# The job has this many seconds to finish its step and write. Slurm may send the signal a minute early.
-#SBATCH --signal=USR1@300
+# The job has this many seconds to finish its step and write twice. Slurm may send the signal a minute early.
+#SBATCH --signal=USR1@720
 
 # Keep this a little below the seconds of --signal.
-export STOP_SECONDS=${STOP_SECONDS:-290}
+export STOP_SECONDS=${STOP_SECONDS:-710}
 # This many of the nodes are spares.
 export SPARES=${SPARES:-$((SLURM_JOB_NUM_NODES > 1))}
 # A script with resizable=True can train on as few nodes as this. Without it, all but the spares train.

@@ -79,6 +79,7 @@ retries: 20
 # How long Kubernetes waits before it replaces the pods of a node that it has found to be lost.
 lostNodeSeconds: 30
 # How long a terminating pod has to finish its step and to write its checkpoint.
+# In-memory checkpoints need time for two writes. The job logs how much, and 720 suits a large one.
 terminationSeconds: 120
 # How many of the job's excluded nodes are tainted. Above 0, the pods get the right to change nodes.
 cordonNodes: 0
