@@ -20,6 +20,7 @@ from everstep.storage.directory_claim import (
     wait_until_free,
 )
 from everstep.storage.heartbeat import SILENT_S
+from everstep.storage.parked_claims import pointer_to
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0
@@ -129,3 +130,25 @@ def test_a_stall_of_the_storage_does_not_expire_a_claim_of_release_0_8(storage, 
         claim.write_text(renewal(2))
         with pytest.raises(es.ConfigError, match="the first job"):
             second_job.result()
+
+
+def test_a_parked_claim_lives_as_long_as_its_anchor_and_not_in_a_copy(claim, storage, tmp_path):
+    anchor = claim("a", Phase.RUNNING)
+    (tmp_path / "stage-one").mkdir()
+    stage = Directory(str(tmp_path / "stage-one")).storage
+    parked = DirectoryClaim(stage, "a", agent="a", warn=print)
+    parked.start()
+    wait_until(lambda: parked.was_made, DEADLINE_S)
+    parked.park(pointer_to(storage.url, stage.url))
+    wait_until(lambda: [it.split(".")[-2] for it in stage.names(CLAIMS)] == ["parked"], DEADLINE_S)
+    shutil.copytree(stage.url, tmp_path / "stage-copy")
+
+    anchor.announce(Phase.LEAVING)
+    wait_until(lambda: read_claims(stage)["a"].phase is Phase.LEAVING, DEADLINE_S)
+    copied = read_claims(Directory(str(tmp_path / "stage-copy")).storage)["a"]
+    assert copied.renewals == copied.paths
+
+    anchor.release()
+    assert read_claims(stage)["a"].renewals == copied.renewals
+    parked.release()
+    assert not read_claims(stage)

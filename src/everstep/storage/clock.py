@@ -29,10 +29,10 @@ class Ticker:
         """Have the next call come at once."""
         self._is_due.set()
 
-    def stop(self) -> None:
+    def stop(self, *, waits: bool = True) -> None:
         self._is_stopped = True
         self._is_due.set()
-        if self._thread is not None:
+        if waits and self._thread is not None:
             self._thread.join(STOP_TIMEOUT_S)
 
     def _run(self, pause_s: float) -> None:

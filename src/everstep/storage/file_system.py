@@ -202,6 +202,17 @@ class Storage:
         other.retry_s = retry_s
         return other
 
+    def beside(self, url: str) -> "Storage":
+        """Return another folder on the same storage, with the same settings."""
+        return Storage(
+            url,
+            self.retry_s,
+            makes_root=self._makes_root,
+            fails_fast=self._fails_fast,
+            has_own_client=self._has_own_client,
+            clock=self.clock,
+        )
+
     def url_of(self, name: str) -> str:
         return posixpath.join(self.url, name) if name else self.url
 

@@ -27,13 +27,16 @@ class HeartbeatFiles:
         # A call that has failed may still have created its file.
         self._names: list[str] = []
 
-    def create(self, label: str) -> str:
+    def create(self, label: str, data: bytes = b"") -> str:
         """Create the next file, and return its name."""
         self._count += 1
         name = f"{label}.{self._count}"
         self._names.append(name)
         del self._names[1:-FAILED_TRIES_MAX]
-        self._storage.create_empty(f"{self._folder}/{name}")
+        if data:
+            self._storage.create_if_missing(f"{self._folder}/{name}", data)
+        else:
+            self._storage.create_empty(f"{self._folder}/{name}")
         return name
 
     def delete(self, *, but: str = "") -> None:
