@@ -139,14 +139,24 @@ def _count(sample):
     return sample
 
 
-def hugging_face(size):
+def hugging_face(size, shards=2):
     import datasets
 
-    return datasets.Dataset.from_dict({"x": range(size)}).to_iterable_dataset(2).map(_count)
+    return datasets.Dataset.from_dict({"x": range(size)}).to_iterable_dataset(shards).map(_count)
 
 
 def hugging_face_shuffled(size):
-    return hugging_face(size).shuffle(seed=1, buffer_size=6)
+    return hugging_face(size, shards=4).shuffle(seed=1, buffer_size=4)
+
+
+def _rarely_negated(sample):
+    return {"x": -sample["x"] if random.random() < 0.2 else sample["x"]}
+
+
+def hugging_face_random(size):
+    # With several input shards, the library's threads would draw in any order.
+    stream = hugging_face(size, shards=4).map(_rarely_negated)
+    return stream.shuffle(seed=1, buffer_size=4, max_buffer_input_shards=1)
 
 
 def mosaic(size, *, is_stateful=True, is_noisy=False, **options):
@@ -237,8 +247,30 @@ DATASETS = {
     "datasets_in_loader": Kind(of(streamed, data=hugging_face)),
     "datasets_in_torchdata": Kind(of(streamed, data=hugging_face, kind=torchdata)),
     "datasets_workers": Kind(of(streamed, data=hugging_face, kind=torchdata, **WORKERS)),
-    "datasets_shuffled": Kind(
-        of(streamed, data=hugging_face_shuffled, kind=torchdata), sets_epoch="dataset", **SLOW
+}
+SHUFFLED = {
+    "shuffled": Kind(of(streamed, data=hugging_face_shuffled), sets_epoch="dataset"),
+    "shuffled_workers": Kind(of(streamed, data=hugging_face_shuffled, **WORKERS)),
+    "shuffled_persistent": Kind(
+        of(streamed, data=hugging_face_shuffled, **PERSISTENT), sets_epoch="dataset"
+    ),
+    "shuffled_torchdata": Kind(
+        of(streamed, data=hugging_face_shuffled, kind=torchdata), sets_epoch="dataset"
+    ),
+    "shuffled_torchdata_workers": Kind(
+        of(streamed, data=hugging_face_shuffled, kind=torchdata, **WORKERS)
+    ),
+    "shuffled_random_workers": Kind(of(streamed, data=hugging_face_random, **WORKERS), **SLOW),
+}
+SHUFFLED_ACCELERATE = {
+    "shuffled_dispatched": Kind(prepared(of(streamed, data=hugging_face_shuffled, **WORKERS))),
+    "shuffled_stateful": Kind(
+        prepared(
+            # Each rank gets its own shards, which must have as many batches.
+            lambda size: streamed(size + 1, data=hugging_face_shuffled, **WORKERS),
+            dispatch_batches=False,
+            **STATEFUL,
+        )
     ),
 }
 MOSAIC = {
@@ -261,3 +293,4 @@ ACCELERATE = {
     "accelerate_stateful_stream": Kind(prepared(of(streamed, data=hugging_face), **STATEFUL)),
 }
 KINDS = WITHOUT_WORKERS | WITH_WORKERS | TORCHDATA | DATASETS | MOSAIC | ACCELERATE
+KINDS |= SHUFFLED | SHUFFLED_ACCELERATE

@@ -26,7 +26,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
-from everstep.integrations.replica_groups.datasets_stream import Guard, guarded, is_shuffled
+from everstep.integrations.replica_groups.datasets_stream import Guard, guarded
 from everstep.integrations.replica_groups.trainer import is_position
 from everstep.integrations.versions import check_version
 from everstep.replica_groups.data.shard_readers import Shelf
@@ -34,6 +34,7 @@ from everstep.replica_groups.engine.reductions.step_result import StepResult
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.sharded_loader import ShardedLoader
 from everstep.state.batch_checksum import checksum_of
+from everstep.state.datasets_nodes import is_shuffled
 from everstep.state.packing import pack
 from everstep.state.stateful import has_state_dict
 

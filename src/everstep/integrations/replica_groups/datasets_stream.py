@@ -2,14 +2,12 @@
 
 With replica groups, Hugging Face's Trainer reads its streaming dataset through such a copy.
 
-A stream is a tree of *nodes*. Its leaves read one file after another, and the nodes above them map,
-mix and shuffle. The library has no public way to skip a file in the middle of a pass, or to
-resume a shuffle. So this file, datasets_map.py and datasets_shuffle.py use its private attributes.
+A stream is a tree of *nodes* (state/datasets_nodes.py). The library has no public way to skip a
+file in the middle of a pass. So this file and datasets_map.py use its private attributes.
 They change only the copy, which yields what the script's stream yields. A stream that is built in
 another way than they expect stays as it is.
 """
 
-import copy
 import functools
 import importlib
 import os
@@ -21,12 +19,12 @@ import torch
 from torch.utils.data import get_worker_info
 
 from everstep.replica_groups.data.read_errors import UnreadablePiece, is_transient_error, why_of
+from everstep.state.datasets_nodes import SHUFFLE, is_node_of, replace_nodes
 
 # A leaf has one of these functions. It is called for each file, and yields rows or tables.
 _ROWS = "generate_examples_fn"
 _TABLES = "generate_tables_fn"
 _MAP = "MappedExamplesIterable"
-_SHUFFLE = "BufferShuffledExamplesIterable"
 _TEXT_CHARS_MAX = 300
 _NOTE_BYTES = 4096
 
@@ -101,42 +99,19 @@ def guarded(stream: Any, guard: Guard) -> Any:
 
     The stream is changed in place and returned, so pass an unread copy of the script's.
     """
-    if hasattr(stream, "_ex_iterable"):
-        stream._ex_iterable = _guarded_node(stream._ex_iterable, guard)
+    replace_nodes(stream, functools.partial(_guarded_node, guard))
     return stream
 
 
-def _guarded_node(given: Any, guard: Guard) -> Any:
-    node = copy.copy(given)
-    if hasattr(node, "ex_iterable"):
-        node.ex_iterable = _guarded_node(node.ex_iterable, guard)
-    if hasattr(node, "ex_iterables"):
-        node.ex_iterables = [_guarded_node(child, guard) for child in node.ex_iterables]
+def _guarded_node(guard: Guard, node: Any) -> Any:
     for name in (_ROWS, _TABLES):
         if hasattr(node, name):
             read = functools.partial(guard.read_file, getattr(node, name), name == _TABLES)
             setattr(node, name, read)
     # The two modules import `datasets`.
-    if _is_a(node, _MAP):
+    if is_node_of(node, _MAP):
         maps = importlib.import_module("everstep.integrations.replica_groups.datasets_map")
         return maps.guarded_map(node, guard.fail)
-    if _is_a(node, _SHUFFLE):
-        return importlib.import_module(
-            "everstep.integrations.replica_groups.datasets_shuffle"
-        ).resumable(node)
+    if is_node_of(node, SHUFFLE):
+        return importlib.import_module("everstep.state.datasets_shuffle").resumable(node)
     return node
-
-
-def is_shuffled(stream: Any) -> bool:
-    """Return whether the script's stream has a shuffle buffer, which its own state lacks."""
-    nodes: list[Any] = [getattr(stream, "_ex_iterable", None)]
-    for node in nodes:
-        nodes += getattr(node, "ex_iterables", ())
-        if hasattr(node, "ex_iterable"):
-            nodes.append(node.ex_iterable)
-    return any(_is_a(node, _SHUFFLE) for node in nodes)
-
-
-def _is_a(node: object, kind: str) -> bool:
-    library = importlib.import_module("datasets.iterable_dataset")
-    return type(node) is getattr(library, kind, None)

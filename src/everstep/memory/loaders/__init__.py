@@ -11,6 +11,7 @@ Nothing here knows the script's loops, so the trainers' adapters use it too. Rea
     map_reader.py        a map-style DataLoader skips indices
     stateful_reader.py   a loader with `state_dict()` loads its state
     torchdata_reader.py  a StatefulDataLoader whose state is only a count
+    worker_stream_reader.py  a DataLoader whose workers read a shuffled Hugging Face stream
     prepared_reader.py   a loader from `accelerator.prepare()`
     position_tracker.py  gives a reader's position when the save comes after the read
     iterators.py         the iterators of `memory.iter()`
@@ -24,6 +25,8 @@ These serve them:
     conversion.py        converts a bookmark to another batch size or number of ranks
     torchdata_rest.py    gives those batches to a StatefulDataLoader
     unseeded_shuffle.py  keeps accelerate's order if a job goes to or from a single rank
+    stream_buffers.py    makes the state of a shuffled Hugging Face stream complete
+    stream_shuffle.py    the shuffle that it puts into the stream
     context.py           what the readers of one checkpointer share
     range_reader.py      the reader for `memory.steps()`
     parts.py             the generators and epoch counters of a loader's sampler and dataset

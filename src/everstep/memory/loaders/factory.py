@@ -15,14 +15,22 @@ from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
 from everstep.memory.loaders.map_reader import MapReader
+from everstep.memory.loaders.parts import Parts
 from everstep.memory.loaders.prepared_reader import PreparedReader
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
+from everstep.memory.loaders.stream_buffers import are_buffers_followed, follow_buffers, stream_of
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
+from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
 from everstep.state.stateful import has_state_dict
-from everstep.torch_private.loaders import is_plain_map_loader
+from everstep.torch_private.loaders import is_plain_map_loader, why_not_plain
+from everstep.torch_private.stateful_loader import (
+    has_begun_a_pass,
+    has_waiting_iterator,
+    is_torchdata_loader,
+)
 
 
 class Readers:
@@ -31,6 +39,9 @@ class Readers:
     def __init__(self, objects: Objects, agent: AgentClient) -> None:
         self.context = Context(objects, agent)
         self._persistent: weakref.WeakKeyDictionary[Any, LoaderCopy] = weakref.WeakKeyDictionary()
+        self._reporting: weakref.WeakKeyDictionary[Any, ReportingLoader] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def reader_of(self, loader: Any, seek: Seek | str = Seek.AUTO) -> LoaderReader:
         """Return a reader for one pass. Raises ConfigError for an unknown `seek`."""
@@ -48,6 +59,8 @@ class Readers:
         # With `seek="none"` the script positions the loader itself, so no state is loaded.
         if mode is Seek.NONE:
             return LoaderReader(loader, context, mode)
+        if mode is not Seek.COUNT and self._follow_buffers(loader) and _has_plain_workers(loader):
+            return WorkerStreamReader(loader, context, mode, self._reporting)
         if only_counts(loader):
             # This is a StatefulDataLoader whose state is only a count of batches.
             return TorchdataReader(loader, context, mode)
@@ -63,9 +76,28 @@ class Readers:
                 return StatefulReader(loader, context, mode, loader.dataset)
         return LoaderReader(loader, context, mode)
 
+    def _follow_buffers(self, loader: Any) -> bool:
+        """Complete the state of a shuffled Hugging Face stream. Return whether the loader has one."""
+        stream = stream_of(loader)
+        # Workers that persist from the script's own pass keep their copies of the stream.
+        has_own_workers = getattr(loader, "persistent_workers", False) and has_begun_a_pass(loader)
+        is_changed = stream is not None and not has_own_workers and follow_buffers(stream)
+        if is_changed and is_torchdata_loader(loader) and has_waiting_iterator(loader):
+            # `state_dict()` has started the workers. Its result starts them again, with their seeds.
+            with Parts(loader, self.context.objects).preserved():
+                loader.load_state_dict(loader.state_dict())
+                loader.state_dict()
+        return are_buffers_followed(stream)
+
     def close(self) -> None:
         """Let the persistent workers end."""
         self._persistent.clear()
+        self._reporting.clear()
+
+
+def _has_plain_workers(loader: Any) -> bool:
+    is_plain = isinstance(loader, DataLoader) and why_not_plain(loader) is None
+    return is_plain and loader.num_workers > 0 and not has_state_dict(loader)
 
 
 def _streams_without_workers(loader: Any) -> bool:

@@ -54,21 +54,6 @@ def is_hugging_face_stream(dataset: object) -> bool:
     return _is_a(dataset, "datasets.iterable_dataset", "IterableDataset")
 
 
-def has_shuffle_buffer(stream: object) -> bool:
-    """Return whether a Hugging Face stream is known to be shuffled.
-
-    This reads private names. If those change, a resume still finds that the state is incomplete.
-    """
-    stages = [getattr(stream, "_ex_iterable", None)]
-    # The loop also visits what it appends.
-    for stage in stages:
-        if _is_a(stage, "datasets.iterable_dataset", "BufferShuffledExamplesIterable"):
-            return True
-        if stage is not None:
-            stages += [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
-    return False
-
-
 def _is_exactly(value: object, module: str, name: str) -> bool:
     return type(value) is getattr(sys.modules.get(module), name, None)
 

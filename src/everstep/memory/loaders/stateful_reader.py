@@ -18,10 +18,11 @@ import msgspec
 from everstep.core.memory.messages import LogOnce
 from everstep.errors import ConfigError
 from everstep.memory.loaders.context import Context, Seek
-from everstep.memory.loaders.libraries import has_shuffle_buffer, is_hugging_face_stream
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
+from everstep.memory.loaders.stream_buffers import stream_of, why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
+from everstep.state.datasets_nodes import is_shuffled
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
@@ -30,10 +31,6 @@ from everstep.torch_private.stateful_loader import (
     is_torchdata_loader,
 )
 
-_LACKS_BUFFER = (
-    "the state of a shuffled Hugging Face stream lacks its shuffle buffer",
-    'Pass seek="state" to resume at once and lose the samples in that buffer',
-)
 _CANNOT_HASH = (
     "the loader's state cannot be verified with batches that cannot be hashed",
     'Pass seek="state" to trust its state_dict()',
@@ -47,6 +44,8 @@ class _States(msgspec.Struct, frozen=True):
 
     current: bytes
     at_start: bytes
+    # They restore the buffers of a shuffled Hugging Face stream. Those of release 0.9 do not.
+    has_buffers: bool = False
 
 
 class StatefulReader(LoaderReader):
@@ -55,10 +54,7 @@ class StatefulReader(LoaderReader):
     def __init__(self, loader: Any, context: Context, mode: Seek, owner: Any) -> None:
         super().__init__(loader, context, mode, owner)
         self._owner = owner
-        # This is the Hugging Face stream that the loader is or reads from, or else None.
-        self._stream: Any = next(
-            filter(is_hugging_face_stream, (loader, getattr(loader, "dataset", None))), None
-        )
+        self._stream = stream_of(loader)
         self._at_start = b""
         # A loader may report a loaded state only after the next read. Until then, it is here.
         self._loaded = b""
@@ -127,7 +123,9 @@ class StatefulReader(LoaderReader):
         return batches
 
     def _details(self) -> _States:
-        return _States(self._loaded or self._state(), self._at_start)
+        return _States(
+            self._loaded or self._state(), self._at_start, why_incomplete(self._stream) is None
+        )
 
     def _why_slow(self) -> tuple[str, str] | None:
         """Return why a resume must read the earlier batches again and the remedy, or None."""
@@ -135,15 +133,18 @@ class StatefulReader(LoaderReader):
             return super()._why_slow()
         if self.mode is Seek.STATE:
             return None
-        if has_shuffle_buffer(self._stream):
-            return _LACKS_BUFFER
+        if why := why_incomplete(self._stream):
+            return why
         return _CANNOT_HASH if self.index and self._pass.first_checksum == UNKNOWN else None
 
     def _has_position_in_state(self, bookmark: ReaderBookmark) -> bool:
         states = bookmark.details_as(_States)
-        is_checked = bookmark.checksum != UNKNOWN and not has_shuffle_buffer(self._stream)
+        is_checked = bookmark.checksum != UNKNOWN and not self._lacks_buffers(states)
         reads_forward = self.mode is Seek.AUTO and bookmark.index > 0 and not is_checked
         return states is not None and bool(states.current and states.at_start) and not reads_forward
+
+    def _lacks_buffers(self, states: _States | None) -> bool:
+        return is_shuffled(self._stream) and not (states and states.has_buffers)
 
     def _state(self) -> bytes:
         return self._loaded or _packed_state(self._owner)
@@ -164,7 +165,7 @@ class StatefulReader(LoaderReader):
             self._read_forward(bookmark.index, 'seek="count" asks for that')
             return
         outcome = try_state(
-            checksum=UNKNOWN if has_shuffle_buffer(self._stream) else bookmark.checksum,
+            checksum=UNKNOWN if self._lacks_buffers(states) else bookmark.checksum,
             batches_read=bookmark.index,
             workers=workers_of(self.loader),
             load=lambda: self._agree(self._load(states.current, bookmark)),

@@ -1,16 +1,14 @@
 """A shuffle for streams of `datasets` that has the library's order, and resumes in that order.
 
-A replica group that rejoins under Hugging Face's Trainer loads the stream's saved state. The
-library's own state lacks the shuffle buffer, so its stream continues in another order. That would
-cost more than the buffer: the groups take every n-th batch of one order, and a group with another
-order would repeat the others' samples for the rest of the epoch.
+The library's own state lacks the shuffle buffer, so its stream continues in another order. Reading
+the stream again from its start would take hours in a long epoch.
 
 The order depends only on the seed and on the number of rows. So the library's shuffle is run again
 from its beginning, over placeholders in place of the rows that have left the buffer. That reads
 nothing. Real rows are read from a *mark*: a state of the source from before the oldest row that is
 still in the buffer. That is a few buffers back.
 
-Only datasets_stream.py imports this file, and only for a script that has imported `datasets`.
+Importing this file imports `datasets`.
 """
 
 import collections
@@ -33,7 +31,7 @@ _PLACEHOLDER = -1
 
 @dataclasses.dataclass
 class _Mark:
-    # The source's state and `_Marks.lengths` at this place, as JSON. The library copies a
+    # The source's state and `Marks.lengths` at this place, as JSON. The library copies a
     # state for each row, which costs nothing for a text.
     content: str
     # How many rows have been read between this mark and the next, and how many of those have left.
@@ -41,10 +39,18 @@ class _Mark:
     emitted: int = 0
 
 
-class _Marks:
+class Marks:
     """Follows the rows through one pass of a shuffle, and keeps its state up to date."""
 
-    def __init__(self, source: Any, state: dict[str, Any], buffer_size: int) -> None:
+    def __init__(
+        self,
+        source: Any,
+        state: dict[str, Any],
+        buffer_size: int,
+        on_mark: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_mark = on_mark
+        self.rows_read = 0
         self._source = source
         self._state = state
         self._buffer_size = buffer_size
@@ -64,12 +70,14 @@ class _Marks:
         while True:
             if not self._marks or self._marks[-1].read >= self._buffer_size:
                 self._marks.append(_Mark(json.dumps([self._source.state_dict(), self.lengths])))
+                self._on_mark()
             try:
                 key, item = next(items)
             except StopIteration:
                 return
             rows = rows_of(item)
             self._marks[-1].read += rows
+            self.rows_read += rows
             if not self.lengths or self.lengths[-1][1] != rows:
                 self.lengths.append([0, rows])
             self.lengths[-1][0] += 1
@@ -115,34 +123,41 @@ class ResumableShuffle(_LibraryShuffle):  # type: ignore[misc]
         self._init_state_dict().update(state_dict)
         return self._state_dict
 
-    def _marks(self) -> _Marks:
+    def _marks(self) -> Marks:
         state = self._state_dict or self._init_state_dict()
-        return _Marks(self.ex_iterable, state, self.buffer_size)
+        return Marks(self.ex_iterable, state, self.buffer_size)
 
     def _shuffle_of(self, items: Iterator[Any]) -> Any:
         return _LibraryShuffle(_Feed(items), self.buffer_size, self.generator)
 
     def __iter__(self) -> Iterator[Any]:
-        marks = self._marks()
+        yield from self._rows(self._marks())
+
+    def _iter_arrow(self) -> Iterator[Any]:
+        yield from self._tables(self._marks())
+
+    # A placeholder is among the new rows only if the script has edited its stream since the save.
+
+    def _rows(self, marks: Marks) -> Iterator[Any]:
         past = sum(items for items, _ in marks.lengths)
         placeholders = itertools.repeat((_PLACEHOLDER, None, None), past)
         rows = marks.numbered(iter(self.ex_iterable), lambda _: 1)
         for number, key, row in self._shuffle_of(itertools.chain(placeholders, rows)):
             marks.note_emitted(number, 1)
-            if marks.is_new():
+            if marks.is_new() and number != _PLACEHOLDER:
                 yield key, row
 
-    def _iter_arrow(self) -> Iterator[Any]:
-        marks = self._marks()
+    def _tables(self, marks: Marks) -> Iterator[Any]:
         for key, table in self._shuffle_of(self._marked_tables(marks))._iter_arrow():
-            for number, rows in collections.Counter(
-                table[_MARK_COLUMN].to_numpy().tolist()
-            ).items():
+            numbers = table[_MARK_COLUMN].to_numpy()
+            for number, rows in collections.Counter(numbers.tolist()).items():
                 marks.note_emitted(number, rows)
             if marks.is_new():
-                yield key, table.drop([_MARK_COLUMN])
+                is_real = numbers != _PLACEHOLDER
+                real = table if is_real.all() else table.filter(is_real)
+                yield key, real.drop([_MARK_COLUMN])
 
-    def _marked_tables(self, marks: _Marks) -> Iterator[Any]:
+    def _marked_tables(self, marks: Marks) -> Iterator[Any]:
         past = [tuple(each) for each in marks.lengths]
         for number, key, table in marks.numbered(iter(self.ex_iterable.iter_arrow()), len):
             # The placeholders need the first real table's schema.
@@ -155,14 +170,17 @@ class ResumableShuffle(_LibraryShuffle):  # type: ignore[misc]
 
     # The library makes a new shuffle for each epoch and each worker, which must be resumable too.
 
+    def _like(self, shuffle: Any) -> "ResumableShuffle":
+        return resumable(shuffle)
+
     def shift_rngs(self, *args: Any, **kwargs: Any) -> Any:
-        return resumable(super().shift_rngs(*args, **kwargs))
+        return self._like(super().shift_rngs(*args, **kwargs))
 
     def shuffle_data_sources(self, *args: Any, **kwargs: Any) -> Any:
-        return resumable(super().shuffle_data_sources(*args, **kwargs))
+        return self._like(super().shuffle_data_sources(*args, **kwargs))
 
     def shard_data_sources(self, *args: Any, **kwargs: Any) -> Any:
-        return resumable(super().shard_data_sources(*args, **kwargs))
+        return self._like(super().shard_data_sources(*args, **kwargs))
 
 
 def resumable(shuffle: Any) -> ResumableShuffle:
