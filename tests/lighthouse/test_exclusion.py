@@ -111,6 +111,7 @@ def test_a_spare_leaves_without_a_restart():
     [
         ({"spares": 1, "memory": STORED}, "gpu0", "excluded already"),
         ({"spares": 1, "memory": STORED}, "gpu1", "has no spare"),
+        ({"spares": 1, "memory": STORED}, "gpu2", "about to replace a node"),
         ({"spares": 2, "memory": UNSTORED}, "gpu1", "only copy"),
         ({"spares": 2, "needs": Needs()}, "gpu1", "no group on another node"),
         ({"spares": 1}, "gpu7", "no node 'gpu7' runs workers of this job; its nodes: gpu1, gpu2"),

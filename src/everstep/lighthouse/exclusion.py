@@ -53,6 +53,8 @@ def exclude_node(machine: str, status: Status, orders: Orders, needs: Needs) -> 
     spares = {node_id for it in status["rendezvous"].values() for node_id in it["spares"]}
     restarted = []
     if all(node.node_id in spares for node in here.values()):
+        if len(staying) < len(links):
+            raise _refusal(machine, "it may be about to replace a node that is leaving. Try again")
         outcome = "it is a spare, so the training continues"
     elif any(node.is_of_replica_group for node in here.values()):
         leaving = {group for link, (group, _) in links.items() if link not in others}
