@@ -105,6 +105,11 @@ class BrokenWeights:
             self._skips.show(Activity.NOT_FINITE)
             raise NotFinite(str(Finding(Defect.NOT_FINITE, tensor, step)))
 
+    def check_before_own_save(self) -> None:
+        """Call this before a trainer saves. After a skip, no step may come that replaces that file."""
+        if self._skips.may_cure_nan(self._step + 1) and (finding := self._own_finding()):
+            raise self._error(finding)
+
     def raise_if_diverged(self) -> None:
         """Raise on all ranks if the previous attempt has shown that no skip cures the NaN."""
         known = self._skips.known

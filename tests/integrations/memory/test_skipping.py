@@ -29,7 +29,9 @@ def assert_equals_run_without(jobs, removed, **plan):
 @pytest.mark.parametrize("loop", ["trainer", "lightning", "accelerate", "engine"])
 def test_the_result_is_that_of_a_run_without_the_bad_steps(jobs, loop):
     # accelerate loads batch 14 in the step before its own. Batch 9 is its epoch's last.
-    log = jobs.run(ranks=2, restarts=1, loop=loop, bad={9: "nan", 14: "raises"})
+    # DeepSpeed leaves out a step with NaN by itself.
+    bad = {9: "too long" if loop == "engine" else "nan", 14: "raises"}
+    log = jobs.run(ranks=2, restarts=1, loop=loop, bad=bad)
 
     assert "skipped at step 5:" in log
     assert "skipped at step 7: samples" in log
@@ -53,7 +55,8 @@ def test_a_trainer_with_max_steps_makes_all_of_them(jobs, plan, expected):
 def test_a_rollback_skips_steps_across_the_end_of_an_epoch(jobs, loop):
     plan = {"loop": loop, "directory": "resume", "adapter": {"keep_every": 3}, "max_skips": 0}
     jobs.run(ranks=2, **plan)
-    cli.main(["rollback", "3", "--skip-steps", "4", "--folder", str(jobs.folder / "job/resume")])
+    with pytest.raises(SystemExit):
+        cli.main(["rollback", "3", "--skip-steps", "4", "--folder", f"{jobs.folder}/job/resume"])
     jobs.run(ranks=2, **plan)
 
     assert jobs.results()[0]["trained"] == [*range(6), *range(14, 20)]
