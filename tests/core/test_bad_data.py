@@ -28,20 +28,21 @@ def nan(step, **details):
 class Job:
     """The agents of two nodes. The second one's rank fails, and the first sees a collective fail."""
 
-    def __init__(self, *, may_skip=True):
+    def __init__(self, *, may_skip=True, start=0):
         self.agents = [Inventory(), Inventory()]
         self.may_skip = may_skip
+        self.bounds = Bounds(start, 100)
         self.restart()
 
     def restart(self):
         for agent in self.agents:
             agent.note_workers_exited()
         holdings = [agent.holdings("", reached=0) for agent in self.agents]
-        choice = choose(holdings, Situation(world_size=2, bounds=Bounds(0, 100)), Stored())
+        choice = choose(holdings, Situation(world_size=2, bounds=self.bounds), Stored())
         self.known = choice.history.bad_data
         for agent in self.agents:
             agent.apply("", BeginGeneration(choice))
-            agent.apply("", EnterLoop(Bounds(0, 100), self.known, self.may_skip))
+            agent.apply("", EnterLoop(self.bounds, self.known, self.may_skip))
 
     def fail(self, own):
         """Return whether any node counts the restart."""
@@ -164,7 +165,12 @@ def test_an_older_checkpoint_voids_what_is_known_of_later_steps():
 
 
 def test_only_a_failure_in_the_same_iteration_keeps_an_hour_from_refilling_the_budget():
-    job = Job(may_skip=False)
+    from_zero = Job(may_skip=False)
+    from_zero.fail(failure(50))
+    from_zero.fail(failure(50))
+    assert not from_zero.reviews[1].is_at_same_place
+
+    job = Job(may_skip=False, start=40)
     places = []
     # After the script's own resume, the same batch comes at another step.
     for it in (failure(50), failure(10, batch=50), failure(11, batch=51)):
