@@ -323,6 +323,30 @@ def give_order(folder: Path, code: str) -> None:
     (folder / "next order").rename(folder / "order")
 
 
+def test_the_loss_plot_marks_a_step_whose_data_was_skipped(spawn: Spawner, tmp_path: Path) -> None:
+    source = """
+        t = Tiny(max_skips=1)
+        for _, batch in t.memory.enumerate(torch.utils.data.DataLoader(range(10**6))):
+            while batch == 25 and not Path("go").exists():
+                time.sleep(0.05)
+            assert batch != 30
+            t.train_at_once()
+            t.memory.metrics(loss=1 + 30 / (batch + 10))
+            time.sleep(0.1)
+    """
+
+    async def look(page: Page) -> None:
+        await page.go(f"{running.url}/jobs/default")
+        await page.read_until("loss 1.")
+        (tmp_path / "go").touch()
+        await page.read_until("skipped at step 31: samples 30", "Skipped steps: 31", "skipped data")
+        assert await page.evaluate("document.querySelector('path.mark.skip') !== null")
+
+    with lighthouse() as running:
+        TinyJob(spawn, tmp_path, source, options=f"--max-restarts 1 {joining(running)}")
+        in_browser(tmp_path, look)
+
+
 def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
     spawn: Spawner, tmp_path: Path
 ) -> None:
