@@ -343,8 +343,10 @@ def test_the_loss_plot_marks_a_step_whose_data_was_skipped(spawn: Spawner, tmp_p
         assert await page.evaluate("document.querySelector('path.mark.skip') !== null")
 
     with lighthouse() as running:
-        TinyJob(spawn, tmp_path, source, options=f"--max-restarts 1 {joining(running)}")
+        run = TinyJob(spawn, tmp_path, source, options=f"--max-restarts 1 {joining(running)}")
         in_browser(tmp_path, look)
+        run.agent.kill(signal.SIGTERM)
+        run.wait(92)
 
 
 def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
