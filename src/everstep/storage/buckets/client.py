@@ -131,12 +131,8 @@ class BucketClient:
         def put(data: bytes) -> None:
             if self.is_s3:
                 s3.put(fs, path, data)
-                return
-            try:
+            else:
                 fs.pipe_file(path, data)
-            except FileNotFoundError as error:
-                # gcsfs's own message is only the request's URL.
-                raise FileNotFoundError(f"the bucket does not exist ({error})") from None
 
         def begin_upload() -> pieces.PieceUpload:
             if self.is_s3:
@@ -145,7 +141,14 @@ class BucketClient:
             return FileUpload(fs, path, file, AZURE_PIECES_AT_ONCE if self._is_azure else 1)
 
         with self._calling(name) as (fs, path):
-            return pieces.write_in_pieces(fill, piece_bytes, put, begin_upload)
+            try:
+                return pieces.write_in_pieces(fill, piece_bytes, put, begin_upload)
+            except FileNotFoundError as error:
+                if self.is_s3:
+                    raise
+                # gcsfs's own message is only the request's URL.
+                text = f"the bucket does not exist, or has dropped the upload ({error})"
+                raise FileNotFoundError(text) from None
 
     def copy(self, name: str, new_name: str) -> None:
         with self._calling("") as (fs, root):
