@@ -4,6 +4,7 @@
 
 Two ranks save a few times, and then one is killed: with DDP on one node, and with FSDP2 on two
 agents of this machine. The run fails unless both ways of resuming end with the same loss.
+The kill waits until the standbys are ready.
 
 For the step time, one rank with the default interval runs beside one under torchrun. Each job has
 a CPU of its own, and they swap those every second, so that both meet the same noise.
@@ -25,6 +26,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import devices
+from workers.job import has_ready_standbys
 
 WORKER = Path(__file__).parents[1] / "workers/memory_worker.py"
 EVERSTEP = ("-m", "everstep.cli", "run", "--max-restarts", "1")
@@ -95,11 +97,14 @@ class Job:
 
 
 def run_to_end(launcher, task, options, agents=1):
+    standbys = 2 // agents if task == "memory" else 0
     with contextlib.ExitStack() as stack:
         job = Job(stack, launcher, task, options, agents)
         peak = 0
         while job.is_running():
             peak = max(peak, job.checkpoint_bytes())
+            if all(has_ready_standbys(agent.pid, standbys) for agent in job.agents):
+                (job.folder / "may_kill").touch()
             time.sleep(0.5)
         return job.figures(), peak
 

@@ -30,6 +30,8 @@ from typing import Any
 EVERSTEP = (sys.executable, "-m", "everstep.cli")
 # A launcher has so long to end its workers.
 STOP_S = 30.0
+# A standby that has not run for so long has finished its imports.
+IDLE_S = 0.3
 # An error shows so much of a log, for so many processes.
 LOG_CHARS = 3000
 LOGS_SHOWN = 5
@@ -103,12 +105,7 @@ class Process:
 
     def standbys(self) -> list[int]:
         """Return the ids of the interpreters that this `everstep run` keeps ready for a restart."""
-        found = []
-        for pid in descendants(self.pid):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                if Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"everstep-standby"):
-                    found.append(pid)
-        return found
+        return standbys_of(self.pid)
 
     def read(self) -> None:
         """Take what has arrived on its output."""
@@ -313,6 +310,33 @@ def _how_it_ended(process: Process) -> str:
 def _end_of_log(process: Process) -> str:
     last = process.reports[-1] if process.reports else "none"
     return f"---- {process.name}; last report: {last}\n{process.log()[-LOG_CHARS:]}"
+
+
+def standbys_of(agent: int) -> list[int]:
+    found = []
+    for pid in descendants(agent):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"everstep-standby"):
+                found.append(pid)
+    return found
+
+
+def has_ready_standbys(agent: int, count: int) -> bool:
+    """Return whether this many standbys have loaded torch, and have stayed idle for a moment."""
+
+    def loaded() -> dict[int, list[str]]:
+        """Return the user and system CPU time of each."""
+        return {
+            pid: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+            for pid in standbys_of(agent)
+            if "libtorch" in Path(f"/proc/{pid}/maps").read_text()
+        }
+
+    with contextlib.suppress(OSError):
+        if len(before := loaded()) == count:
+            time.sleep(IDLE_S)
+            return loaded() == before
+    return False
 
 
 def descendants(pid: int) -> list[int]:

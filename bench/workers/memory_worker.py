@@ -94,6 +94,8 @@ def train_or_die(step):
         note("loss", loss)
     together()
     if step == LAST_SAVE and rank == 1 and not killed.exists():
+        while not (args.folder / "may_kill").exists():
+            time.sleep(0.05)
         killed.write_text(str(time.monotonic()))
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -1,7 +1,5 @@
 """However often a resume loads, an unchanged state crosses to the GPU once (emulated)."""
 
-import textwrap
-
 import pytest
 
 from tests.gpu import EMULATED
@@ -26,9 +24,8 @@ SOURCE = """
     torch.nn.init.zeros_(model.weight)
     fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5)
-    memory = es.MemoryCheckpointer(
-        {"model": model, "optimizer": optimizer}, directory="stored", resizable=True
-    )
+    objects = {"model": model, "optimizer": optimizer}
+    memory = es.MemoryCheckpointer(objects, directory="stored", resizable=True, ignore=["uploads"])
     uploads = Uploads().__enter__()
     was_restored = memory.restore()
     for epoch in memory.epochs(1):
@@ -42,22 +39,24 @@ SOURCE = """
             optimizer.step()
             optimizer.zero_grad()
             if step == 1:
-                os.kill(os.getpid(), signal.SIGTERM)
+                if RANK == 0:
+                    os.kill(os.getppid(), signal.SIGTERM)
                 until(lambda: memory._session.saver.schedule.stop_step < float("inf"))
     say("weights", model.weight.detach().to_local().cpu().unique().tolist())
     dist.destroy_process_group()
 """
 
 
+# The weights and the momentum have 1 MiB each. The edit is in the half of the former rank 0.
 @pytest.mark.parametrize(
-    ("former_ranks", "edit", "kib"), [(1, "none", 2048), (2, "none", 2048), (2, "edit", 3072)]
+    ("former_ranks", "edit", "kib"), [(1, "none", 2048), (2, "none", 2048), (2, "edit", 2560)]
 )
 def test_three_loads_upload_each_tensor_once_unless_it_has_changed(
     spawn, tmp_path, former_ranks, edit, kib
 ):
     def run(ranks):
         options = f"--no-standby --standalone --nproc-per-node {ranks}"
-        return TinyJob(spawn, tmp_path, textwrap.dedent(SOURCE), edit, options=options)
+        return TinyJob(spawn, tmp_path, SOURCE, edit, options=options)
 
     run(former_ranks).wait(92)
     resumed = run(1).wait()
