@@ -70,4 +70,4 @@ def test_a_kernel_without_huge_pages_is_asked_once(memory, error, calls):
 
 
 def test_a_slow_kernel_is_asked_once(memory):
-    assert allocate(memory, lambda *_: time.sleep(0.1) or 0, patience_s=0.05) == ([2], [])
+    assert allocate(memory, lambda *_: time.sleep(0.15) or 0, patience_s=0.05) == ([2], [])

@@ -16,11 +16,13 @@ HUGE_PAGE_BYTES = 2 << 20
 # After each batch of huge pages, the thread must win the GIL back from the training. The batches
 # grow from one page to this size, so that a slow kernel shows before it has been asked for much.
 BATCH_BYTES_MAX = 256 << 20
-# If memory is fragmented, the kernel must move other pages to make a huge one. It gets the first
-# time, plus the second for each GiB that it has provided. Ordinary pages cost about 1 s per GiB over
-# a file's life. A virtual machine whose host must supply the memory needs 3 s with either kind.
+# If memory is fragmented, the kernel must move other pages to make a huge one. It gets PATIENCE_S,
+# plus these times for each GiB that it has provided. Ordinary pages cost about 1 s of CPU time per
+# GiB over a file's life, and either kind 3 s on a virtual machine whose host must supply the memory.
+# The elapsed time also includes waits for a CPU, which would delay ordinary pages no less.
 PATIENCE_S = 1.0
-PATIENCE_S_PER_GIB = 4.0
+CPU_S_PER_GIB = 4.0
+ELAPSED_S_PER_GIB = 20.0
 
 _MADV_POPULATE_READ = 22
 _MADV_POPULATE_WRITE = 23
@@ -92,6 +94,7 @@ def allocate_huge_pages(
 ) -> None:
     """Allocate as many huge pages as the kernel provides in time."""
     began_at = time.monotonic()
+    cpu_before_s = time.thread_time()
     end = len(memory) // HUGE_PAGE_BYTES * HUGE_PAGE_BYTES
     done = 0
     while done < end:
@@ -102,5 +105,8 @@ def allocate_huge_pages(
         if ask(batch, _MADV_COLLAPSE) not in (0, errno.EAGAIN):
             return
         done += len(batch)
-        if time.monotonic() - began_at > patience_s + PATIENCE_S_PER_GIB * done / (1 << 30):
+        gib = done / (1 << 30)
+        excess_cpu_s = time.thread_time() - cpu_before_s - CPU_S_PER_GIB * gib
+        excess_elapsed_s = time.monotonic() - began_at - ELAPSED_S_PER_GIB * gib
+        if max(excess_cpu_s, excess_elapsed_s) > patience_s:
             return
