@@ -408,6 +408,12 @@ def test_simulated_nodes_save_replace_a_node_and_resume_from_their_directory(run
 
 
 @pytest.mark.soak
+def test_a_restart_is_measured_for_each_gib(run: Run) -> None:
+    figures = run("bench/memory/restart_cost.py", "--gib=0.25", "--kills=1", "worker")
+    assert {row["phase"] for row in figures["rows"]} >= {"until the next step", "CPU"}
+
+
+@pytest.mark.soak
 def test_a_write_to_the_directory_needs_no_copy_in_host_memory(run: Run) -> None:
     assert run("bench/memory/directory.py", "--mib=128", "--rounds=1")["extra_mib"] < 16
 
