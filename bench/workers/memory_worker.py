@@ -111,7 +111,9 @@ def with_memory():
     copies = [torch.zeros_like(it, device="cpu") for it in tensors]
     agent = AgentClient(memory_server_address(), "")
     left_at = 0.0
-    for step in es.MemoryCheckpointer(objects, every_steps=EVERY_STEPS).steps(LAST_SAVE + 2):
+    # The search for the script's variables would add `copies` to the state.
+    memory = es.MemoryCheckpointer(objects, every_steps=EVERY_STEPS, find_state=False)
+    for step in memory.steps(LAST_SAVE + 2):
         if is_first_attempt and step and step % EVERY_STEPS == 0:
             note("pause_s", together() - left_at)
             while agent.ask(GetHoldings(), Holdings).oldest_valid.step < step:
