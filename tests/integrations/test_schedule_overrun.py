@@ -106,3 +106,18 @@ def test_a_gather_in_lightnings_training_step_is_refused(spawn, tmp_path):
     source = LIGHTNING.replace("loss_of(self.net, x,", "loss_of(self.net, self.all_gather(x),")
     assert "would not reach the other processes" in run(spawn, tmp_path, source)
     assert not (tmp_path / "last").exists()
+
+
+@pytest.mark.extra
+def test_a_loop_with_two_steps_for_each_batch_finishes_its_epochs(spawn, tmp_path):
+    source = ACCELERATE.replace(
+        "        scheduler.step()\n",
+        "        optimizer.zero_grad()\n"
+        "        accelerator.backward(loss_of(net, x, manager.current_step()))\n"
+        "        optimizer.step()\n"
+        "        scheduler.step()\n",
+    )
+    arguments = [script(tmp_path, DATA + source), str(tmp_path)]
+    alone = spawn(arguments, env={"REPLICA_GROUP_ID": "0"})
+    assert alone.wait(DEADLINE_S) == 0, alone.output()
+    assert (tmp_path / "last").read_text() == "160", alone.output()

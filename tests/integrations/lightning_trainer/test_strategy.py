@@ -219,6 +219,12 @@ def test_alone_it_trains_a_module_that_steps_several_optimizers_itself(tmp_path:
     assert digest_of(modules[1]) == digest_of(modules[0])
 
 
+def test_an_accumulation_that_grows_does_not_end_the_training_early(tmp_path: Path) -> None:
+    callbacks = [pl.callbacks.GradientAccumulationScheduler({1: 4})]
+    ours = train(tmp_path, EverstepStrategy(), max_epochs=2, callbacks=callbacks)
+    assert ours.global_step == 13 + 4
+
+
 @pytest.mark.parametrize("step", [13, 17], ids=["between epochs", "within one"])
 def test_a_run_resumes_from_a_checkpoint(tmp_path: Path, step: int) -> None:
     saves = pl.callbacks.ModelCheckpoint(

@@ -8,6 +8,7 @@ import math
 from typing import Any
 
 from everstep.integrations.lightning.package import import_lightning
+from everstep.integrations.lightning.stock import callbacks_of
 from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
 from everstep.replica_groups.manager import Manager
@@ -63,7 +64,9 @@ def stop_with_schedule(trainer: Any, loader: ReplicaGroupLoader, manager: Manage
     epochs = trainer.max_epochs or 0
     if trainer.max_steps <= 0 < epochs and _is_whole_epoch(trainer.limit_train_batches):
         schedulers = (it.scheduler for it in trainer.lr_scheduler_configs if it.interval == "step")
-        accumulation = trainer.accumulate_grad_batches
+        # With this callback, `estimated_stepping_batches` plans a step for each batch.
+        is_changing = callbacks_of(trainer, "GradientAccumulationScheduler")
+        accumulation = 1 if is_changing else trainer.accumulate_grad_batches
         trainer.should_stop |= ends_with_schedule(manager, loader, schedulers, epochs, accumulation)
 
 

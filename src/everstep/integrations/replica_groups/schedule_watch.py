@@ -16,7 +16,7 @@ from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader
 from everstep.replica_groups.manager import Manager, engine_of
 
 _ENDS = (
-    "the training ends at step {planned:,} with its learning rate schedule. {left:,} samples of its "
+    "the training ends at step {step:,} with its learning rate schedule. {left:,} samples of its "
     "epochs are left, because steps had fewer groups than planned"
 )
 _ENDLESS = (
@@ -44,13 +44,29 @@ def ends_with_schedule(
     if manager.current_step() < planned or not any(map(_may_end, schedulers)):
         return False
     left = math.ceil(loader.samples_left(epochs))
-    if left <= 0:
+    if not 0 < left <= _samples_of_absent_groups(manager, loader, epochs, accumulation):
         return False
-    text = _ENDS.format(planned=planned, left=left)
+    text = _ENDS.format(step=manager.current_step(), left=left)
     engine_of(manager).status.note_anomalies(schedule_overrun=text)
     if manager.is_main:
         log.warning("%s", text)
     return True
+
+
+def _samples_of_absent_groups(
+    manager: Manager, loader: ReplicaGroupLoader, epochs: float, accumulation: int
+) -> int:
+    """Return how many samples absent groups may have left over, at most.
+
+    If more are left, the script has planned more steps than it has batches, as a GAN does.
+    """
+    settings = engine_of(manager).settings()
+    missed = manager.current_step() * settings.announced_groups - manager.batches_committed()
+    if missed <= 0:
+        return 0
+    # Each epoch may end with a short step, and the samples of the latest step may be drawn again.
+    unfilled = (math.ceil(epochs) + 1) * settings.announced_groups
+    return (missed + unfilled) * loader.batch_size * accumulation * settings.group.size
 
 
 def _may_end(scheduler: Any) -> bool:
