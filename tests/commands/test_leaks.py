@@ -1,18 +1,24 @@
 """By default, no secret reaches a report, `ps` or another user."""
 
 import logging
+import re
 
 import pytest
 
 import everstep as es
 from everstep import cli
+from everstep.core.memory.messages import LogOnce, opening
+from everstep.core.status.conditions import ConditionKind
 from everstep.errors import ConfigError
 from everstep.launcher.config_show import show
+from everstep.launcher.workers.memory_log import MemoryLog
 from everstep.logs import JsonFormatter
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.kit.agents import script, start_agent, stderr_of
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
+
+URL = "https://me:pw0rd77@data.example/a.tar?X-Amz-Signature=51gn3d77"
 
 FAILS = """
 import os, time, torch, everstep as es
@@ -46,9 +52,14 @@ def test_a_plain_lighthouse_serves_only_those_who_can_read_its_users_token(spawn
 
 
 def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
-    url = "https://me:pw0rd77@data.example/a.tar?X-Amz-Signature=51gn3d77"
-    options = ("--replica-groups=auto", "--nproc-per-node=2", script(tmp_path, FAILS))
-    agent = start_agent(spawn, tmp_path, *options, as_typed=True, STEPS="100000", DATA=url)
+    # Group 0 reports the error and trains on. Group 1 raises it, and is not restarted.
+    reports = """        if step == 3 and manager.rank == 0 and not os.path.exists("reported"):
+            open("reported", "w").close()
+            manager.report_error(OSError(f"404 Not Found: {os.environ['DATA']}"))
+        optimizer.zero_grad()"""
+    program = script(tmp_path, FAILS.replace("        optimizer.zero_grad()", reports))
+    options = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=0", program)
+    agent = start_agent(spawn, tmp_path, *options, as_typed=True, STEPS="100000", DATA=URL)
     wait_until(lambda: "group 1 died" in stderr_of(agent), 60)
     page = tmp_path / "job.html"
     views = []
@@ -61,6 +72,16 @@ def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
     agent.wait(60)
     shown += "".join(it for it in stderr_of(agent).splitlines() if "group 1 died" in it)
     assert "403 Forbidden" in shown
+    assert "404 Not Found" in shown
+    assert not re.findall(r".{0,150}(?:pw0rd77|51gn3d77)", shown)
+
+
+def test_the_report_on_in_memory_checkpoints_hides_the_secrets_of_a_url():
+    memory_log = MemoryLog()
+    memory_log.note("", LogOnce(f"cannot read {URL}", is_warning=True))
+    memory_log.note("", opening(ConditionKind.SAVES_FAIL, f"cannot write {URL}"))
+    shown = repr(memory_log.report()) + memory_log.last_warning
+    assert shown.count("data.example") == 3
     assert "pw0rd77" not in shown
     assert "51gn3d77" not in shown
 

@@ -17,6 +17,7 @@ from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat, LoopP
 from everstep.monitor import saves
 from everstep.monitor.script_line import script_line
 from everstep.replica_groups.engine.member.drain_on_sigterm import is_handled_by_script
+from everstep.settings.redaction import redacted
 
 # The script's current line is only looked up once the script has been in one activity for this
 # long, so that ordinary steps pay nothing.
@@ -94,7 +95,7 @@ class ScriptStatus:
         failed_save = None
         if (failure := self._failed_save) is not None:
             failed_at, reason = failure
-            failed_save = (_age(failed_at, now), reason)
+            failed_save = (_age(failed_at, now), redacted(reason))
         return msgspec.structs.replace(
             beat,
             last_step=self._final_step,

@@ -13,6 +13,7 @@ from everstep.core.batches.evidence import Remedy, Sample, Unreadable
 from everstep.core.batches.suspect_batches import Resolution
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.suspects.sources import Trackers
+from everstep.settings.redaction import redacted
 
 # A thousand groups may fail in one step.
 FAULTS_LOGGED_MAX = 3
@@ -52,7 +53,7 @@ class ResolutionLog:
             ]
             if resolution.skips_own_batches:
                 skipped.append(f"skipped at step {step}: the script's batches ({resolution.abort})")
-            self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
+            self.skipped = [*self.skipped, *map(redacted, skipped)][-SKIPS_SHOWN_MAX:]
             lines += skipped
             postponed = [it for it in resolution.unreadable if it.remedy is Remedy.POSTPONE]
             lines += [f"postponed: {self._loss(it)}" for it in postponed[:FAULTS_LOGGED_MAX]]
@@ -66,9 +67,9 @@ class ResolutionLog:
             for line in lines:
                 runtime.log.warning("%s", line)
         if resolution.abort:
-            runtime.status.note_anomalies(last_abort=(step, resolution.abort))
+            runtime.status.note_anomalies(last_abort=(step, redacted(resolution.abort)))
         set_aside = self._describe(resolution.set_aside) if resolution.set_aside else ""
-        runtime.status.note_anomalies(skipped=tuple(self.skipped), set_aside=set_aside)
+        runtime.status.note_anomalies(skipped=tuple(self.skipped), set_aside=redacted(set_aside))
 
     def _loss(self, report: Unreadable) -> str:
         """Describe the unreadable data that is skipped or postponed."""
