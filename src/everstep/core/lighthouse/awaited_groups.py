@@ -79,7 +79,9 @@ class AwaitedGroups:
         # After a restart of all ranks, the script's setup waits for rank 0.
         is_restarting = self._setup_hosts.is_job_starting and self._registry.has_run_trained
         if is_restarting and not self._state.has_holder():
-            return Needs(group_zero=True)
+            # Only a numbered group's name says whether it has rank 0.
+            is_numbered = any(group.isdecimal() for group in self._registry.group_of.values())
+            return Needs(group_zero=is_numbered)
         return self._state.unmet_needs()
 
     def _groups_with_node(self) -> set[str]:
