@@ -268,6 +268,19 @@ if rank == 0:
     assert notes("result") == [[3, 5]]
 
 
+@soak
+def test_a_job_whose_test_after_the_loop_lacks_a_node_saves_and_exits_to_be_queued_again(
+    start, tmp_path
+):
+    source = LOSES_NODE.format(victim=2, gather="") + "dist.all_reduce(torch.ones(1))\n"
+    job = run(start, tmp_path, source, "--no-progress-timeout=9", groups=3, on_nodes=True)
+    wait_until(lambda: (tmp_path / "agent").exists() and notes("agent"), DEADLINE_S)
+    kill_node(job, "agent")
+    assert [it.wait(40) for it in job.agents] == [92, 92], job.log
+    assert "the script needs group 2, because it calls dist.all_reduce() after" in job.log
+    assert steps_in_final_state(tmp_path) == {8.0}
+
+
 # ---- state that a rank cannot get back
 
 AVERAGES = """
