@@ -95,6 +95,25 @@ def test_an_edited_shuffle_yields_only_real_rows(source):
     assert len(set(values)) == len(values)
 
 
+def test_a_resume_opens_no_file_that_is_used_up():
+    opened = []
+
+    def of_files(sizes):
+        for size in sizes:
+            opened.append(size)
+            yield from ({"x": row} for row in range(size))
+
+    def make():
+        stream = datasets.IterableDataset.from_generator(of_files, gen_kwargs={"sizes": [5, 200]})
+        return followed(shuffled(stream))
+
+    _, state = read(make(), 150)
+    opened.clear()
+    read(make(), 1, state)
+
+    assert opened == [200]
+
+
 def test_a_stream_with_an_unknown_part_is_left_alone():
     stream = shuffled(rows())
     node = stream._ex_iterable.ex_iterable

@@ -19,6 +19,8 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from everstep.state.datasets_nodes import is_node_of
+
 _LibraryShuffle: Any = importlib.import_module(
     "datasets.iterable_dataset"
 ).BufferShuffledExamplesIterable
@@ -27,6 +29,9 @@ _arrow = importlib.import_module("pyarrow")
 # While a table is in the shuffle, this column has the number of each row's mark.
 _MARK_COLUMN = "===EVERSTEP MARK==="
 _PLACEHOLDER = -1
+# The library puts this node below a shuffle. It takes rows from several inputs in turn.
+_INTERLEAVED_FILES = "InterleavedShardsExamplesIterable"
+_BEYOND_LAST_FILE = 1 << 30
 
 
 @dataclasses.dataclass
@@ -61,6 +66,8 @@ class Marks:
         self._emitted = 0
         if state["mark"] is not None:
             source_state, self.lengths = json.loads(state["mark"])
+            if is_node_of(source, _INTERLEAVED_FILES):
+                _skip_exhausted_inputs(source_state)
             source.load_state_dict(source_state)
 
     def numbered(
@@ -98,6 +105,18 @@ class Marks:
         self._state["emitted"] = self._emitted
         self._state["mark"] = self._marks[0].content
         return True
+
+
+def _skip_exhausted_inputs(state: dict[str, Any]) -> None:
+    """Keep the library from reading the last file of each input from which it takes no more rows."""
+    pairs = zip(state["previous_states"], state["is_exhausted"], strict=True)
+    values = [of_input for of_input, is_exhausted in pairs if is_exhausted]
+    # The loop also visits what it appends.
+    for value in values:
+        if isinstance(value, dict):
+            if "shard_idx" in value:
+                value["shard_idx"] = _BEYOND_LAST_FILE
+            values += value.values()
 
 
 class _Feed:
