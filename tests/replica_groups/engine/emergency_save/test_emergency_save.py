@@ -292,7 +292,9 @@ def by_own_loader(manager, data):
 
 def trains_until_the_data_fail(manager, group, folder, draw, fails=lambda group: True):
     net = make_net()
-    model, optimizer = wrap(manager, net)
+    # The ranks of a group get different data, and each trains its own network.
+    model = es.DistributedDataParallel(manager, net, ranks="parts")
+    optimizer = es.Optimizer(manager, sgd(net))
     es.Checkpointer(manager, folder)
     steps = []
     for x in draw(manager, Samples(lambda: len(steps) < 4 or not fails(group))):
