@@ -103,6 +103,16 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
 
 
 @pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Replaces pytest's directory, which is named after the test, by one with a short name.
+
+    Jobs get it as TMPDIR. A DataLoader's workers bind sockets there, and hang if such a path has
+    more than 107 bytes.
+    """
+    return tmp_path_factory.mktemp("test")
+
+
+@pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))
 
