@@ -12,6 +12,10 @@ for more nodes once `min_nodes` are here. All times are on the lighthouse's cloc
     min_nodes or more            some are absent   is complete after a longer last call
     min_nodes to max_nodes - 1   there are none    is complete after the last call (`last_call_s`)
     max_nodes or more            there are none    is complete at once
+
+An absent survivor's workers may still be exiting, which takes longer the more memory they have. So
+that last call begins anew with each survivor that comes back. While most survivors are absent, no
+single node is at fault, and it lasts until the join timeout.
 """
 
 import enum
@@ -51,13 +55,18 @@ class Barrier:
 
     def arrive(self, node_id: str) -> None:
         self.arrived.add(node_id)
-        self.absent.discard(node_id)
+        self._stop_expecting(node_id)
 
     def remove(self, node_id: str) -> None:
         """Forget a node that is dead, has left, or was refused."""
         self.arrived.discard(node_id)
-        self.absent.discard(node_id)
+        self._stop_expecting(node_id)
         self.previous_ranks.pop(node_id, None)
+
+    def _stop_expecting(self, node_id: str) -> None:
+        if node_id in self.absent:
+            self.absent.discard(node_id)
+            self.last_call_ends_at = None
 
     def reopen(self, previous_ranks: dict[str, int]) -> None:
         """Begin to wait for the next round, and expect these survivors back."""
@@ -97,7 +106,12 @@ class Barrier:
         if self.last_call_ends_at is None:
             wait_s = max(spec.last_call_s, RECONNECT_TIMEOUT_S) if self.absent else spec.last_call_s
             self.last_call_ends_at = now + wait_s
+            if self._are_most_absent():
+                self.last_call_ends_at = max(self.last_call_ends_at, self.fail_at)
         return Turnout.ENOUGH if now >= self.last_call_ends_at else Turnout.WAIT
+
+    def _are_most_absent(self) -> bool:
+        return 2 * len(self.absent) > len(self.previous_ranks)
 
     def next_deadline(self) -> float | None:
         """Return the time at which `turnout` will change unless a node arrives or leaves."""
