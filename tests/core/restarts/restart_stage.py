@@ -3,6 +3,7 @@
 > node POLICY groups=a,b workers=2 max=3        POLICY as --restart-policy; groups=- where there are none
 > joined GROUP [restarts=N] [size=N]            its round is complete; where there are no groups, GROUP is -
 > ends GROUP RANK 0|CODE|sigNUMBER [steps=N]    a worker of the attempt that runs now; RANK * for all that live
+> dying GROUP RANK                              a killed worker, whose memory is still being freed
 > dissolved GROUP WHY… | closed GROUP [spare | code=N] REASON… | evicted GROUP | waiting GROUP | link GROUP up|down
 > missed GROUP SECONDS | refused GROUP CODE | drain | saving GROUP | exiting GROUP | wait SECONDS
 """
@@ -92,6 +93,18 @@ class RestartStage:
                     steps=steps,
                 )
             )
+
+    def _dying(self, group: str, rank: str) -> None:
+        name = _name(group)
+        early = WorkerExited(
+            group=name,
+            attempt_number=self._attempt[name],
+            local_rank=int(rank),
+            signal=9,
+            steps=0,
+            is_early=True,
+        )
+        self._tell(early)
 
     def _dissolved(self, group: str, *why: str) -> None:
         self._tell(RoundOver(_name(group), " ".join(why)))

@@ -41,7 +41,7 @@ class World:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 0.0
-        policy = self.rng.choice(list(RestartPolicyName))
+        self.policy = policy = self.rng.choice(list(RestartPolicyName))
         self.max_restarts = self.rng.randrange(4)
         groups = ("",) if self.rng.random() < 0.5 else tuple("abc"[: self.rng.randint(1, 3)])
         budget = BudgetPolicy(max_restarts=self.max_restarts)
@@ -155,7 +155,19 @@ class World:
         elif self.alive[group]:
             rank = rng.choice(list(self.alive[group]))
             kind = rng.random()
-            if kind < 0.4 or self.alive[group][rank]:
+            if kind < 0.1 and not group and self.policy is RestartPolicyName.ANY_FAILED:
+                attempt = self.attempts[group]
+                self.tell(
+                    WorkerExited(
+                        group=group,
+                        attempt_number=attempt,
+                        local_rank=rank,
+                        signal=9,
+                        is_early=True,
+                    )
+                )
+                assert all(self.alive[group].values()), "the others were not told to end"
+            elif kind < 0.4 or self.alive[group][rank]:
                 self.exit_worker(group, rank, signal=rng.choice([9, 11, 15]))
             else:
                 self.exit_worker(

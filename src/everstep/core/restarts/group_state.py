@@ -186,7 +186,8 @@ class GroupState(msgspec.Struct):
 
     def note_progress(self, exited: WorkerExited, config: RestartConfig, now: float) -> None:
         """Take note of how far a worker that has ended had trained."""
-        self.exits.append(exited)
+        if all(it.local_rank != exited.local_rank for it in self.exits):
+            self.exits.append(exited)
         # Workers that are stopped for a drain of their node may still finish their script.
         was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
         if not was_stopped:

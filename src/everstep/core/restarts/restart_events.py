@@ -98,6 +98,8 @@ class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
     counted_steps: int = 0
     # The script has chosen to exit with a code other than 0.
     is_deliberate: bool = False
+    # The worker is dead, but the kernel still frees its memory. A second event follows after that.
+    is_early: bool = False
 
     @property
     def is_clean(self) -> bool:

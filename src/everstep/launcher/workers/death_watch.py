@@ -200,17 +200,17 @@ class WatchedProcess:
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
-        is_oom_killed = self._is_oom_kill(result.si_status)
+        is_oom_killed = self.is_oom_kill(result.si_status)
         return ExitStatus(signal=result.si_status, is_oom_killed=is_oom_killed)
 
-    def _is_oom_kill(self, signal_number: int | None) -> bool:
+    def is_oom_kill(self, signal_number: int | None) -> bool:
         """A SIGKILL that we did not send is blamed on the OOM killer if the OOM count has risen."""
         is_killed_by_others = signal_number == signal.SIGKILL and not self._is_killed_by_us
         return is_killed_by_others and oom_kills() > self._oom_kills_at_start
 
     def has_hung_or_crashed(self, status: ExitStatus) -> bool:
         """Return whether a hang, one of the _CRASH_SIGNALS or the OOM killer ends the process."""
-        return self.has_hung or status.signal in _CRASH_SIGNALS or self._is_oom_kill(status.signal)
+        return self.has_hung or status.signal in _CRASH_SIGNALS or self.is_oom_kill(status.signal)
 
 
 def is_dying(pid: int) -> bool:

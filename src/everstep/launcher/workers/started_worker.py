@@ -51,6 +51,8 @@ class StartedWorker:
     # is reaped, this is its final exit status.
     status: ExitStatus | None = None
     was_asked_to_end: bool = False
+    # The agent has got the worker's failure before the worker was reaped.
+    was_reported_early: bool = False
 
     def has_raised(self) -> bool:
         return os.path.exists(self.files.error_file)
