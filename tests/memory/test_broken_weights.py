@@ -36,11 +36,12 @@ DDP = """
 """
 
 
-def test_a_job_goes_back_after_each_fault_that_does_not_recur(job):
+@pytest.mark.parametrize("mask", ["0.0", "-torch.inf"])
+def test_a_job_goes_back_after_each_fault_that_does_not_recur(job, mask):
     # After the kill, one fault comes before the next save, and one in the last step.
-    source = """
+    source = f"""
         t = Tiny()
-        t.optimizer.add_param_group({"params": [torch.nn.Parameter(torch.tensor(-torch.inf))]})
+        t.optimizer.add_param_group(dict(params=[torch.nn.Parameter(torch.tensor({mask}))]))
         for step in t.memory.steps(20):
             is_faulty = step in (4, 19) and Path("once-kill-0").exists() and once(step)
             t.train(torch.nan if is_faulty else 1.0)

@@ -82,8 +82,8 @@ class BrokenWeights:
         # The training has started or resumed, and its loop has neither raised nor been closed.
         self._is_loop_open = False
 
-    def note_start(self) -> None:
-        if self._health.note_start():
+    def note_start(self, finite_names: int | None) -> None:
+        if self._health.note_start(finite_names):
             self._agent.clear_condition(ConditionKind.DIVERGED)
         self._is_loop_open = True
         self._number = next(_trainings)
