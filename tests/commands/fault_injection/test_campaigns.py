@@ -144,11 +144,15 @@ def test_a_script_that_does_not_start_ends_the_campaign_with_its_error(spawn, tm
     assert "no_such_module" in campaign.output()
 
 
-def test_it_names_the_folder_that_it_covers_and_one_that_it_does_not(spawn, tmp_path):
-    options = f"--failures 0 --results {tmp_path}/results --checkpoints {tmp_path}/covered"
-    script = f"{ROOT}/examples/train.py --steps 1000000 --checkpoints {tmp_path}/real"
+def test_a_campaign_without_options_leaves_the_real_checkpoints_as_they_are(spawn, tmp_path):
+    script = (
+        f"{ROOT}/examples/train.py --steps 1000000 --save-every 2 --checkpoints {tmp_path}/real"
+    )
+    (tmp_path / "real").mkdir()
+    options = f"--failures 1 --kinds everything --results {tmp_path}/results"
     campaign = spawn([*CAMPAIGN, *options.split(), *script.split()])
     campaign.wait(DEADLINE_S)
-    before, _, after = campaign.stdout_path.read_text().partition("Everstep starts")
-    assert f"Checkpoints in {tmp_path}/covered go to an empty disk" in before
-    assert f"The script writes real checkpoints to {tmp_path}/real." in after
+    assert checks.RECOVERS in claims(tmp_path / "results", True), campaign.output()
+    logs = (tmp_path / "results/everstep/logs").glob("*.log")
+    assert any("the job resumes at step" in it.read_text() for it in logs)
+    assert not list((tmp_path / "real").iterdir())

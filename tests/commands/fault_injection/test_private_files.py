@@ -9,7 +9,7 @@ UNPRIVILEGED = ["unshare", "--user", "--map-root-user", "--mount"]
 RUN = """
 import subprocess, sys
 from pathlib import Path
-from everstep.commands.fault_injection.comparison.private_files import PrivateFiles
+from everstep.commands.fault_injection.private_files import PrivateFiles
 
 subprocess.run(["mount", "-t", "tmpfs", "test", "/run"], check=True)
 writable = [Path.cwd(), Path("/dev")]

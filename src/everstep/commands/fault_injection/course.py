@@ -14,6 +14,7 @@ import os
 import secrets
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -26,6 +27,7 @@ from everstep.commands.fault_injection.checker.run_result import UNDISTURBED_RUN
 from everstep.commands.fault_injection.job import Finished, Job, Stalled, WeightsNotFinite
 from everstep.commands.fault_injection.machines import Machines
 from everstep.commands.fault_injection.plan import Contender, Plan
+from everstep.commands.fault_injection.private_files import PrivateFiles, expected_directories
 from everstep.commands.fault_injection.results import Results
 from everstep.commands.fault_injection.schedule import CALM_STEPS_MIN, KINDS
 from everstep.commands.fault_injection.storage import Storage
@@ -84,10 +86,16 @@ def _started(
     with contextlib.ExitStack() as stack:
         # Without `--checkpoints` no disk is mounted, and no failure uses `storage`.
         storage = Storage(plan.checkpoints or Path())
+        shared = [folder]
         if plan.checkpoints is not None:
             stack.enter_context(storage)
+            shared.append(plan.checkpoints)
+        # The campaign has a /run of its own, which is in memory (sandbox.py).
+        in_memory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/run")))
+        files = PrivateFiles(in_memory / "private", expected_directories(plan), shared=shared)
+        stack.enter_context(files)
         # The machine "head" never fails. It runs the contender's service, if there is one.
-        machines = stack.enter_context(Machines(["head", *plan.machines], folder, variables))
+        machines = stack.enter_context(Machines(["head", *plan.machines], folder, variables, files))
         job = Job(plan, contender, machines, folder)
         _print(
             f"{contender.name} starts on {plan.nodes} nodes. Their logs are in {folder / 'logs'}"
@@ -110,8 +118,6 @@ def _put_through_failures(
     with _started(plan, contender, folder, environ) as (job, storage):
         try:
             job.until_all_train()
-            for opened in _real_folders(plan, folder):
-                _print(f"The script writes real checkpoints to {opened}.")
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
             job.record(Intervention(time.monotonic(), "the script ended early; give it more steps"))
@@ -144,18 +150,10 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
     }
 
 
-def _real_folders(plan: Plan, folder: Path) -> list[str]:
-    """Return the folders that Checkpointers have opened outside the campaign's disk."""
-    file = folder / probe.OPENED_FOLDERS
-    opened = set(file.read_text().splitlines()) if file.exists() else set()
-    return sorted(it for it in opened if not plan.covers(it))
-
-
 def _run_undisturbed(plan: Plan, folder: Path, environ: Mapping[str, str]) -> None:
     """If the script is exact, run it as far again without failures, on two numbers of nodes."""
     steps = {step.number for step in read(folder).steps if step.sketch}
-    # With real checkpoints these runs would resume, and overwrite them.
-    if not steps or _real_folders(plan, folder):
+    if not steps:
         return
     _print(f"The script is exact, so it runs its {len(steps)} steps twice more without faults.")
     for nodes in (plan.nodes, plan.nodes - 1):

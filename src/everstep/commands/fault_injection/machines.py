@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from everstep.commands.fault_injection.network import Hosts
+from everstep.commands.fault_injection.private_files import PrivateFiles
 
 # This shell script sets the host name to $1, mounts the file $2 as /etc/hosts, hides the name
 # servers, and runs its remaining arguments as a command.
@@ -26,16 +27,19 @@ _BOOT = (
 class Machines:
     """The emulated machines of a campaign, and the programs that run on them.
 
-    `with Machines(names, folder, environ) as machines` makes the machines, with nothing running.
+    Entering the context makes the machines, with nothing running. Their programs see the `files`.
     """
 
-    def __init__(self, names: Sequence[str], folder: Path, environ: Mapping[str, str]) -> None:
+    def __init__(
+        self, names: Sequence[str], folder: Path, environ: Mapping[str, str], files: PrivateFiles
+    ) -> None:
         self.network = Hosts(names)
         # The program that was last started on each machine, unless it was killed since.
         self.programs: dict[str, subprocess.Popen[bytes]] = {}
         self._names = names
         self._folder = folder
         self._environ = environ
+        self._files = files
 
     def __enter__(self) -> "Machines":
         self.network.__enter__()
@@ -62,7 +66,7 @@ class Machines:
         enter = ["nsenter", f"--net={self.network.file(name)}", "unshare", "--mount", "--uts"]
         boot = ["sh", "-c", _BOOT, "sh", name, str(self._folder / "hosts")]
         return subprocess.Popen(
-            [*enter, *boot, *command],
+            [*enter, *boot, *self._files.command(*command)],
             env={**self._environ, "TMPDIR": str(tmp_folder)},
             stdin=subprocess.DEVNULL,
             stdout=stdout,

@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 # The weights are saved once in this many steps. checker/replay.py repeats the job's steps in plain
 # PyTorch, and compares its own weights with these.
 SAVE_WEIGHTS_EVERY = 50
-# This file in the run's folder gets a line whenever a Checkpointer opens its folder.
-OPENED_FOLDERS = "checkpoint-folders"
 RUN_HIDDEN_SITECUSTOMIZE = """\
 import importlib.machinery, os, sys
 # This file hides any other of its name, so run that too.
@@ -107,7 +105,6 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     after_import("everstep.replica_groups.engine.engine", _probe.watch_votes)
     after_import("everstep.replica_groups.engine.suspects.diagnosis", _probe.watch_blame)
     after_import("everstep.replica_groups.sampler", _probe.watch_samplers)
-    after_import("everstep.storage.file_system", _probe.watch_storage)
 
 
 class Probe:
@@ -186,18 +183,6 @@ class Probe:
             self._exact_samplers[id(instance)] = instance.is_exact
 
         sampler.DistributedSampler.step_decided = watched_step_decided
-
-    def watch_storage(self, storage: Any) -> None:
-        """Note where the script's checkpoints go, which only the script knows."""
-        open_storage = storage.Storage.open
-
-        @functools.wraps(open_storage)
-        def watched_open(instance: Any) -> None:
-            open_storage(instance)
-            with (self._folder / OPENED_FOLDERS).open("a") as file:
-                file.write(f"{instance.url}\n")
-
-        storage.Storage.open = watched_open
 
     def watch_blame(self, diagnosis: Any) -> None:
         """Record which samples the job skips, and whether it excludes this worker's group."""

@@ -3,7 +3,6 @@
 course.py          runs the script twice undisturbed and once with faults; start reading there
 faults.py          decides which faults come, and after which steps
 run.py             runs the script to its end on emulated machines, and injects the faults
-private_files.py   keeps each run from changing any real file
 observer.py        is loaded into the job's processes, and reports to the campaign (records.py)
 bad_samples.py     makes a step's data fail there, or leaves it out
 snapshot.py        turns objects and variables into named values; result_files.py does so for files

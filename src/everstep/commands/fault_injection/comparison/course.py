@@ -18,7 +18,6 @@ from typing import Any
 
 from everstep.commands.fault_injection import sandbox
 from everstep.commands.fault_injection.comparison import faults
-from everstep.commands.fault_injection.comparison.private_files import existing_directory
 from everstep.commands.fault_injection.comparison.records import (
     Began,
     Orders,
@@ -27,6 +26,7 @@ from everstep.commands.fault_injection.comparison.records import (
 )
 from everstep.commands.fault_injection.comparison.run import Run
 from everstep.commands.fault_injection.plan import AUTOMATIC_GROUPS, NODES_MIN, Plan
+from everstep.commands.fault_injection.private_files import expected_directories
 from everstep.errors import ConfigError, EverstepError
 
 # With two ranks, the order of a sum does not matter, so a correct script is equal to the bit.
@@ -46,7 +46,8 @@ def run(plan: Plan, environ: Mapping[str, str]) -> int | None:
     # This starts the whole program again within the sandbox, and returns only in that new process.
     sandbox.enter(environ)
     _print("The script runs to its end without faults. What it writes in this run stays in memory.")
-    writable = _expected_directories(plan)
+    # The audit hook does not see writes by native code.
+    writable = expected_directories(plan)
     first = _run_first(plan, environ, writable)
     if first.has_manager:
         shutil.rmtree(first.folder)
@@ -87,18 +88,6 @@ def run(plan: Plan, environ: Mapping[str, str]) -> int | None:
     is_passed, text = write_report(plan, orders, first, second, faulty)
     _print(f"\n{text}\nThis result and all logs are in {plan.results}")
     return 0 if is_passed else 1
-
-
-def _expected_directories(plan: Plan) -> set[Path]:
-    """Return where the script may write. The audit hook does not see writes by native code."""
-    arguments = (word.rpartition("=")[2] for word in plan.script[1:])
-    named = [it for it in arguments if it.startswith(("/", "../"))]
-    usual: list[str | Path] = [Path.cwd(), Path.home(), "/tmp", "/dev/shm", plan.checkpoints or "."]
-    found = {existing_directory(Path(it)) for it in (*usual, *named, *plan.compare)}
-    # A file cannot be renamed from one overlay to another, so the working directory has only one.
-    cwd = Path.cwd()
-    within = {it for it in found if cwd in it.parents and it.stat().st_dev == cwd.stat().st_dev}
-    return found if cwd == Path("/") else found - within
 
 
 def _run_first(plan: Plan, environ: Mapping[str, str], writable: set[Path]) -> Run:

@@ -20,7 +20,6 @@ from pathlib import Path
 import msgspec
 
 from everstep.commands.fault_injection.comparison import faults, records
-from everstep.commands.fault_injection.comparison.private_files import PrivateFiles
 from everstep.commands.fault_injection.comparison.records import (
     Began,
     FaultDue,
@@ -30,6 +29,7 @@ from everstep.commands.fault_injection.comparison.records import (
 )
 from everstep.commands.fault_injection.machines import Machines
 from everstep.commands.fault_injection.plan import PORT, Plan
+from everstep.commands.fault_injection.private_files import PrivateFiles
 from everstep.commands.fault_injection.probe import RUN_HIDDEN_SITECUSTOMIZE
 from everstep.exit_codes import ExitCode
 
@@ -83,7 +83,7 @@ class Run:
             self.read_only = self._files.refusals
             orders = msgspec.structs.replace(self._orders, written_to=self._files.written_to)
             (self.exchange / records.ORDERS).write_bytes(msgspec.json.encode(orders))
-            with Machines(self._nodes, self.folder, variables) as self._machines:
+            with Machines(self._nodes, self.folder, variables, self._files) as self._machines:
                 self._start(*self._nodes)
                 self.failure = self._follow()
             self._keep_result_files()
@@ -115,7 +115,7 @@ class Run:
         words += ["--rdzv-backend=c10d", f"--rdzv-endpoint={self._nodes[0]}:{PORT}", *plan.script]
         self._machines.kill(*nodes)
         for node in nodes:
-            self._machines.start(node, self._files.command(*words))
+            self._machines.start(node, words)
 
     def _follow(self) -> str:
         """Inject the due faults until the job ends, stalls or turns out to have a Manager.

@@ -1,4 +1,4 @@
-"""Keeps a script that `everstep campaign` runs several times from changing any real file.
+"""Keeps a script that `everstep campaign` runs from changing any real file.
 
 Each run has a mount namespace in which all mounts are read-only. The directories that the script
 writes to are covered with an overlay: it reads the real files, and its changes go to memory. So
@@ -12,6 +12,8 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
+from everstep.commands.fault_injection.plan import Plan
+
 # These hold no files of a real run. The campaign has a /run of its own (sandbox.py).
 _SYSTEM = ("/proc", "/sys", "/run", "/dev/pts")
 
@@ -22,11 +24,21 @@ class PrivateFiles:
     Use this as a context manager, and start each of the run's programs with `command`.
     """
 
-    def __init__(self, folder: Path, writable: Iterable[Path], hidden: Path | None) -> None:
-        """`folder` is in memory. The run finds the directory `hidden` empty."""
+    def __init__(
+        self,
+        folder: Path,
+        writable: Iterable[Path],
+        hidden: Path | None = None,
+        shared: Iterable[Path] = (),
+    ) -> None:
+        """`folder` is in memory. The run finds the directory `hidden` empty.
+
+        The `shared` directories are the campaign's own, and the run's changes to them are real.
+        """
         self._folder = folder
         self._writable = sorted(set(filter(_has_real_files, writable)) - {Path("/"), Path("/dev")})
         self._hidden = hidden
+        self._shared = {it.resolve(): folder / f"shared-{n}" for n, it in enumerate(shared)}
         self._overlays: dict[Path, Path] = {}
         # For each writable directory, where the files appear that the run writes to it.
         self.written_to: dict[str, str] = {}
@@ -39,6 +51,10 @@ class PrivateFiles:
         for number, directory in enumerate(self._writable):
             self._make_overlay(directory, self._folder / str(number))
         lines = ["set -e"]
+        # These second mounts stay writable when the first ones become read-only.
+        for directory, second in self._shared.items():
+            second.mkdir()
+            lines.append(_bind(directory, second))
         # A mount that is covered by another, or closed to this user, is safe already.
         lines += [
             f"if mountpoint -q {mount}; then mount -o remount,bind,ro {mount}; fi"
@@ -52,6 +68,7 @@ class PrivateFiles:
                 if directory in it.parents
             ]
         lines += [_bind(merged, directory) for directory, merged in self._overlays.items()]
+        lines += [_bind(second, directory) for directory, second in self._shared.items()]
         if self._hidden is not None:
             empty = self._folder / "empty"
             empty.mkdir()
@@ -86,6 +103,18 @@ class PrivateFiles:
                 return
             problem = " ".join(result.stderr.split())
         self.refusals[directory] = problem
+
+
+def expected_directories(plan: Plan) -> set[Path]:
+    """Return the directories in which the script is likely to write."""
+    arguments = (word.rpartition("=")[2] for word in plan.script[1:])
+    named = [it for it in arguments if it.startswith(("/", "../"))]
+    usual: list[str | Path] = [Path.cwd(), Path.home(), "/tmp", "/dev/shm", plan.checkpoints or "."]
+    found = {existing_directory(Path(it)) for it in (*usual, *named, *plan.compare)}
+    # A file cannot be renamed from one overlay to another, so the working directory has only one.
+    cwd = Path.cwd()
+    within = {it for it in found if cwd in it.parents and it.stat().st_dev == cwd.stat().st_dev}
+    return found if cwd == Path("/") else found - within
 
 
 def existing_directory(path: Path) -> Path:
