@@ -158,3 +158,10 @@ def test_a_function_may_gain_arguments_with_defaults() -> None:
     old = inspect.signature(lambda a, *, b=1: None)
     new = inspect.signature(lambda a, c=None, *, b=1, d="auto": None)
     assert offered_names.changed_arguments(old, new) == []
+
+
+def test_the_version_is_that_of_the_changelogs_first_section():
+    number, is_in_development, _ = everstep.__version__.partition(".dev")
+    heading = next(iter(SECTIONS.values())).splitlines()[0]
+
+    assert heading == (f"{number} (not released yet)" if is_in_development else number)
