@@ -39,6 +39,16 @@ def everstep(spawn, folder, *words):
     return spawn(["-m", cli.__name__, *words], env={"TMPDIR": str(folder)}, until_teardown=True)
 
 
+def views_of_job(spawn, folder):
+    page = folder / "job.html"
+    views = []
+    for words in (("report", str(page)), ("status", "--json"), ("why",), ("events", "--json")):
+        command = everstep(spawn, folder, *words)
+        command.wait(30)
+        views.append(command.output())
+    return page.read_text() + "".join(views)
+
+
 def test_a_plain_lighthouse_serves_only_those_who_can_read_its_users_token(spawn, tmp_path):
     (other := tmp_path / "other").mkdir()
     lighthouse = everstep(spawn, tmp_path, "lighthouse", "--port=0")
@@ -61,18 +71,45 @@ def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
     options = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=0", program)
     agent = start_agent(spawn, tmp_path, *options, as_typed=True, STEPS="100000", DATA=URL)
     wait_until(lambda: "group 1 died" in stderr_of(agent), 60)
-    page = tmp_path / "job.html"
-    views = []
-    for words in (("report", str(page)), ("status", "--json"), ("why",)):
-        command = everstep(spawn, tmp_path, *words)
-        command.wait(30)
-        views.append(command.output())
-    shown = page.read_text() + "".join(views)
+    shown = views_of_job(spawn, tmp_path)
     agent.process.terminate()
     agent.wait(60)
     shown += "".join(it for it in stderr_of(agent).splitlines() if "group 1 died" in it)
     assert "403 Forbidden" in shown
     assert "404 Not Found" in shown
+    assert not re.findall(r".{0,150}(?:pw0rd77|51gn3d77)", shown)
+
+
+HANGS = """
+import os, time, torch, everstep as es
+
+def hang():
+    exec(compile("time.sleep(1000)", os.environ["DATA"], "exec"))
+
+with es.Manager() as manager:
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    for step in manager.steps(100_000):
+        if step == 5 and manager.rank == 1:
+            with manager.section("read"), manager.section(os.environ["DATA"]):
+                hang()
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        time.sleep(0.1)
+"""
+
+
+def test_the_secrets_of_a_url_in_a_hangs_stacks_or_section_are_in_no_view(spawn, tmp_path):
+    options = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=0")
+    options += ("--ft-rank-section-timeouts", "read:3")
+    agent = start_agent(spawn, tmp_path, *options, script(tmp_path, HANGS), as_typed=True, DATA=URL)
+    wait_until(lambda: "group 1 died" in stderr_of(agent), 60)
+    shown = views_of_job(spawn, tmp_path)
+    agent.process.terminate()
+    agent.wait(60)
+    assert "in hang" in shown
+    assert "data.example" in shown
     assert not re.findall(r".{0,150}(?:pw0rd77|51gn3d77)", shown)
 
 

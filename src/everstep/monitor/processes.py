@@ -15,6 +15,7 @@ import msgspec
 
 from everstep.core.hangs.stacks import child_heading
 from everstep.monitor.page import STACKS_OFFSET, STACKS_SIGNAL
+from everstep.settings.redaction import redacted
 
 POLL_INTERVAL_S = 0.001
 # Extra time for the stack dump of a process that is runnable, but gets no CPU time.
@@ -212,8 +213,12 @@ def _await_dump(request: _DumpRequest | None, deadline: float, grace_s: float = 
         if now >= deadline and process(request.pid).state != _RUNNABLE:
             break
         time.sleep(POLL_INTERVAL_S)
-    length = min(_bytes_written(request), TEXT_BYTES_MAX)
-    return os.pread(request.fd, length, request.offset).decode(errors="replace")
+    return read_stacks(request.fd, request.offset)
+
+
+def read_stacks(fd: int, offset: int) -> str:
+    """Return the stacks in a rank's file. The name of a thread or a file may hold a secret."""
+    return redacted(os.pread(fd, TEXT_BYTES_MAX, offset).decode(errors="replace"))
 
 
 def _is_unfinished(request: _DumpRequest) -> bool:

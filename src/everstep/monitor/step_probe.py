@@ -15,7 +15,7 @@ from everstep.core.hangs.stalls import LastStep, RankSample
 from everstep.monitor import debugger, page, saves
 from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.page_reader import PageReader
-from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
+from everstep.monitor.processes import StackSource, dump_all, process, read_stacks
 
 # The worker has a thread, "everstep-stacks", that dumps the stacks on request. It has this long to
 # get the GIL and do so. After that, a signal handler dumps them without the GIL.
@@ -112,10 +112,8 @@ class StepProbe:
         Call `request_stacks` first, and give the worker time to answer, as `samples_of` does.
         """
         if self.has_answered:
-            stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
-        else:
-            stacks = self._stacks_by_signal()
-        return RankSample(stacks)
+            return RankSample(read_stacks(self._page_fd, STACKS_OFFSET))
+        return RankSample(self._stacks_by_signal())
 
     def _stacks_by_signal(self) -> str:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""

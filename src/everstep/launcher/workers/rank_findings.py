@@ -15,6 +15,7 @@ from everstep.core.rendezvous.node_messages import RankHealth, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, NoteLeft, RankHung, WorkloadAction
+from everstep.settings.redaction import redacted
 
 log = logging.getLogger("everstep.monitor")
 
@@ -30,12 +31,13 @@ def pass_on_finding(
     The report of a hang goes to the lighthouse through `client`. A script's request goes to
     `on_request`.
     """
-    report = functools.partial(RankReport, rank=name, detail=event.detail)
+    report = functools.partial(RankReport, rank=name, detail=redacted(event.detail))
     match event:
         case Suspected(clock=clock):
             log.warning("%s may be hung: %s", name, event.detail)
             age_s = time.monotonic() - clock.since
-            client.report(report(health=RankHealth.SUSPECTED, section=clock.section, age_s=age_s))
+            section = redacted(clock.section)
+            client.report(report(health=RankHealth.SUSPECTED, section=section, age_s=age_s))
         case Cleared():
             log.info("%s: %s", name, event.detail)
             client.report(report(health=RankHealth.CLEARED))
@@ -43,7 +45,7 @@ def pass_on_finding(
             log.debug("%s %s; terminating it with signal %d", name, event.cause, event.signal)
             hung = report(
                 health=RankHealth.HUNG,
-                section=clock.section,
+                section=redacted(clock.section),
                 age_s=time.monotonic() - clock.since,
                 culprit=event.names[event.culprit] if event.culprit is not None else "",
                 waiting=tuple(event.names[rank] for rank, _ in event.waiting[:WAITING_MAX]),

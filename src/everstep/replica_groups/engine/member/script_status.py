@@ -100,7 +100,8 @@ class ScriptStatus:
             beat,
             last_step=self._final_step,
             # A heartbeat that describes a follower has that rank's line already.
-            place=beat.place or lingering_place(beat.activity, beat.activity_s),
+            place=redacted(beat.place or lingering_place(beat.activity, beat.activity_s)),
+            section=redacted(beat.section),
             loss=self._losses.latest,
             peak_loss=self._losses.peak,
             saves_to=self._saves_to,
