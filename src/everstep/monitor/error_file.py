@@ -81,7 +81,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     import json
 
     from everstep.core.error_kinds import classify_error
-    from everstep.errors import ConfigError
+    from everstep.errors import ConfigError, needs_correction
 
     extra = {
         "py_callstack": _shortened(stack),
@@ -89,6 +89,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
         # These keys are ours, and torch ignores them.
         "everstep_kind": classify_error(error).name,
         "everstep_is_config_error": isinstance(error, ConfigError),
+        "everstep_needs_correction": needs_correction(error),
         "everstep_is_exit": type(error) is SystemExit,
     }
     content = {

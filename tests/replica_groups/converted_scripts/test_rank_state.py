@@ -220,7 +220,7 @@ for _ in manager.steps({steps}):
     optimizer.step()
 """
     job = start(script(tmp_path, source))
-    assert job.agents[0].wait(DEADLINE_S) == 93, job.log
+    assert job.agents[0].wait(DEADLINE_S) == 90, job.log
     last_line = next(it for it in reversed(job.log.splitlines()) if " ERROR " in it)
     assert "cannot start with all its ranks" in job.log
     assert told in last_line

@@ -69,6 +69,8 @@ def attempt_to_report(
         error=error.type_and_line if error is not None and progress.has_own_error else "",
         no_progress_s=policy.no_progress_s,
         has_own_budget=not policy.is_automatic,
+        # A new job needs no correction for a group that only cannot enter in mid-epoch.
+        needs_correction=error is not None and error.needs_correction and not cannot_rejoin,
     )
     if progress.steps is None:
         return _without_manager(attempt, progress, exited, policy)

@@ -54,6 +54,8 @@ class ScriptError(msgspec.Struct, frozen=True, kw_only=True):
     # The worker that has raised it has this rank in its group, and has left this note.
     rank: int = 0
     note: ScriptNote = ScriptNote()
+    # It is a permanent ConfigError. Whichever rule ends the job for it, the exit code is 90.
+    needs_correction: bool = False
 
 
 class FailureReview(msgspec.Struct, frozen=True, kw_only=True):

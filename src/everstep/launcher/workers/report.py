@@ -57,6 +57,8 @@ class Raised:
     kind: ErrorKind
     # A ConfigError's message is a paragraph with a remedy, which the table need not repeat.
     is_config_error: bool = False
+    # This is the same as in ScriptError.
+    needs_correction: bool = False
     # The script has called `sys.exit` while it was handling no exception.
     is_exit: bool = False
     stack: str
@@ -120,7 +122,13 @@ class Failure:
         else:
             return None
         where = self.raised.type_and_line if self.raised is not None else self.cause
-        return ScriptError(kind=kind, type_and_line=where, rank=self.rank, note=note)
+        return ScriptError(
+            kind=kind,
+            type_and_line=where,
+            rank=self.rank,
+            note=note,
+            needs_correction=self.raised is not None and self.raised.needs_correction,
+        )
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
@@ -184,6 +192,7 @@ def read_error(path: str) -> Raised | None:
             # Only the worker has seen the exception itself. Another writer leaves just its text.
             kind=classify_error(str(stack)) if kind is None else kind,
             is_config_error=is_config_error,
+            needs_correction=extra.get("everstep_needs_correction") is True,
             is_exit=extra.get("everstep_is_exit") is True,
             stack=str(stack),
             at=at,

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from everstep.errors import ConfigError
+from everstep.exit_codes import ExitCode
 from everstep.monitor import agent_notes
 from everstep.monitor.error_file import is_failure
 from everstep.replica_groups.engine.engine import Engine
@@ -34,6 +35,12 @@ _HAS_NOT_RESUMED = (
     "its latest save, and would overwrite its checkpoints. Load the newest checkpoint whenever there "
     "is one (`everstep help convert`). To start over all the same, pass a number as --max-restarts"
 )
+
+
+class NotResumed(ConfigError):
+    """All ranks have restarted, and the script would overwrite its checkpoints."""
+
+    exit_code = ExitCode.DO_NOT_RESTART
 
 
 class Start(NamedTuple):
@@ -83,7 +90,7 @@ class ScriptSaves(Listener):
         if is_outdated and not has_saved_weights and not has_restart_limit():
             # This makes the agent end the whole job.
             self._engine.after_loop.begins_job = True
-            raise ConfigError(_HAS_NOT_RESUMED)
+            raise NotResumed(_HAS_NOT_RESUMED)
 
     # ---- the script's saves
 
