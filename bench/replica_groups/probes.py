@@ -23,7 +23,8 @@ import everstep as es
 from everstep.replica_groups.data.exactness import Exactness
 from everstep.replica_groups.engine.suspects.diagnosis import Diagnosis
 from everstep.replica_groups.engine.suspects.divergence_watch import DivergenceWatch
-from everstep.replica_groups.engine.suspects.probes import GradientCheck, Probes
+from everstep.replica_groups.engine.suspects.gradient_check import GradientCheck, StepGradients
+from everstep.replica_groups.engine.suspects.probes import Probes
 from everstep.state.generators import TemporarySeed
 
 WATCHING = {
@@ -31,6 +32,7 @@ WATCHING = {
     Diagnosis: ("step_decided",),
     DivergenceWatch: ("step_committed",),
     GradientCheck: ("fails",),
+    StepGradients: ("note_averaged",),
 }
 BEING_EXACT = {TemporarySeed: ("seed", "restore"), Exactness: ("objection", "step_decided")}
 watched_s: list[float] = []

@@ -22,7 +22,12 @@ with es.Manager(backend="nccl") as manager:
     sampler = es.DistributedSampler(manager, data, batch_size=2, shuffle=False)
     for x in sampler.batches(torch.utils.data.DataLoader(data, batch_sampler=sampler)):
         optimizer.zero_grad()
-        model(x.cuda()).sum().backward()
+        is_late = sys.argv[2] in ("changed", "replaced") and x.isnan().any()
+        model((x.nan_to_num() if is_late else x).cuda()).sum().backward()
+        if is_late and sys.argv[2] == "changed":
+            model.module.weight.grad /= 0
+        elif is_late:
+            model.module.weight.grad = model.module.weight.grad / 0
         if sys.argv[2] == "die" and x.isnan().any() and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getpid(), 9)
@@ -45,6 +50,11 @@ def test_its_batch_is_skipped(spawn, tmp_path, dtype, ranks):
     assert log.count("skipped at step") == 1
     assert ": samples 18, 19, which failed on group" in log
     assert "diverged" not in log
+
+
+@pytest.mark.parametrize("how", ["changed", pytest.param("replaced", marks=pytest.mark.soak)])
+def test_a_nan_that_arises_after_the_backward_pass_is_skipped(spawn, tmp_path, how):
+    assert "skipped at step 5" in log_of(spawn, tmp_path, 1, "float32", how)
 
 
 def test_its_step_is_skipped_although_its_group_dies_before_the_vote(spawn, tmp_path):

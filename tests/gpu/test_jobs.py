@@ -11,15 +11,19 @@ from tests.support.processes import Spawner
 
 pytestmark = EMULATED
 
+# The host reads both right after its wait for the reductions, while the GPU is idle.
+FLAGS = "reduction_log.py: read_flags"
+HEADER = "header.py: read"
+
 
 @pytest.mark.parametrize(
     ("model", "ranks", "expected"),
     [
-        ("plain", 1, ["header.py: read"]),
-        ("buffers", 1, ["header.py: read"]),
+        ("plain", 1, [FLAGS, HEADER]),
+        ("buffers", 1, [FLAGS, HEADER]),
         # The step header cannot ride on such small floats. It travels between the hosts.
-        ("bfloat16", 1, []),
-        ("buffers", 2, ["header.py: read"]),
+        ("bfloat16", 1, [FLAGS]),
+        ("buffers", 2, [FLAGS, HEADER]),
     ],
 )
 def test_in_a_steady_step_the_host_blocks_only_for_the_result_of_the_backward_pass(

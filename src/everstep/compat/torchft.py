@@ -181,9 +181,14 @@ class Manager(everstep.replica_groups.manager.Manager):
             )
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
-    def should_commit(self, timeout: timedelta | None = None) -> bool:  # noqa: ARG002
+    def should_commit(
+        self,
+        timeout: timedelta | None = None,  # noqa: ARG002
+        *,
+        skip_nonfinite: bool = True,
+    ) -> bool:
         """Vote on the step, and return whether it committed. `timeout` is ignored."""
-        return super().should_commit()
+        return super().should_commit(skip_nonfinite=skip_nonfinite)
 
     def shutdown(self, wait: bool = True) -> None:  # noqa: ARG002
         """Leave the job. `wait` is ignored."""

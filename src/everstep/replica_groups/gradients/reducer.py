@@ -500,6 +500,7 @@ class Reducer:
         self._probes.pass_ended()
         if self._copied_gradients is not None:
             self._copied_gradients.gather()
+        self._engine.step_gradients.note_averaged(self._parameters)
 
     def _reduce_rest(self) -> None:
         """Issue the buckets that are not launched yet, which ends the pass."""

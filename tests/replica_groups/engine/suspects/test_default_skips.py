@@ -80,3 +80,52 @@ def test_a_grad_scalers_overflows_are_no_skips():
     with es.Manager(max_skips=0) as manager:
         scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
         assert climb(manager, 240, lambda number: number % 2 == 0, scaler) == 120
+
+
+def climb_by_hand(manager, group, how, **options):
+    """Like `climb`, with `should_commit()`. Group 1 has a NaN in the third of six steps."""
+    net = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(net.weight)
+    if how == "wrapped":
+        es.DistributedDataParallel(manager, net)
+    elif how == "registered":
+        manager.register("model", net)
+    else:
+        manager.register_state_dict_fn("model", net.load_state_dict, lambda: net.state_dict())
+    for number in range(6):
+        manager.start_step()
+        net.zero_grad()
+        (-net(torch.full((1,), math.nan if (group, number) == (1, 2) else 1.0)).sum()).backward()
+        if how != "wrapped":
+            manager.allreduce(net.weight.grad)
+        # A value for the log is no gradient.
+        manager.allreduce(torch.tensor(math.nan))
+        if manager.should_commit(**options):
+            net.weight.data -= net.weight.grad
+    return net.weight.item()
+
+
+@pytest.mark.parametrize("how", ["wrapped", "registered", "functions"])
+def test_should_commit_skips_such_a_step_too(how, caplog):
+    assert run_groups(2, climb_by_hand, how) == [5.0, 5.0]
+    assert "skipped at step 3" in caplog.text
+
+
+def test_should_commit_may_be_told_to_commit_it(caplog):
+    weights = run_groups(2, lambda *place: climb_by_hand(*place, "wrapped", skip_nonfinite=False))
+    assert all(map(math.isnan, weights))
+
+
+def test_should_commit_leaves_an_overflow_to_the_scripts_grad_scaler():
+    with es.Manager(max_skips=0) as manager:
+        model = es.DistributedDataParallel(manager, nn.Linear(1, 1, bias=False))
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)
+        for _ in range(5):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.full((1,), 4.0)).sum()).backward()
+            if manager.should_commit():
+                scaler.step(optimizer)
+                scaler.update()
+    assert scaler.get_scale() == 2.0**125
+    assert model.module.weight.item() < -10

@@ -1,8 +1,8 @@
 """Says when a committed step has made the weights infinite or NaN, and which group has caused it.
 
-Such a step commits with `skip_nonfinite=False`, and with `should_commit()`. Its *probes*, which are
-sums of sampled gradients, are read a step later, so that nobody waits for a GPU. By then the
-weights show whether the script has repaired the gradients.
+Such a step commits only with `skip_nonfinite=False`. Its *probes*, which are sums of sampled
+gradients, are read a step later, so that nobody waits for a GPU. By then the weights show whether
+the script has repaired the gradients.
 """
 
 import cmath
@@ -21,8 +21,8 @@ from everstep.replica_groups.engine.suspects.probes import (
 
 _DIVERGED = (
     "the job has diverged at step %d: the gradients of %s were not finite, and now neither are "
-    "the weights. Roll back with `everstep rollback STEP`. es.Optimizer skips such steps, unless "
-    "it has skip_nonfinite=False (`everstep help bad-data`)"
+    "the weights. Roll back with `everstep rollback STEP`. Without skip_nonfinite=False, such "
+    "steps are skipped (`everstep help bad-data`)"
 )
 
 

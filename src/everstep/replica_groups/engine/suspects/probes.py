@@ -7,10 +7,11 @@ later.
 
 import cmath
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
+from torch.nn.utils import get_total_norm
 
 from everstep.replica_groups.engine.reductions.buckets import local_part
 
@@ -63,6 +64,8 @@ class Probes:
     def __init__(self) -> None:
         # Whether every gradient is looked at in every attempt, as with `skip_nonfinite=True`.
         self.are_exact = False
+        # Whether a step with NaN may commit. Only the DivergenceWatch needs probes of the averages.
+        self.watches_averages = False
         # Whether a suspect batch is being tried, so that every gradient of every pass is looked at.
         self.is_trial = False
         self._attempt = AttemptProbes()
@@ -87,7 +90,8 @@ class Probes:
         return _sum(gradients, is_sampled=not is_exact)
 
     def note_average(self, gradients: Tensor) -> None:
-        self._attempt.averages.append((self._pass, _sum(gradients, is_sampled=True)))
+        if self.watches_averages:
+            self._attempt.averages.append((self._pass, _sum(gradients, is_sampled=True)))
 
     def note_accumulated(self, parameters: Iterable[Tensor]) -> None:
         """Note if the gradients are finite after a pass without a reduction. It waits for a GPU."""
@@ -98,22 +102,6 @@ class Probes:
         attempt, self._attempt = self._attempt, AttemptProbes()
         self._pass = 1
         return attempt
-
-
-@dataclasses.dataclass(frozen=True)
-class GradientCheck:
-    """Finds an optimizer's gradients that are not finite, before the vote on its step."""
-
-    gradients: Callable[[], list[Tensor]]
-    # Reading gradients on a GPU makes the host wait, but also finds what the script has added.
-    always_reads: bool
-
-    def fails(self, were_averages_finite: bool) -> bool:
-        """Return whether this rank must vote no. The argument is False if that is not known."""
-        if were_averages_finite and not self.always_reads:
-            return False
-        # The script may have repaired the gradients since.
-        return not are_finite(self.gradients())
 
 
 def _sum(values: Tensor, *, is_sampled: bool = False) -> Tensor:
@@ -131,9 +119,11 @@ def totals_by_device(probes: Iterable[Tensor]) -> list[Tensor]:
 
 
 def are_finite(tensors: Sequence[Tensor]) -> bool:
-    """Return whether all values are finite. If they are, this waits once for each GPU."""
-    dense = [it.coalesce().values() if it.is_sparse else it.detach() for it in tensors]
-    if all(map(cmath.isfinite, totals_by_device(map(_sum, dense)))):
-        return True
+    """Return whether all values are finite. If they are, this waits for the GPUs once."""
+    dense = [it.coalesce().values() if it.is_sparse else it for it in tensors]
+    on_gpus = [it for it in dense if not it.is_cpu]
+    # On a GPU, the norm takes one kernel for many tensors. On the CPU, sums are faster.
+    total = get_total_norm(on_gpus).item() if on_gpus else 0.0
+    total += sum(it.sum().item() for it in dense if it.is_cpu)
     # Even the sum of finite numbers may overflow.
-    return all(tensor.isfinite().all() for tensor in dense)
+    return cmath.isfinite(total) or all(tensor.isfinite().all() for tensor in dense)
