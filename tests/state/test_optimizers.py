@@ -177,6 +177,30 @@ def test_a_rate_that_is_saved_as_a_float_returns_into_its_tensor(resumed):
     resumed(make)
 
 
+def test_an_optimizer_keeps_the_tensors_that_its_hook_has_filled(resumed):
+    """torchtitan does this with moments in pinned memory, and saves their views on the CPU."""
+
+    def make():
+        script = Script(torch.optim.SGD, momentum=0.9)
+        script.pinned = script.optimizer.state[script.net.weight]["momentum_buffer"] = torch.ones(
+            4, 4
+        )
+
+        def save_view(_, state):
+            state["state"][0] = {"momentum_buffer": script.pinned.double()}
+
+        def fill(_, state):
+            script.pinned.copy_(state["state"][0]["momentum_buffer"])
+            return state | {"state": {0: {"momentum_buffer": script.pinned}}}
+
+        script.optimizer.register_state_dict_post_hook(save_view)
+        script.optimizer.register_load_state_dict_pre_hook(fill)
+        return script
+
+    script = resumed(make)
+    assert script.optimizer.state[script.net.weight]["momentum_buffer"] is script.pinned
+
+
 def test_a_scheduler_keeps_filling_the_tensor_after_a_resume_from_memory(tmp_path):
     for steps in (2, 4):
         rate = torch.tensor(1.0)

@@ -15,9 +15,8 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from everstep.state.nested import items_of, map_tensors, with_items
+from everstep.state.nested import items_of, map_tensors, tensors_in, with_items
 from everstep.state.param_groups import SettingKey, groups_of, keeping_groups, settings_in
-from everstep.torch_private.optimizer_steps import has_own_loader
 
 IsPlaced = Callable[[torch.Tensor], bool]
 
@@ -83,25 +82,43 @@ def _load(optimizer: Optimizer, state: Any, is_placed: IsPlaced) -> None:
     if not is_standard(state):
         optimizer.load_state_dict(state)
         return
-    # torch matches the saved keys to the parameters in this order, and raises if they do not fit.
-    saved = [(key, group) for group in state["param_groups"] for key in group["params"]]
-    pairs = zip(saved, parameters_of(optimizer), strict=False)
-    owners = {key: (parameter, group) for (key, group), parameter in pairs if key in state["state"]}
-
-    if has_own_loader(optimizer):
-        # That code expects the usual form, so torch's changes can only be undone afterwards.
+    if getattr(optimizer.load_state_dict, "__func__", None) is not Optimizer.load_state_dict:
+        # The optimizer's own method expects the usual form, so torch's changes can only be undone
+        # afterwards.
+        owners = _owners_in(state, optimizer)
         optimizer.load_state_dict(state)
         for key, (parameter, _) in owners.items():
             if isinstance(loaded := optimizer.state.get(parameter), dict):
                 loaded.update(_restored(loaded, state["state"][key], parameter, is_placed))
         return
 
-    # torch takes an entry as it is if its key is not that of a saved parameter. With the parameter
-    # itself as the key, nothing is converted, and no second copy takes memory.
+    # A tensor that one of the optimizer's hooks has put into the state belongs with its parameter.
+    saved = set(map(id, tensors_in(state["state"])))
+    hook = functools.partial(_by_parameter, is_placed=lambda it: id(it) in saved and is_placed(it))
+    # This hook is the last, so the optimizer's own hooks still see the usual form.
+    with optimizer.register_load_state_dict_pre_hook(hook):
+        optimizer.load_state_dict(state)
+
+
+def _owners_in(state: Any, optimizer: Optimizer) -> dict[Any, tuple[torch.Tensor, Any]]:
+    """Return the parameter and the saved group for each key that has an entry in this state dict."""
+    # torch matches the saved keys to the parameters in this order, and raises if they do not fit.
+    saved = [(key, group) for group in state["param_groups"] for key in group["params"]]
+    pairs = zip(saved, parameters_of(optimizer), strict=False)
+    return {key: (parameter, group) for (key, group), parameter in pairs if key in state["state"]}
+
+
+def _by_parameter(optimizer: Optimizer, state: Any, is_placed: IsPlaced) -> Any:
+    """Return the state dict with the parameters themselves as the keys of their entries.
+
+    torch takes an entry as it is if its key is not that of a saved parameter. So nothing is
+    converted, and no second copy takes memory.
+    """
+    owners = _owners_in(state, optimizer)
     entries = {key: it for key, it in state["state"].items() if key not in owners}
     for key, (parameter, group) in owners.items():
         entries[parameter] = _placed(state["state"][key], parameter, group, is_placed)
-    optimizer.load_state_dict(state | {"state": entries})
+    return state | {"state": entries}
 
 
 def _placed(

@@ -2,8 +2,6 @@
 
 torch has a public hook for that, but walks its hooks without a copy. If each Manager had one, a
 Manager that starts or ends would make a step on another thread raise. So all share one hook.
-
-`_optimizer_load_state_dict_pre_hooks` and `_post_hooks`: nothing public lists an optimizer's hooks.
 """
 
 import contextlib
@@ -33,15 +31,6 @@ def before_optimizer_steps(listener: Callable[[Optimizer], None]) -> Undo:
                 _registration.close()
 
     return undo
-
-
-def has_own_loader(optimizer: Optimizer) -> bool:
-    """Return whether other code than torch's sees the state that the optimizer loads."""
-    return (
-        getattr(optimizer.load_state_dict, "__func__", None) is not Optimizer.load_state_dict
-        or bool(optimizer._optimizer_load_state_dict_pre_hooks)
-        or bool(optimizer._optimizer_load_state_dict_post_hooks)
-    )
 
 
 def _tell_listeners(optimizer: Optimizer, *_: object) -> None:
