@@ -97,12 +97,14 @@ test-oldest-trainers: $(TRAINERS)/.installed ## the trainers' tests, with the ol
 	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m "" -o faulthandler_timeout=1800 tests/integrations/memory \
 	  -k "at_the_end or resumes_within_a_step or (huggingface and (ddp or from_disk or own_state or (stream and not per_rank)))"
 
-# Its release needs a newer torch than the other tests have, and that exists only as a CUDA build.
-test-torchtitan: ## the tests of torchtitan 0.4; 6 GB
-	python3 -m venv .compat/torchtitan
-	.compat/torchtitan/bin/python -m pip install --quiet --disable-pip-version-check \
-	  torch==2.16.0 torchtitan==0.4.0 pytest hypothesis -e .
-	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/{test_torchtitan_0_4.py,memory/test_torchtitan.py}
+# The releases take turns in one environment.
+test-torchtitan: ## the tests of torchtitan 0.4 and 0.5; 6 GB
+	$(MAKE) --no-print-directory test-torchtitan-0.4
+	$(MAKE) --no-print-directory test-torchtitan-0.5
+
+test-torchtitan-%: FORCE
+	scripts/venv-torchtitan.sh .compat/torchtitan $*
+	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/{test_torchtitan_engine.py,memory/test_torchtitan.py}
 
 # Megatron needs a GPU, and OLMo-core an older torch than the emulated GPUs have.
 test-other-trainers: $(STAMP) .venv-gpu/$(firstword $(EMULATED_TORCHES))/.installed ## the recipes for OLMo-core, and for Megatron-Core on emulated GPUs

@@ -1,4 +1,4 @@
-"""A recipe for torchtitan 0.4: a small Llama learns to write Python, byte by byte, on GPUs. Kill any of its processes.
+"""A recipe for torchtitan 0.4 and 0.5: a small Llama learns to write Python, byte by byte, on GPUs. Kill any process.
 
 everstep run --replica-groups auto --nproc-per-node 2 -m torchtitan.train \
     --module everstep.integrations.torchtitan --config examples.torchtitan_recipe.llama

@@ -116,7 +116,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
         *(Part(f"gpu-{it}", _make(f"gpu-nccl-{it}")) for it in emulated_torches[1:]),
         Part("extra", _make("extra-tests")),
         Part("oldest-trainers", _make("test-oldest-trainers")),
-        Part("torchtitan", _make("test-torchtitan")),
+        *(Part(f"torchtitan-{it}", _make(f"test-torchtitan-{it}")) for it in ("0.4", "0.5")),
         Part("other-trainers", _make("test-other-trainers")),
         *_long_parts(seed, is_full),
         Part("benchmarks", _python(*SOAK, "tests/repository/test_bench.py")),

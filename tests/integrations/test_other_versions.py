@@ -14,7 +14,8 @@ from tests.support.processes import Spawner
     ("version", "says"),
     [
         ("0.2.2", "needs torchtitan 0.3 or newer, and this is 0.2.2: pip install"),
-        ("0.9.0", "torchtitan 0.9.0 has no trainer like that of 0.3 or 0.4"),
+        ("0.5.1", "torchtitan 0.5.1 has no trainer like that of 0.3 to 0.5"),
+        ("0.6.0.dev1", "this is 0.6.0.dev1. Run pip install 'torchtitan<0.6'"),
     ],
 )
 def test_a_torchtitan_with_another_trainer_is_refused_with_the_version_to_install(

@@ -25,7 +25,7 @@ if importlib.util.find_spec("torchtitan") is None:
         "torchtitan is not installed: `make test-extra` sees to it", allow_module_level=True
     )
 if not importlib.metadata.version("torchtitan").startswith("0.3"):
-    pytest.skip("test_torchtitan_0_4.py is for this release", allow_module_level=True)
+    pytest.skip("test_torchtitan_engine.py is for this release", allow_module_level=True)
 
 DEADLINE_S = 180.0  # importing torchtitan takes seconds, in each of four processes
 

@@ -1,6 +1,6 @@
-"""The oldest release of each library that its integration works with.
+"""The releases of each library that its integration works with.
 
-`make test-oldest-trainers` runs the integrations' tests with these.
+`make test-oldest-trainers` runs the integrations' tests with the oldest ones.
 """
 
 import importlib
@@ -21,13 +21,23 @@ OLDEST = {
 # Older releases of these libraries cannot work. Those of the others only get a warning, since they
 # may work, and existing scripts may use them.
 _REFUSED_IF_OLDER = frozenset({"torchtitan", "transformers"})
+# Each release of torchtitan has changed its trainer, and where that keeps its state. With an unknown
+# one, a job might train without protection, or resume wrongly. So this one and later are refused.
+_FIRST_UNKNOWN = {"torchtitan": "0.6"}
 
 log = logging.getLogger("everstep")
 
 
 def check_version(library: str) -> None:
-    """Warn if the installed release is too old. For _REFUSED_IF_OLDER, raise ConfigError."""
+    """Raise ConfigError for an installed release that is refused. Warn of another that is too old."""
     installed = importlib.import_module(library).__version__
+    unknown = _FIRST_UNKNOWN.get(library)
+    if unknown is not None and _numbers(installed) >= _numbers(unknown):
+        raise ConfigError(
+            f"Everstep supports {library} before {unknown}, and this is {installed}. Run pip install "
+            f"'{library}<{unknown}', or upgrade Everstep. Or remove {__package__}.{library} from "
+            f"your config and command: `everstep run` then restarts {library} from its own checkpoints"
+        )
     oldest = OLDEST[library]
     # A checkout that is not installed may call itself 0.0.0.
     if not [0, 0] < _numbers(installed) < _numbers(oldest):

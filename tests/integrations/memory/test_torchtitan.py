@@ -6,6 +6,8 @@ import shutil
 
 import pytest
 
+from tests.integrations.memory.jobs import DEADLINE_S
+
 pytestmark = pytest.mark.extra
 
 if importlib.util.find_spec("torchtitan") is None:
@@ -14,13 +16,15 @@ if importlib.util.find_spec("torchtitan") is None:
     )
 
 SCRIPT = "torchtitan_script"
+RELEASE = importlib.metadata.version("torchtitan")[:3]
 
 
 def test_kills_change_nothing_and_torchtitan_can_still_resume_from_its_own_checkpoints(jobs):
     log = jobs.assert_kills_change_nothing([4, 8], ranks=2)
     assert "batches of the epoch again" not in log
 
-    shutil.rmtree(jobs.folder / "job/out/step-12")
+    (last,) = jobs.folder.glob("job/out/**/step-12")
+    shutil.rmtree(last)
     jobs.run(plain=True, ranks=2)
     assert jobs.starts()[-1] == 10
     assert jobs.results() == jobs.results("plain")
@@ -41,6 +45,24 @@ def test_the_next_job_continues_after_a_stop_without_checkpoints_of_torchtitan(j
     assert jobs.results() == results
 
 
+def test_a_stop_loses_no_line_of_the_log(jobs):
+    agent = jobs.start(["--standalone"], stop=6, directory="resume", saves=False)
+
+    assert agent.wait(DEADLINE_S) == 92, agent.output()
+    assert "saved step 7;" in agent.stderr_path.read_text()
+    assert "step:  7" in agent.stdout_path.read_text()
+
+
+@pytest.mark.skipif(RELEASE < "0.5", reason="release 0.5 has added the balancers")
+def test_a_kill_changes_nothing_while_the_ranks_exchange_batches(jobs):
+    jobs.assert_kills_change_nothing([4], ranks=2, balancer="GlobalBalancer")
+
+
+def test_a_loop_that_bypasses_the_adapter_is_refused_before_its_first_update(jobs):
+    assert "cannot follow this trainer" in jobs.run(code=1, own_loop=True)
+    assert not list(jobs.folder.glob("job/result-*"))
+
+
 def test_the_status_has_the_loss_that_the_trainer_logs(jobs):
     assert jobs.final_summary()["loss"] > 0
 
@@ -51,7 +73,7 @@ def test_broken_weights_make_the_job_go_back_once(jobs):
 
 
 def test_a_step_that_fails_twice_is_made_with_the_next_data(jobs):
-    if importlib.metadata.version("torchtitan") >= "0.4":
+    if RELEASE != "0.3":
         pytest.skip("the script injects the fault through a method of release 0.3")
     log = jobs.run(bad_step=6, restarts=1, adapter={"max_skips": 1})
 

@@ -1,4 +1,4 @@
-"""torchtitan's own `main()`, in release 0.3 or 0.4, with the model and the data of the examples."""
+"""torchtitan's own `main()`, in release 0.3 to 0.5, with the model and the data of the examples."""
 
 # torchtitan picks its device when it is imported, so its imports follow the emulation.
 # ruff: noqa: E402
@@ -26,7 +26,7 @@ HAS_ENGINE = hasattr(Trainer, "engine_cls")
 if HAS_ENGINE:
     from torchtitan.components.optim.ema import EMA
 
-    from tests.integrations.torchtitan_0_4_model import small_llama
+    from tests.integrations.torchtitan_engine_model import small_llama
 else:
     from examples import torchtitan_bytes
     from torchtitan.models.common.attention import ScaledDotProductAttention
@@ -56,6 +56,8 @@ class Failing(Trainer):
         return super().post_dataloading_process(inputs, *args, **kwargs)
 
     def train(self):
+        if self.attempt.get("own_loop"):
+            self.train_step = lambda batches: Trainer.train_step(self, batches)
         super().train()
         holder = getattr(self, "engine", self)
         more = {}
@@ -83,8 +85,12 @@ def config_of_0_3(saves):
     return config
 
 
-def config_of_0_4(saves):
+def config_with_engine(saves):
     config = small_llama()
+    if balancer := Failing.attempt.get("balancer"):
+        from torchtitan.components.data import balancing
+
+        config.dataloader.balancer = getattr(balancing, balancer).Config(window_size=3)
     config.optim.ema = EMA.Config(decays=[0.9])
     config.checkpointer.interval = 5
     config.checkpointer.folder = "../out"
@@ -95,7 +101,7 @@ def config_of_0_4(saves):
 
 def recipe():
     attempt = Failing.attempt
-    config = (config_of_0_4 if HAS_ENGINE else config_of_0_3)(attempt.get("saves", True))
+    config = (config_with_engine if HAS_ENGINE else config_of_0_3)(attempt.get("saves", True))
     config.training.steps = attempt.get("steps", 12)
     if step := attempt.get("load_step"):
         (config.checkpointer if HAS_ENGINE else config.checkpoint).load_step = step

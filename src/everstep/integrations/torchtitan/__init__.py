@@ -28,15 +28,18 @@ _SUBMODULES = {module.name for module in pkgutil.iter_modules(__path__)}
 def _find_adapter() -> str:
     """Name our module for the installed torchtitan. Raises ConfigError if none fits.
 
-    This goes by the trainer's methods, since torchtitan's version number stays the same for months.
+    This goes by the trainer's methods, since a checkout keeps its version number for months.
     """
     check_version("torchtitan")
     trainer = importlib.import_module("torchtitan.trainer").Trainer
     if hasattr(trainer, "engine_cls"):
+        metrics = importlib.import_module("torchtitan.observability.metrics")
+        if hasattr(metrics.MetricsProcessor, "log_async"):
+            return "everstep.integrations.torchtitan.release_0_5"
         return "everstep.integrations.torchtitan.release_0_4"
     if hasattr(trainer, "forward_backward_step"):
         return "everstep.integrations.torchtitan.release_0_3"
-    raise lacks("torchtitan", "trainer like that of 0.3 or 0.4")
+    raise lacks("torchtitan", "trainer like that of 0.3 to 0.5")
 
 
 _ADAPTER = _find_adapter()

@@ -1,6 +1,6 @@
 """Divides the data of torchtitan's own loader among the replica groups.
 
-The trainer (torchtitan_trainer.py) gets a ShardedData in place of that loader. It is a
+The trainer (trainer.py) gets a ShardedData in place of that loader. It is a
 ShardedLoader, so if a group dies, its shard is left for the next group that needs one.
 """
 
@@ -50,7 +50,7 @@ class ShardedData(ShardedLoader[int]):
         self._shard_readers.may_skip_rest = False
 
     def close(self) -> None:
-        """Do nothing. torchtitan 0.4 calls this, but the shards' loaders end with the Manager."""
+        """Do nothing. The trainer calls this, but the shards' loaders end with the Manager."""
 
     def state_dict(self) -> dict[str, object]:
         """Return this rank's position in the data, under a key that includes the rank.
@@ -74,7 +74,7 @@ def _without_pickle(loader: Any) -> Any:
 
     torchtitan pickles that state. But other groups have to read it, and we never send pickles.
     """
-    # torchtitan 0.4 does without torchdata, and its loader has a plain state.
+    # Since 0.4, torchtitan does without torchdata, and its loader has a plain state.
     module = sys.modules.get("torchdata.stateful_dataloader")
     if module is not None and isinstance(loader, stateful := module.StatefulDataLoader):
         for name in ("state_dict", "load_state_dict"):

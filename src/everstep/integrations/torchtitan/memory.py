@@ -3,7 +3,7 @@
 `checkpoint_in_memory(config)` replaces methods of the trainer, so that a TrainerSteps can save or
 resume when a step reads its first batch.
 
-The Trainer of release 0.3 holds all objects itself. In 0.4 they belong to its `engine`.
+The Trainer of release 0.3 holds all objects itself. Since 0.4 they belong to its `engine`.
 """
 
 import contextlib
@@ -30,6 +30,9 @@ Original = Callable[..., Any]
 
 # These entries of `checkpointer.states` are found without it, since disk checkpoints may be off.
 _STANDARD_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
+
+# torchtitan's loggers get the mean loss of a step under this name.
+_LOSS = "loss_metrics/global_avg_loss"
 
 _OWN_LOOP = (
     "checkpoint_in_memory() cannot follow this trainer, whose train() or train_step() differs from "
@@ -64,7 +67,7 @@ def checkpoint_in_memory(
     `objects` is any state besides the trainer's own. It and the other arguments are those of
     `es.MemoryCheckpointer`, and `seek` is that of its `enumerate()`.
 
-    Raises ConfigError if the trainer is not like that of torchtitan 0.3 or 0.4.
+    Raises ConfigError if the trainer is not like that of torchtitan 0.3 to 0.5.
     """
     stock = importlib.import_module("torchtitan.trainer").Trainer
     if not isinstance(config, stock.Config):
@@ -154,6 +157,9 @@ class _Training:
         self._undo = undo
         self._passes: list[Pass] = []
         self._has_begun = False
+        self._has_read = False
+        # Release 0.5 logs a step during the next one, so that it need not wait for the GPU.
+        self._logs_later = hasattr(trainer.metrics_processor, "log_async")
 
     def install(self) -> None:
         trainer = self._trainer
@@ -168,9 +174,22 @@ class _Training:
             undo.callback(wrap_methods(self._engine, self._load, "load_checkpoint"))
         undo.callback(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
         undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
-        undo.callback(wrap_methods(trainer.metrics_processor, self._log, "log"))
+        undo.callback(wrap_methods(self._optim().optimizers, self._update, "step"))
+        metrics = trainer.metrics_processor
+        if self._logs_later:
+            logger = types.SimpleNamespace(log=self._log_metrics, close=lambda: None)
+            metrics.loggers.append(logger)
+            undo.callback(metrics.loggers.remove, logger)
+        else:
+            undo.callback(wrap_methods(metrics, self._log, "log"))
         if (checkpointer := _checkpointer_of(trainer)) is not None:
             undo.callback(wrap_methods(checkpointer, self._save, "save"))
+
+    def _update(self, original: Original, *args: Any, **kwargs: Any) -> Any:
+        """Refuse to train in a loop that bypasses `train_step`, since nothing would be saved."""
+        if not self._has_read:
+            raise ConfigError(_OWN_LOOP)
+        return original(*args, **kwargs)
 
     def _save(self, original: Original, *args: Any, **kwargs: Any) -> Any:
         if has_saved := original(*args, **kwargs):
@@ -180,10 +199,18 @@ class _Training:
     def _log(
         self, original: Original, step: int, global_avg_loss: float, *args: Any, **kwargs: Any
     ) -> Any:
+        self._note_loss(global_avg_loss)
+        return original(step, global_avg_loss, *args, **kwargs)
+
+    def _log_metrics(self, metrics: Mapping[str, Any], step: int) -> None:  # noqa: ARG002
+        # The metrics of a validation lack the training's loss.
+        if _LOSS in metrics:
+            self._note_loss(metrics[_LOSS])
+
+    def _note_loss(self, loss: float) -> None:
         # In a pipeline, only the last stage has the loss.
         if getattr(self._engine or self._trainer, "pp_has_last_stage", True):
-            self._steps.memory.note_loss(float(global_avg_loss))
-        return original(step, global_avg_loss, *args, **kwargs)
+            self._steps.memory.note_loss(float(loss))
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
         # With a `target`, the job resumes from our checkpoint, and skips torchtitan's own.
@@ -198,9 +225,13 @@ class _Training:
             )
         return has_loaded
 
+    def _optim(self) -> Any:
+        """Return the object that has the optimizers and the schedulers."""
+        return self._engine.optim if self._engine else self._trainer
+
     def _objects(self) -> dict[str, object]:
         holder = self._engine or self._trainer
-        optim = getattr(holder, "optim", holder)
+        optim = self._optim()
         trainer = self._trainer
         states = _states_of(trainer)
         stock = importlib.import_module("torchtitan.trainer").Trainer
@@ -247,16 +278,19 @@ class _Training:
     def train_step(self, original: Original, batches: Iterator[Any]) -> Any:
         if not self._has_begun or not self._passes:
             raise ConfigError(_OWN_LOOP)
-        # The batch is read when the step asks for it, since 0.4 first resets its count of tokens.
+        # The batch is read when the step asks for it, since the step may first reset its metrics.
         return original(itertools.chain(map(self._read_first, [batches]), batches))
 
     def _read_first(self, batches: Iterator[Any]) -> Any:
+        self._has_read = True
         # Release 0.3 has counted this step already.
         if self._engine is None:
             self._trainer.step -= 1
         try:
             return self._steps.read(self._step(), self._passes, lambda: next(batches))
         except SystemExit:
+            if self._logs_later:
+                self._trainer.metrics_processor.flush()
             # torchtitan closes its loggers only after an Exception.
             self._trainer.close()
             raise

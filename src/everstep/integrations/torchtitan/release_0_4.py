@@ -41,11 +41,13 @@ class Trainer(ReplicaGroupTrainer):
 
     STEP_SIZE = "num_tokens_per_train_step"
     OPTIMIZER_TOOLS = "torchtitan.components.optim.utils"
+    # The method of the metrics processor that takes a step's metrics.
+    LOG_METHOD = "log"
 
     def __init__(self, config: Any) -> None:
-        super().__init__(_with_overrides_applied(config))
+        super().__init__(with_overrides_applied(config))
         wrap_methods(self.engine, self._join, "load_checkpoint")
-        wrap_methods(self.metrics_processor, self._log_once, "log")
+        wrap_methods(self.metrics_processor, self._log_once, self.LOG_METHOD)
         if not self._diloco:
             override_methods(self.engine, self.forward_backward)
             if not self._averages_afterwards:
@@ -120,7 +122,7 @@ class Trainer(ReplicaGroupTrainer):
             return original(**batch)
 
 
-def _with_overrides_applied(config: Any) -> Any:
+def with_overrides_applied(config: Any) -> Any:
     """Apply `--override` now. Later it could replace our loader, metrics and profiler configs."""
     if not config.override.imports:
         return config

@@ -1,4 +1,4 @@
-"""Makes torchtitan's trainer a member of a job of replica groups. torchtitan.py puts it to use.
+"""Makes torchtitan's trainer a member of a job of replica groups. `over_groups` uses it.
 
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
@@ -6,8 +6,8 @@ steps, and registers the state that a joining group fetches. Only the *first gro
 job's main rank, writes checkpoints, and logs to TensorBoard or W&B.
 
 The releases of torchtitan keep their parts in different places, and name their settings
-differently. torchtitan_0_3.py and torchtitan_0_4.py each derive a class from the one here, and add
-those details.
+differently. Each has a file, such as release_0_3.py, which derives a class from the one here and
+adds those details.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
@@ -43,7 +43,7 @@ _Trainer: Any = importlib.import_module("torchtitan.trainer").Trainer
 class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
     """A mixin that overrides methods of a torchtitan trainer.
 
-    `over_groups` (torchtitan.py) derives a class from such a mixin and from the trainer class that
+    `over_groups` (__init__.py) derives a class from such a mixin and from the trainer class that
     the user's configuration belongs to.
     """
 
@@ -51,14 +51,16 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
     STEP_SIZE: str
     # The module that has torchtitan's `init_optim_state`.
     OPTIMIZER_TOOLS: str
+    # The setting that turns CUDA graphs off.
+    GRAPHS_OFF = "disable_cuda_graphs"
 
     # Whether this is the first group, which writes checkpoints and logs for all.
     is_first = False
 
     def __init__(self, config: Any) -> None:
-        if not config.training.disable_cuda_graphs:
+        if not getattr(config.training, self.GRAPHS_OFF):
             raise ConfigError(
-                "CUDA graphs do not work over replica groups: leave training.disable_cuda_graphs on"
+                f"CUDA graphs do not work over replica groups: leave training.{self.GRAPHS_OFF} on"
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
@@ -212,7 +214,7 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
         for name in ("has_quantization", "device_memory_monitor"):
             arguments.pop(name, None)
         open_logger = functools.partial(processor._build_metric_logger, config=config, **arguments)
-        processor.logger = _FirstGroupLogger(lambda: self.is_first, open_logger)
+        processor.logger = FirstGroupLogger(lambda: self.is_first, lambda: [open_logger()])
         return processor
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
@@ -361,19 +363,22 @@ class _ConfigWithBuild:
         return getattr(self._config, name)
 
 
-class _FirstGroupLogger:
-    """Replaces torchtitan's logger of metrics. It opens the real one when it first has to log."""
+class FirstGroupLogger:
+    """Replaces torchtitan's loggers of metrics. It opens the real ones when it first has to log."""
 
-    def __init__(self, is_first: Callable[[], bool], open_logger: Callable[[], Any]) -> None:
+    def __init__(self, is_first: Callable[[], bool], open_loggers: Callable[[], list[Any]]) -> None:
         self._is_first = is_first
-        self._open_logger = open_logger
-        self._logger: Any = None
+        self._open_loggers = open_loggers
+        self._loggers: list[Any] | None = None
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        if self._is_first():
-            self._logger = self._logger or self._open_logger()
-            self._logger.log(metrics, step)
+        if not self._is_first():
+            return
+        if self._loggers is None:
+            self._loggers = self._open_loggers()
+        for logger in self._loggers:
+            logger.log(metrics, step)
 
     def close(self) -> None:
-        if self._logger is not None:
-            self._logger.close()
+        for logger in self._loggers or ():
+            logger.close()

@@ -1,4 +1,7 @@
-"""torchtitan 0.4 in two replica groups. It needs a newer torch: `make test-torchtitan` sees to that."""
+"""torchtitan 0.4 and 0.5, whose trainers have an engine, in two replica groups.
+
+They need a newer torch than the other tests. `make test-torchtitan` installs it.
+"""
 
 import json
 from pathlib import Path
@@ -12,11 +15,12 @@ from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra
 
-if not pytest.importorskip("torchtitan").__version__.startswith("0.4"):
+RELEASE = pytest.importorskip("torchtitan").__version__[:3]
+if RELEASE == "0.3":
     pytest.skip("this is another release of torchtitan", allow_module_level=True)
 
 DEADLINE_S = 360.0
-JOB = "tests.integrations.torchtitan_0_4_job"
+JOB = "tests.integrations.torchtitan_engine_job"
 # A batch has this many tokens.
 BATCH = 128
 
@@ -29,8 +33,10 @@ def run(spawn: Spawner, folder: Path, *, ranks: int = 1, code: int = 0, **plan: 
     assert agent.wait(DEADLINE_S) == code, agent.output()
 
 
-def run_alone(spawn: Spawner, folder: Path, group: str, *, is_ours: bool, **plan: Any) -> None:
-    """Train in one process, as under torchrun."""
+def run_alone(
+    spawn: Spawner, folder: Path, group: str, *, is_ours: bool, code: int = 0, **plan: Any
+) -> str:
+    """Train in one process, as under torchrun, and return its output."""
     recipe = ["--module", JOB, "--config", "tiny"]
     if is_ours:
         recipe = ["--module", "everstep.integrations.torchtitan", "--config", f"{JOB}.tiny"]
@@ -39,7 +45,8 @@ def run_alone(spawn: Spawner, folder: Path, group: str, *, is_ours: bool, **plan
     own = {"PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "PLAN": json.dumps(plan)}
     env: Any = QUIET | place | store | own
     process = spawn(["-m", JOB, *recipe, "--output-dir", str(folder)], env=env)
-    assert process.wait(DEADLINE_S) == 0, process.output()
+    assert process.wait(DEADLINE_S) == code, process.output()
+    return process.output()
 
 
 def states(folder: Path) -> list[dict[tuple[int, int], object]]:
@@ -50,8 +57,26 @@ def states(folder: Path) -> list[dict[tuple[int, int], object]]:
     ]
 
 
+def logged_steps(folder: Path) -> list[int]:
+    """Return the step of each loss in TensorBoard's files."""
+    from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
+
+    return sorted(
+        event.step
+        for file in folder.rglob("events.out.*")
+        for event in EventFileLoader(str(file)).Load()
+        if any(it.tag == "loss_metrics/global_avg_loss" for it in event.summary.value)
+    )
+
+
 def test_alone_it_trains_as_torchtitan_does(spawn, tmp_path):
     plan = {"steps": 6, "tokens": 2 * BATCH, "saves": False}
+    if RELEASE != "0.4":
+        refusal = run_alone(
+            spawn, tmp_path, "0", is_ours=True, code=1, balancer="GlobalBalancer", **plan
+        )
+        assert "use LocalBalancer" in refusal
+        plan["balancer"] = "LocalBalancer"
     run_alone(spawn, tmp_path, "0", is_ours=True, **plan)
     run_alone(spawn, tmp_path, "1", is_ours=False, **plan)
     ours, own = told(tmp_path, "step")
@@ -60,7 +85,7 @@ def test_alone_it_trains_as_torchtitan_does(spawn, tmp_path):
 
 
 def test_groups_train_one_model_and_one_average_through_two_kills_and_a_stop(spawn, tmp_path):
-    plan = {"steps": 30, "tokens": 4 * BATCH, "ema": True}
+    plan = {"steps": 30, "tokens": 4 * BATCH, "ema": True, "logs": True}
     plan |= {"main_dies": 5, "other_dies": 12, "stops": 15}
     run(spawn, tmp_path, code=92, **plan)
     run(spawn, tmp_path, **plan)
@@ -70,7 +95,7 @@ def test_groups_train_one_model_and_one_average_through_two_kills_and_a_stop(spa
     one, other = states(tmp_path)
     assert one == other
     assert len(one) == len({average for _, average, _ in one.values()}) == 30
-    saved = {it.parent.name for it in tmp_path.glob("checkpoint/*/.metadata")}
+    saved = {it.parent.name for it in tmp_path.glob("checkpoint/**/.metadata")}
     assert saved == {f"step-{step}" for step in (10, stop, 20, 30)}
     steps = told(tmp_path, "step")
     assert steps[0][-1]["loss"] < steps[0][0]["loss"] - 1
@@ -78,6 +103,14 @@ def test_groups_train_one_model_and_one_average_through_two_kills_and_a_stop(spa
     counted = [it for own in steps for it in own if it["step"] not in (6, 13)]
     batches = [batch for it in counted for batch in it["batches"]]
     assert len(set(batches)) == len(batches) == 4 * 28
+    # One group logs each step. A kill loses what that group has not yet written.
+    logged = logged_steps(tmp_path)
+    assert len(set(logged)) == len(logged)
+    assert set(logged) >= set(range(stop, 31))
+
+    # The job has finished, so it makes no step again.
+    run(spawn, tmp_path, **plan)
+    assert told(tmp_path, "step") == steps
 
 
 def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(spawn, tmp_path):
@@ -89,7 +122,7 @@ def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(spawn, tmp_p
         own.pop((5, 1), None)
     assert one == other
     assert len(set(one.values())) == 2 * 9
-    assert (tmp_path / "checkpoint/step-10/.metadata").exists()
+    assert list(tmp_path.glob("checkpoint/**/step-10/.metadata"))
 
 
 def test_with_diloco_groups_agree_after_each_average_through_a_kill(spawn, tmp_path):

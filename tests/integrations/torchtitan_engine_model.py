@@ -1,11 +1,13 @@
-"""A configuration of torchtitan 0.4 that is small enough for a CPU."""
+"""A configuration of torchtitan 0.4 or 0.5 that is small enough for a CPU."""
 
 from dataclasses import dataclass
 
 import torch
+import torchtitan
 from examples import torchtitan_recipe
 from torchtitan.models.common.attention.attention import InnerAttention
 
+IS_0_4 = torchtitan.__version__.startswith("0.4")
 SEQUENCE = 16
 
 
@@ -29,9 +31,14 @@ def small_llama():
     config = torchtitan_recipe.llama(SEQUENCE)
     del config.model.layers[1:]
     config.model.layers[0].attention.inner_attention = CpuAttention.Config()
-    config.model.local_compile_regions = []
     config.activation_remat = None
     config.debug.seed = 1
-    config.training.mixed_precision_param = "float32"
-    config.training.disable_cuda_graphs = True
+    if IS_0_4:
+        config.model.local_compile_regions = []
+        config.training.mixed_precision_param = "float32"
+        config.training.disable_cuda_graphs = True
+    else:
+        config.model.local_compile.regions = []
+        config.precision.param_dtype = "float32"
+        config.training.disable_accelerator_graphs = True
     return config

@@ -1,6 +1,6 @@
-"""torchtitan 0.4 on CPUs, with a smaller model than the example's. It takes torchtitan's options.
+"""torchtitan 0.4 or 0.5 on CPUs, with a smaller model than the example's. It takes their options.
 
-The variable PLAN has the test's settings, as JSON, since this release has no options for them.
+The variable PLAN has the test's settings, as JSON, since these releases have no options for them.
 """
 
 # torchtitan picks its device when it is imported, so its imports follow the emulation.
@@ -27,10 +27,11 @@ if __name__ == "__main__":
     sys.exit(main())
 
 from torchtitan.components.optim.ema import EMA
+from torchtitan.observability import metrics
 from torchtitan.trainer import Trainer
 
 from tests.integrations.fault_plan import FaultPlan
-from tests.integrations.torchtitan_0_4_model import small_llama
+from tests.integrations.torchtitan_engine_model import IS_0_4, small_llama
 
 
 def digest_of(tensors):
@@ -94,6 +95,14 @@ def tiny():
     config.optim.ema = EMA.Config(decays=[0.9]) if PLAN.get("ema") else None
     if not PLAN.get("saves", True):
         config.checkpointer = None
+    if PLAN.get("logs") and IS_0_4:
+        config.metrics.enable_tensorboard = True
+    elif PLAN.get("logs"):
+        config.metrics.loggers = [metrics.TensorBoardLogger.Config()]
+    if balancer := PLAN.get("balancer"):
+        from torchtitan.components.data import balancing
+
+        config.dataloader.balancer = getattr(balancing, balancer).Config()
     return Watched.Config(**{it.name: getattr(config, it.name) for it in fields(config)})
 
 
