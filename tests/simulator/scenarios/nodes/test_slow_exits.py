@@ -4,9 +4,10 @@ import math
 
 import pytest
 
-from everstep.core.rendezvous.barrier import RECONNECT_TIMEOUT_S, Barrier
+from everstep.core.rendezvous.barrier import RECONNECT_TIMEOUT_S
 from everstep.core.rendezvous.node import NodeStage
 from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.rendezvous.rendezvous import RendezvousMachine
 from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.rendezvous import RendezvousWorld
 from tests.simulator.rendezvous.rendezvous_node import SimNode
@@ -32,8 +33,8 @@ class SlowNode(SimNode):
 class SlowExitWorld(RendezvousWorld):
     """A job that may shrink to one node restarts once."""
 
-    def __init__(self, exits_s):
-        super().__init__(0)
+    def __init__(self, exits_s, machine_type=RendezvousMachine):
+        super().__init__(0, machine_type=machine_type)
         self._exits_s = exits_s
 
     def spec_of(self, node_id, name):
@@ -70,14 +71,32 @@ def test_one_stuck_node_delays_the_job_for_a_minute():
     assert outcome.is_ok, str(outcome)
 
 
+class KeepsItsFirstDeadline(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        barrier = self._rounds.barrier
+        barrier._stop_expecting = lambda node_id: barrier.absent.discard(node_id)
+
+
+class NeverWaitsLonger(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        self._rounds.barrier._are_most_absent = lambda: False
+
+
+class AlwaysWaitsLonger(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        self._rounds.barrier._are_most_absent = lambda: True
+
+
 @pytest.mark.parametrize(
-    ("method", "broken", "exits_s"),
+    ("sabotaged", "exits_s"),
     [
-        ("_stop_expecting", lambda self, it: self.absent.discard(it), ONE_IS_STUCK),
-        ("_are_most_absent", lambda self: False, SLOW_EXITS["all but the failed node"]),
-        ("_are_most_absent", lambda self: True, ONE_IS_STUCK),
+        (KeepsItsFirstDeadline, ONE_IS_STUCK),
+        (NeverWaitsLonger, SLOW_EXITS["all but the failed node"]),
+        (AlwaysWaitsLonger, ONE_IS_STUCK),
     ],
 )
-def test_a_barrier_with_a_broken_rule_is_caught(monkeypatch, method, broken, exits_s):
-    monkeypatch.setattr(Barrier, method, broken)
-    assert "the rounds had" in SlowExitWorld(exits_s).run().result
+def test_a_barrier_with_a_broken_rule_is_caught(sabotaged, exits_s):
+    assert "the rounds had" in SlowExitWorld(exits_s, sabotaged).run().result
