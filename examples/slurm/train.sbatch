@@ -118,6 +118,7 @@ is_unfinished() { # the job was signalled, or all live nodes have left with 92, 
 # A requeue does not reset the count of failures, unless the job has had none since the last one.
 export earlier_failures=$(cat "$folder/failures" 2>/dev/null || echo 0)
 rm -rf "$folder/unfinished" "$folder/ended" "$folder/failures" && mkdir -p "$folder/ended"
+[ -n "$SLURM_RESTART_COUNT" ] || rm -f everstep-saves-"$SLURM_JOB_ID"-* # an earlier training in this allocation
 [ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
 addresses=$(head -5 <<<"$nodes" | sed "s/$/:$port/" | paste -sd,) # each leads to the lighthouse
 echo "everstep status --lighthouse $addresses --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"

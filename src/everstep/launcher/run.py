@@ -35,6 +35,7 @@ from everstep.launcher.hosting.embedded import (
     with_token,
 )
 from everstep.launcher.hosting.failover import Access, access_to_lighthouse
+from everstep.launcher.lasting_saves import LastingSaves
 from everstep.launcher.loaded_modules import installed_at
 from everstep.launcher.reports.network_log import log_network
 from everstep.launcher.reports.notifier import Notifier
@@ -208,6 +209,7 @@ def _run_agent(
     assignment_client: AssignmentClient | None = None,
 ) -> int | RestartAsGroups:
     """Run an Agent. Return its exit code, unless the job must restart as replica groups."""
+    lasting_saves = LastingSaves(settings)
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     if settings.replica_groups:
         log_network(lighthouse_url, settings.environment, has_token=bool(settings.token))
@@ -225,6 +227,7 @@ def _run_agent(
             monitor,
             Path(folder),
             notifier,
+            lasting_saves,
             access.resign,
             assignment_client,
         )

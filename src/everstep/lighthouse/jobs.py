@@ -252,7 +252,7 @@ class Jobs:
             case "restart" if not name and (size := self.rendezvous.take_in_spares(job_id)):
                 for group in orders.registry.groups():
                     self.streams.note_restart(job_id, group, Reason.RESTART)
-                return f"all ranks restart with {size} nodes, from the script's newest checkpoint"
+                return f"all ranks stop, an es.Checkpointer saves, and the job restarts with {size} nodes"
             case "restart":
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name, Reason.RESTART)

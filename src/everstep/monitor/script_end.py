@@ -28,6 +28,7 @@ class ScriptEnd:
         if isinstance(error, SystemExit):
             bare = SystemExit.__new__(type(error))
             SystemExit.__init__(bare, error.code)
+            bare.args = error.args
             vars(bare).update(vars(error))
             error = bare
         self._error = error

@@ -3,13 +3,18 @@
 torch has no hook for a save. But it asks each tagger of the public `register_package` for the device
 of each storage that it writes, also within `torch.distributed.checkpoint`. A tagger cannot be
 removed, so ours stays, and never claims a storage.
+
+By then torch has truncated the file. Only a profile function sees a save before that (`before_save`).
 """
 
 import contextlib
 import functools
 import importlib
 import importlib.util
+import io
+import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 import torch
@@ -18,6 +23,12 @@ from everstep.torch_private.patches import Undo, replace
 
 # torch asks its taggers in this order, and its own begin at 10. It cannot sort equal priorities.
 _PRIORITY = -7341
+
+_SAVING_FUNCTIONS = {
+    ("torch.serialization", "save"),
+    ("torch.distributed.checkpoint.state_dict_saver", "save"),
+    ("safetensors.torch", "save_file"),
+}
 
 _hooks: list[Callable[[Any], None]] = []
 
@@ -40,6 +51,25 @@ def on_save(hook: Callable[[], None]) -> Undo:
         module = importlib.import_module("safetensors.torch")
         undo.callback(replace(module, "serialize_file", _reporting))
     return undo.close
+
+
+def before_save(hook: Callable[[], None]) -> Undo:
+    """Call `hook` before this thread opens a file to save tensors. If it raises, the watch ends.
+
+    This slows down all Python code of the thread, so use it only for a short while.
+    """
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        function = (frame.f_globals.get("__name__"), frame.f_code.co_name)
+        is_save = event == "call" and function in _SAVING_FUNCTIONS
+        # Pickle saves each tensor into a buffer.
+        if is_save and not isinstance(frame.f_locals.get("f"), io.BytesIO):
+            hook()
+
+    previous = sys.getprofile()
+    sys.setprofile(profile)
+    # cProfile leaves an object that is no profile function.
+    return lambda: sys.setprofile(previous if callable(previous) else None)
 
 
 @functools.cache

@@ -11,13 +11,23 @@ from tests.support.ports import reserved_port
 def start(spawn, tmp_path, monkeypatch):
     """Start one node whose processes are groups, or a node for each group of several ranks."""
 
-    def start_job(*command, groups=2, ranks=1, on_nodes=False, grouping="--job-ranks", only=None):
+    def start_job(
+        *command,
+        groups=2,
+        ranks=1,
+        on_nodes=False,
+        grouping="--job-ranks",
+        only=None,
+        variables=None,
+    ):
         nodes, processes = (groups, ranks) if on_nodes or ranks > 1 else (1, groups)
         options = [grouping, f"--nnodes={nodes}", f"--nproc-per-node={processes}"]
         options += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
         arguments = [*options, *map(str, command)]
-        started = range(only or nodes)
-        return Job([start_agent(spawn, tmp_path, *arguments, as_typed=True) for _ in started])
+        keywords = {"as_typed": True, **(variables or {})}
+        return Job(
+            [start_agent(spawn, tmp_path, *arguments, **keywords) for _ in range(only or nodes)]
+        )
 
     monkeypatch.chdir(tmp_path)
     with reserved_port() as port:

@@ -2,14 +2,13 @@
 
 An example is an EMA model that the script has not registered, and that a resume or a rejoin would
 reset. A worker calls `search` to sample the values of such objects, and `take_changed` some steps
-later. This serves only warnings. It keeps no object alive, makes no collective, and never raises.
+later. It keeps no object alive, makes no collective, and never raises.
 """
 
 import contextlib
 import dataclasses
 import logging
-import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ from torch import Tensor
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, samples_of
 from everstep.state.inspection.saved_values import SavedValues
-from everstep.state.inspection.script_variables import STATEFUL, find_objects
+from everstep.state.inspection.weight_copies import WeightCopy, weak_reference
 from everstep.torch_private.modules import is_persistent
 
 log = logging.getLogger("everstep")
@@ -37,7 +36,7 @@ class _Watched:
     """An object whose state is not saved, or not all of it."""
 
     variable: str
-    reference: "weakref.ref[Any]"
+    reference: Callable[[], Any]
     # The names of its tensors that are saved, or that another watched object has too.
     ignored: frozenset[str]
     reading: _Reading
@@ -53,13 +52,15 @@ class UnsavedObjects:
     def is_watching(self) -> bool:
         return bool(self._watched)
 
-    def search(self, saved: SavedValues, registered: Collection[object]) -> None:
-        """Begin to watch the script's objects that the saved state lacks."""
+    def search(
+        self, objects: Mapping[str, object], saved: SavedValues, registered: Collection[object]
+    ) -> None:
+        """Begin to watch those of the script's objects that the saved state lacks."""
         self._watched = []
         # The ids of what is registered, and later also of the tensors that are watched already.
         taken = _ids_of(registered)
         candidates = []
-        for variable, found in find_objects(STATEFUL).items():
+        for variable, found in objects.items():
             with ignoring_errors(variable):
                 if id(found) not in taken:
                     tensors = _tensors_of(found)
@@ -75,10 +76,12 @@ class UnsavedObjects:
                 ignored = frozenset(tensors.keys() - own)
                 with ignoring_errors(variable):
                     reading = _read(found, ignored, set())
-                    self._watched.append(_Watched(variable, weakref.ref(found), ignored, reading))
+                    self._watched.append(
+                        _Watched(variable, weak_reference(found), ignored, reading)
+                    )
 
-    def take_changed(self, registered: Collection[object]) -> dict[str, str]:
-        """Return the variable and the class of each object that has changed since the last call.
+    def take_changed(self, registered: Collection[object]) -> dict[str, object]:
+        """Return the objects that have changed since the last call, by their variables.
 
         These are no longer watched, and neither are those that were deleted or registered.
         """
@@ -92,7 +95,7 @@ class UnsavedObjects:
             with ignoring_errors(each.variable):
                 reading = _read(found, each.ignored, ids)
                 if reading.layout == each.reading.layout and reading.values != each.reading.values:
-                    changed[each.variable] = type(found).__name__
+                    changed[each.variable] = found
                 else:
                     self._watched.append(dataclasses.replace(each, reading=reading))
         return changed
@@ -112,7 +115,7 @@ def ignoring_errors(name: str) -> Iterator[None]:
     try:
         yield
     except Exception:
-        # The script's classes may raise anything, and a warning is not worth the job.
+        # The script's classes may raise anything, which must not end the job.
         log.debug("cannot tell whether %s changes without being registered", name, exc_info=True)
 
 
@@ -142,6 +145,8 @@ def _tensors_of(found: object) -> dict[str, Tensor]:
         for number, state in enumerate(found.state.values()):
             if isinstance(state, dict):
                 tensors |= {f"{number}.{key}": value for key, value in state.items()}
+    elif isinstance(found, WeightCopy):
+        tensors = found.state_dict()
     elif isinstance(found, torch.nn.Module):
         for path, layer in found.named_modules():
             tensors.update(layer.named_parameters(path, recurse=False))

@@ -97,6 +97,7 @@ class Flags(enum.IntFlag):
     # The others are facts about a converted script (converted/).
     HAS_SAVED = enum.auto()
     HAS_SAVED_AFTER_STEP = enum.auto()
+    HAS_SAVED_AFTER_LOOP = enum.auto()
     READS_IS_MAIN = enum.auto()
     ZERO_HAS_UNREGISTERED = enum.auto()
     OTHER_HAS_UNREGISTERED = enum.auto()
