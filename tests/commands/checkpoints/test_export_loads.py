@@ -124,6 +124,53 @@ def test_each_adapter_is_written_beside_the_whole_model(job, everstep, tmp_path)
         assert_equal(read_safetensors(tmp_path / folder / "adapter_model.safetensors"), expected)
 
 
+def test_an_adapter_alone_is_refused_if_it_would_lack_trained_weights(job, everstep, tmp_path):
+    setup = """
+    model = nn.Module()
+    model.base_model = nn.ModuleDict({"model": nn.ModuleDict({"query": with_adapters("default")})})
+    frozen = nn.Linear(1, 1).requires_grad_(False)
+    others = {"peft": model, "frozen": frozen, "projector": nn.Linear(1, 1)}
+    model = nn.ModuleDict({"language": model, "vision": frozen, "head": nn.Linear(1, 1)})
+    """
+    source = training(setup).replace(
+        "model.parameters()", '[*model.parameters(), *others["projector"].parameters()]'
+    )
+    job(source).wait()
+    words = ("export", tmp_path / "resume", tmp_path / "out")
+
+    assert "model.head.bias was trained" in everstep(*words, "--adapter-only", code=90)
+    said = everstep(*words, "--adapter-only", "--objects=peft,projector", code=90)
+    assert "projector.bias was trained" in said
+    assert not list(tmp_path.glob("out/*"))
+
+    everstep("export", words[1], tmp_path / "small", "--adapter-only", "--objects=peft,frozen")
+    assert "model.head.bias was trained" in everstep(*words)
+    assert "head.bias" in read_safetensors(tmp_path / "out/model.safetensors")
+
+
+def test_objects_that_refer_to_each_other_are_exported_for_torch(job, everstep, tmp_path):
+    setup = """
+    class Player:
+        def __init__(self):
+            self.weights = torch.ones(2)
+
+    model = nn.Linear(1, 1)
+    players = [Player() for _ in range(20)]
+    for player in players:
+        player.rivals = [it for it in players if it is not player]
+    others = {"league": {"players": players}}
+    """
+    job(training(setup)).wait()
+    words = ("export", tmp_path / "resume", "--objects=league")
+
+    assert "Use --format torch" in everstep(*words, tmp_path / "out", code=90)
+    everstep(*words, tmp_path / "league.pt", "--dtype=bfloat16")
+
+    players = torch.load(tmp_path / "league.pt")["players"]
+    assert players[0]["rivals"][0] is players[1]
+    assert {it["weights"].dtype for it in players} == {torch.bfloat16}
+
+
 def test_a_checkpointers_adapter_has_the_biases_that_were_trained(everstep, tmp_path):
     net = torch.nn.ModuleDict({name: with_adapters("default") for name in ("frozen", "biased")})
     net["biased"].base_layer.bias.requires_grad_()

@@ -10,19 +10,22 @@ from everstep.state.whole_state import Allocate, empty_tensor
 
 
 def cast(states: dict[str, Any], dtype: torch.dtype, allocate: Allocate) -> dict[str, Any]:
-    """Return the states with this dtype. Their dicts are changed in place, and ties are kept.
+    """Return the states with this dtype. Dicts and lists are changed in place, and ties are kept.
 
     Raise ConfigError if a value would become infinite.
     """
     # Each entry also holds the original, so that no other tensor gets its address.
     done: dict[object, tuple[torch.Tensor, torch.Tensor]] = {}
+    # Containers may refer to each other, so each waits here once, with its path.
+    waiting: list[tuple[Any, str]] = []
+    seen: set[int] = set()
 
     def cast_value(value: Any, path: str) -> Any:
-        if isinstance(value, dict):
-            for key in _keys_to_cast(value):
-                value[key] = cast_value(value[key], join(path, key))
-        elif type(value) in (list, tuple):
-            return type(value)(cast_value(it, join(path, at)) for at, it in enumerate(value))
+        if isinstance(value, dict | list) and id(value) not in seen:
+            seen.add(id(value))
+            waiting.append((value, path))
+        elif type(value) is tuple:
+            return tuple(cast_value(it, join(path, at)) for at, it in enumerate(value))
         elif _has_floats(value) and value.dtype != dtype:
             view = (value.data_ptr(), value.dtype, value.shape, value.stride())
             if view not in done:
@@ -30,7 +33,13 @@ def cast(states: dict[str, Any], dtype: torch.dtype, allocate: Allocate) -> dict
             return done[view][1]
         return value
 
-    return {name: cast_value(state, name) for name, state in states.items()}
+    result = {name: cast_value(state, name) for name, state in states.items()}
+    # The list grows while this runs over it.
+    for container, path in waiting:
+        is_dict = isinstance(container, dict)
+        for key in _keys_to_cast(container) if is_dict else range(len(container)):
+            container[key] = cast_value(container[key], join(path, key))
+    return result
 
 
 def _has_floats(value: object) -> bool:

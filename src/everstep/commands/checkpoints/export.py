@@ -114,9 +114,13 @@ def export_objects(args: Namespace) -> None:
     state = _arranged(states, are_model_parts=not args.objects)
     # The parts of a model have been joined under the name of the first.
     models = states if args.objects else {names[0]: state}
-    adapters = lora.adapters_in(models, source.trained_keys)
+    adapters, why_incomplete = lora.adapters_in(models, source.trained_keys)
     if not adapters and args.adapter_only:
         raise ConfigError(f"there is no LoRA adapter in {', '.join(names)}. Omit --adapter-only")
+    if why_incomplete and args.adapter_only:
+        raise ConfigError(f"{why_incomplete}. Omit --adapter-only, to write the whole model too")
+    if why_incomplete and adapters:
+        log.warning("%s, so load the whole model and not only the adapter", why_incomplete)
     if not adapters and any(str(key).startswith(lora.PEFT_PREFIX) for key in state):
         log.warning(_IS_OF_PEFT)
 

@@ -41,8 +41,18 @@ log = logging.getLogger("everstep")
 
 
 def tensor_bytes(state: Mapping[str, object]) -> int:
-    tensors = (it for _, it in dcp_format.leaves(state) if _is_plain_tensor(it))
-    return sum(tensor.nbytes for tensor in tensors)  # type: ignore[attr-defined]
+    """Return the size of a state's tensors. Its containers may refer to each other."""
+    total = 0
+    seen = {id(state)}
+    waiting: list[Any] = list(state.values())
+    while waiting:
+        value = waiting.pop()
+        if _is_plain_tensor(value):
+            total += value.nbytes
+        elif isinstance(value, dict | list | tuple) and id(value) not in seen:
+            seen.add(id(value))
+            waiting += value.values() if isinstance(value, dict) else value
+    return total
 
 
 def named_tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:
@@ -135,8 +145,14 @@ def _is_plain_tensor(value: object) -> bool:
 
 def _named_leaves(state: Mapping[str, object]) -> dict[str, Any]:
     """Return the values by their dotted paths. Raise ConfigError unless a flat format holds them."""
+    try:
+        by_path = dcp_format.leaves(state)
+    except RecursionError:
+        raise ConfigError(
+            "some values refer to each other, so they have no flat names. Use --format torch"
+        ) from None
     leaves: dict[str, Any] = {}
-    for keys, value in dcp_format.leaves(state):
+    for keys, value in by_path:
         key = dcp_format.name_of(keys)
         if key in leaves:
             raise ConfigError(f"two values would have the name {key}. Use --format torch")

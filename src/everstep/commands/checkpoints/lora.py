@@ -8,7 +8,6 @@ The keys alone are examined, so this needs no PEFT and serves the checkpoints of
 """
 
 import collections
-import logging
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
@@ -23,7 +22,12 @@ _BASE_OF_LAYER = ".base_layer."
 # If these layers have adapters, PEFT saves them too, since the script may have resized them.
 _BASE_OF_EMBEDDING = re.compile(r"(^|\.)(embed_tokens|lm_head)\.base_layer\.")
 
-log = logging.getLogger("everstep")
+
+class Adapters(NamedTuple):
+    # The contents of each adapter's file, by its folder. That of the main one is "".
+    files: dict[str, dict[str, Any]]
+    # This names a weight that the training may have changed and that no file has, or is "".
+    why_incomplete: str
 
 
 class _Place(NamedTuple):
@@ -37,15 +41,17 @@ class _Place(NamedTuple):
 
 def adapters_in(
     states: Mapping[str, Any], trained_keys: Callable[[str], Collection[str]]
-) -> dict[str, dict[str, Any]]:
-    """Return the contents of each adapter's file, by its folder. That of the main one is "".
+) -> Adapters:
+    """Return the adapters of these objects.
 
     `trained_keys` takes an object's name, and returns those of its keys that are known as trained.
     """
     adapters: dict[_Place, dict[str, Any]] = {}
+    why_incomplete = ""
     for owner, state in states.items():
-        if not isinstance(state, dict) or not (found := _adapter_keys(owner, state)):
+        if not isinstance(state, dict):
             continue
+        found = _adapter_keys(owner, state)
         trained = trained_keys(owner)
         for place, keys in found.items():
             keys |= _base_keys(state, place, keys, trained)
@@ -53,11 +59,32 @@ def adapters_in(
                 PEFT_PREFIX + in_file.removeprefix(place.prefix): state[key]
                 for key, in_file in keys.items()
             }
-        prefixes = tuple(place.prefix for place in found)
-        if outside := [key for key in trained if not key.startswith(prefixes)]:
-            text = "%s.%s was trained outside the PEFT model, so only the whole model has it"
-            log.warning(text, owner, min(outside))
-    return {_folder_of(place, adapters): adapter for place, adapter in adapters.items()}
+        why_incomplete = why_incomplete or _why_incomplete(owner, state, found, trained)
+    files = {_folder_of(place, adapters): adapter for place, adapter in adapters.items()}
+    return Adapters(files, why_incomplete)
+
+
+def _why_incomplete(
+    owner: str,
+    state: Collection[object],
+    found: Mapping[_Place, Collection[str]],
+    trained: Collection[str],
+) -> str:
+    """Name a weight of the object that its adapters' files lack, although it may be trained."""
+    written = {key for keys in found.values() for key in keys}
+    if lacking := [key for key in trained if key in state and key not in written]:
+        return f"{owner}.{min(lacking)} was trained, and no adapter's file can have it"
+    if _is_complete(trained, written):
+        return ""
+    prefixes = tuple(place.prefix for place in found)
+    if outside := [key for key in map(str, state) if not key.startswith(prefixes)]:
+        return f"{owner}.{min(outside)} lies outside the PEFT model, and may have been trained"
+    return ""
+
+
+def _is_complete(trained: Collection[str], adapter_keys: Collection[str]) -> bool:
+    """Return whether `trained` includes the adapter, which it does not in a pipeline."""
+    return all(key in trained for key in adapter_keys if ".lora_" in key)
 
 
 def _adapter_keys(owner: str, state: Collection[object]) -> dict[_Place, dict[str, str]]:
@@ -89,8 +116,7 @@ def _base_keys(
     state: Collection[str], place: _Place, own: Collection[str], trained: Collection[str]
 ) -> dict[str, str]:
     """Return the keys of the base model that belong in an adapter's file, and keep their form."""
-    # The trained keys are complete if they include the adapter, which they do not in a pipeline.
-    is_known = all(key in trained for key in own if ".lora_" in key)
+    is_known = _is_complete(trained, own)
 
     def is_needed(key: str) -> bool:
         if _BASE_OF_EMBEDDING.search(key) and ".token_adapter." not in key:
