@@ -7,7 +7,7 @@
 
 optimizers.py loads an optimizer exactly, and param_groups.py keeps its parameter groups in place.
 object_settings.py defines a setting, setting_edits.py applies edited ones after a load, and
-schedules.py advances a new schedule to a saved count.
+schedules.py advances a new schedule to a saved count, with schedule_formulas.py.
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
 random number generators. inspection/ finds the state that a script has not registered.

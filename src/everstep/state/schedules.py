@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from everstep.state.object_settings import Setting, settings_in, tables_of
 from everstep.state.optimizer_settings import scheduled_keys
 from everstep.state.param_groups import groups_of
+from everstep.state.schedule_formulas import advance
 from everstep.torch_private.schedulers import NOT_SETTINGS, count_in, last_rates
 
 # These say which learning rate a schedule is scaled to.
@@ -137,12 +138,7 @@ class Replay:
         with warnings.catch_warnings():
             # torch warns of a scheduler that steps before its optimizer.
             warnings.simplefilter("ignore")
-            # A LambdaLR needs only its count, which accelerate raises by all ranks in each step.
-            if type(self.scheduler) is LambdaLR and times > 1:
-                self.scheduler.last_epoch += times - 1
-                times = 1
-            for _ in range(times):
-                self.scheduler.step()
+            advance(self.scheduler, times)
 
 
 def can_replay(optimizer: Snapshot, scheduler: Snapshot) -> bool:

@@ -51,3 +51,10 @@ def repeat_first_step(scheduler: Any) -> None:
     """Have a scheduler that was just built set its optimizer's rates once more."""
     scheduler.last_epoch -= 1
     scheduler._initial_step()
+
+
+def step_to(scheduler: Any, count: int) -> None:
+    """Have a scheduler set the rates that its formula gives for this count."""
+    if hasattr(scheduler, "_step_count"):
+        scheduler._step_count += count - scheduler.last_epoch - 1
+    scheduler.step(count)

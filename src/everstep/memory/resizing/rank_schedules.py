@@ -5,18 +5,14 @@ by that number. A resize converts the count. That is right only if the script's 
 has the rates that the former one would have had, so each checkpoint records a sample of those.
 """
 
-import bisect
-import copy
-import math
-import types
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, SequentialLR
+from torch.optim.lr_scheduler import OneCycleLR
 
-from everstep.torch_private.schedulers import count_in, inner_schedulers, milestones_of
+from everstep.state.schedule_formulas import rates_at
+from everstep.torch_private.schedulers import count_in
 
 # The rates of this many steps are recorded at even distances, and of as many at growing ones.
 SAMPLES = 100
@@ -82,25 +78,3 @@ def why_different(saved: RankSchedule, scheduler: Any, ratio: float, *, is_round
             if abs(new - old) > tolerance * peak:
                 return f"{where} its learning rate would be {new:.6g} instead of {old:.6g}"
     return ""
-
-
-def rates_at(scheduler: Any, count: int) -> list[float] | None:
-    """Return the rates at a count, without changing the scheduler, or None if it has no formula."""
-    if isinstance(scheduler, SequentialLR):
-        starts = [0, *milestones_of(vars(scheduler))]
-        phase = bisect.bisect_right(starts, count) - 1
-        return rates_at(inner_schedulers(vars(scheduler))[phase], count - starts[phase])
-    if not isinstance(scheduler, LRScheduler):
-        return None
-    # A rate that follows from the previous one becomes NaN.
-    groups = [{**it, "lr": math.nan} for it in scheduler.optimizer.param_groups]
-    trial: Any = copy.copy(scheduler)
-    trial.optimizer = types.SimpleNamespace(param_groups=groups, step=None)
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            type(trial).step(trial, count)
-    except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
-        return None
-    rates = [float(it["lr"]) for it in groups]
-    return None if any(map(math.isnan, rates)) else rates
