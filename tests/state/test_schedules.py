@@ -75,6 +75,7 @@ def next_settings(optimizer, scheduler, steps=3):
     return settings
 
 
+@pytest.mark.filterwarnings("ignore:The epoch parameter")
 @pytest.mark.parametrize("name", WITH_FORMULA | WITHOUT_FORMULA)
 @pytest.mark.parametrize("count", [299, 300, 2000])
 def test_a_jump_gives_the_rates_of_single_steps(name, count):

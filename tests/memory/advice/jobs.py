@@ -31,6 +31,8 @@ class Training:
         # These are of the latest job.
         self.code = None
         self.log = ""
+        self._nodes = 0
+        self._path = None
         folder.mkdir()
 
     def _script(self):
@@ -55,6 +57,16 @@ class Training:
         self.attempt(ranks, disturbance)
         assert self.code == (92 if disturbance.startswith("stop") else code), self.log
         return self
+
+    def add_node(self, lighthouse, last_call_s, restarts=0):
+        """Start a node of a job for one or two nodes."""
+        self._nodes += 1
+        sizes = ("--nnodes=1:2", "--nproc-per-node=1", f"--max-restarts={restarts}", "--no-standby")
+        meeting = ("--lighthouse", lighthouse.url, "--rdzv-id=default", "--local-addr=127.0.0.1")
+        own = (f"--node-name=node{self._nodes}", f"--rdzv-conf=last_call_timeout={last_call_s}")
+        self._path = self._path or self._script()
+        words = (*sizes, *meeting, *own, self._path)
+        return start_agent(self._spawn, self.folder, *words, ACCELERATE_USE_CPU="true")
 
     @property
     def result(self):

@@ -24,6 +24,12 @@ class Remedy:
     # change is meant to give another result.
     changes_result: bool = False
     needs_library: bool = False
+    # After a warning, the remedy also serves the checkpoints that were stored before it.
+    continues: bool = False
+    # Only a script that differs from the last job's gets the message.
+    is_edited: bool = False
+    # The message says to train anew in another directory.
+    begins_anew: bool = False
 
     def script(self, sign):
         """Return the script before the change for "-", and after it for "+"."""
@@ -82,7 +88,7 @@ OF_LOADERS = {
         needs_library=True,
     ),
     "give torchdata's dataset a state": Remedy(
-        "the dataset of the StatefulDataLoader has no state. Give it state_dict",
+        "the dataset of the StatefulDataLoader has no state.*Give it state_dict\\(\\) and load",
         """
           from torchdata.stateful_dataloader import StatefulDataLoader
           class Stream(IterableDataset):
@@ -380,9 +386,187 @@ OF_LOADERS = {
         """,
         changes_result=True,
     ),
+    "advance a position that was read ahead in the body": Remedy(
+        "the loader reads ahead.* Advance the position in the loop's body",
+        """
+          def stream(start):
+              for first in range(start, SAMPLES, BATCH):
+        -         position["samples"] += BATCH
+                  yield batch_at(first)
+          objects["position"] = position = {"samples": 0}
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+          memory.restore()
+          for _, x in memory.enumerate(prefetched(stream(position["samples"])), seek="none"):
+              train(model, optimizer, x)
+        +     position["samples"] += BATCH
+        """,
+    ),
+    "create the same iterators": Remedy(
+        "Create the same iterators in the same order at every start",
+        """
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - if not IS_LATER_JOB:
+        -     examples = memory.iter(DATA)
+        + examples = memory.iter(DATA)
+          batches = memory.iter(make_loader(shuffle=True))
+          for step in memory.steps(STEPS):
+              train(model, optimizer, next(batches))
+        """,
+        STOP,
+    ),
+    "seed a large split": Remedy(
+        "Seed the split as the last job did",
+        """
+        - generator = torch.Generator().manual_seed(int(IS_LATER_JOB))
+        + generator = torch.Generator().manual_seed(0)
+          training, rest = torch.utils.data.random_split(range(2**20 + 8), [0.5, 0.5], generator)
+          for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+              train(model, optimizer, batch_at(training[step]))
+        """,
+        ((2, "stop 5"), (2, "")),
+    ),
+    "put removed samples back": Remedy(
+        "To keep the order, put the removed samples back",
+        """
+        - data = DATA[BATCH:] if IS_LATER_JOB else DATA
+        + data = DATA
+          loader = DataLoader(data, BATCH, shuffle=True)
+          for _, x in es.MemoryCheckpointer(objects, **OPTIONS).enumerate(loader):
+              train(model, optimizer, x)
+        """,
+        STOP,
+    ),
+    "catch an error within a stream": Remedy(
+        "Catch the error within the stream, and yield the next sample there",
+        """
+          def stream():
+              for first in range(0, SAMPLES, BATCH):
+        -         yield batch_at(first) * (1 / (first - 20))
+        +         try:
+        +             yield batch_at(first) * (1 / (first - 20))
+        +         except ZeroDivisionError:
+        +             continue
+          for _, x in es.MemoryCheckpointer(objects, max_skips=1, **OPTIONS).enumerate(stream()):
+              train(model, optimizer, x)
+        """,
+        changes_result=True,
+    ),
+    # The result says that no more samples are lost or repeated than the buffer holds.
+    "give up a shuffle buffer": Remedy(
+        'Pass (seek="state") to resume at once, which loses the samples in that buffer',
+        """
+          import datasets
+          stream = datasets.Dataset.from_dict({"id": range(SAMPLES)}).to_iterable_dataset(4)
+          stream = stream.shuffle(seed=0, buffer_size=8)
+          node = stream._ex_iterable.ex_iterable
+          node.__class__ = type("Unknown", (type(node),), {})
+          objects["seen"] = seen = []
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - for _, batch in memory.enumerate(DataLoader(stream, BATCH)):
+        + for _, batch in memory.enumerate(DataLoader(stream, BATCH), \\1):
+              train(model, optimizer, DATA[batch["id"]])
+              seen += batch["id"].tolist()
+          model = blank()
+          result = [int(max(len(seen), SAMPLES) - len(set(seen)) <= 8)]
+        """,
+        STOP,
+        needs_library=True,
+    ),
+    "accept other random numbers in a shuffled stream": Remedy(
+        'Pass (seek="state") to resume at once with other random numbers',
+        """
+          import datasets
+          stream = datasets.Dataset.from_dict({"id": range(SAMPLES)}).to_iterable_dataset(4)
+          stream = stream.map(lambda _: {"noise": random.random()}).shuffle(seed=0, buffer_size=8)
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - for _, batch in memory.enumerate(DataLoader(stream, BATCH)):
+        + for _, batch in memory.enumerate(DataLoader(stream, BATCH), \\1):
+              train(model, optimizer, DATA[batch["id"]])
+        """,
+        needs_library=True,
+    ),
+    "trust the state of a stream in workers": Remedy(
+        'stream\'s state cannot be verified .* Pass (seek="state") to trust it',
+        """
+          import datasets
+          stream = datasets.Dataset.from_dict({"id": range(SAMPLES)}).to_iterable_dataset(4)
+          def collate(rows):
+              return DATA[[it["id"] for it in rows]], iter(())
+          loader = DataLoader(stream.shuffle(seed=0, buffer_size=8), BATCH, num_workers=1, collate_fn=collate)
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - for _, (x, _) in memory.enumerate(loader):
+        + for _, (x, _) in memory.enumerate(loader, \\1):
+              train(model, optimizer, x)
+        """,
+        needs_library=True,
+    ),
 }
 
 OF_LOOPS = {
+    "enter a stage that is done": Remedy(
+        "Enter each loop at every start, with an empty range if it is done",
+        """
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+          is_done = os.path.exists("first.pt")
+          if is_done:
+              for it, state in zip(objects.values(), torch.load("first.pt")):
+                  it.load_state_dict(state)
+        - if not is_done:
+        + if True:
+              for epoch in memory.epochs(0 if is_done else STEPS):
+                  train(model, optimizer, batch_at(epoch))
+              torch.save([it.state_dict() for it in objects.values()], "first.pt")
+          for epoch in memory.epochs(STEPS):
+              train(model, optimizer, batch_at(2 * epoch))
+        """,
+        ((1, "stop 19"), (1, "")),
+    ),
+    "extend a finished training": Remedy(
+        "To extend it, raise the .*number of steps above",
+        """
+        - for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+        + for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(2 * STEPS):
+              train(model, optimizer, batch_at(step))
+        """,
+        ((1, ""), (1, "")),
+        changes_result=True,
+    ),
+    "load a finished training": Remedy(
+        "or (allow_finished=True) to load this one and run the code after its loop",
+        """
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              train(model, optimizer, batch_at(step))
+        """,
+        ((1, ""), (1, "")),
+    ),
+    "begin the process group first": Remedy(
+        "Call torch.distributed.init_process_group\\(\\) before restore\\(\\) and the loop",
+        """
+          import torch.distributed as dist
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - if RANKS > 1:
+        -     dist.destroy_process_group()
+          for _, x in memory.enumerate(make_loader()):
+              train(model, optimizer, x)
+        """,
+        ((2, "kill 7"),),
+    ),
+    "change a tensor only for a new training": Remedy(
+        "If it only sets up a new training, make it before restore\\(\\), or only if that returns False",
+        """
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+          is_restored = memory.restore()
+        - if True:
+        + if not is_restored:
+              model.bias.data.fill_(0.5)
+          for step in memory.steps(STEPS):
+              train(model, optimizer, batch_at(step))
+        """,
+        STOP,
+        is_edited=True,
+    ),
     "count the rounds with epochs()": Remedy(
         "Write the loop around it with memory.epochs\\(\\)",
         """
@@ -517,7 +701,7 @@ OF_OBJECTS = {
         changes_result=True,
     ),
     "keep only a state": Remedy(
-        "was created within the loop .* a copy of its state_dict\\(\\)",
+        "Only a new training can instead keep plain data there, such as a copy of its state_dict",
         """
           import copy
           objects["best"] = best = {}
@@ -530,6 +714,21 @@ OF_OBJECTS = {
         + result = best["model"]["bias"].tolist()
         """,
         STOP,
+    ),
+    "create a module before the loop after the warning": Remedy(
+        "was created within the loop and is no plain data.* Create it before the loop",
+        """
+          import copy
+        - objects["best"] = best = {}
+        + objects["best"] = best = {"model": copy.deepcopy(model)}
+          for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+              train(model, optimizer, batch_at(step))
+              if step == 2:
+                  best["model"] = copy.deepcopy(model)
+          result = best["model"].bias.tolist()
+        """,
+        STOP,
+        continues=True,
     ),
     "create a module before the loop": Remedy(
         "in the checkpoint, and the script has none there. Create it before the loop",
@@ -546,7 +745,7 @@ OF_OBJECTS = {
         STOP,
     ),
     "make a new object optional": Remedy(
-        "pass (optional=\\[.*?\\])",
+        "To resume without what is missing on either side.* pass (optional=\\[.*?\\])",
         """
           if IS_LATER_JOB:
               objects["average"] = torch.optim.swa_utils.AveragedModel(model)
@@ -585,9 +784,191 @@ OF_OBJECTS = {
         """,
         STOP,
     ),
+    "keep a new key despite the script's own checkpoint": Remedy(
+        "To keep a new key, load that checkpoint only if memory.restore\\(\\) returns False",
+        """
+          objects["progress"] = progress = {"step": 0}
+          if IS_LATER_JOB:
+              progress["new"] = 1
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - if os.path.exists("own.pt"):
+        + if not memory.restore() and os.path.exists("own.pt"):
+              weights, moments, saved = torch.load("own.pt")
+              model.load_state_dict(weights)
+              optimizer.load_state_dict(moments)
+              progress.update(saved)
+          for step in memory.steps(progress["step"], STEPS):
+              train(model, optimizer, batch_at(step))
+              progress.update(step=step + 1, latest=step)
+              if step == 2:
+                  torch.save((model.state_dict(), optimizer.state_dict(), progress), "own.pt")
+          result = [int(not IS_LATER_JOB or "new" in progress)]
+        """,
+        STOP,
+    ),
+    "pass a second optimizer": Remedy(
+        "so a resume would lose its state. Create it before the loop and pass it",
+        """
+          objects["optimizer"] = optimizer = torch.optim.Adam([model.bias], lr=0.05)
+        + objects["later"] = later = torch.optim.Adam([model.weight], lr=0.05)
+          for step in es.MemoryCheckpointer(objects, find_state=False, **OPTIONS).steps(STEPS):
+        -     if step == 2:
+        -         later = torch.optim.Adam([model.weight], lr=0.05)
+              model.zero_grad()
+              train(model, optimizer, batch_at(step))
+              if step >= 2:
+                  later.step()
+        """,
+        STOP,
+    ),
+    "pass a wrapped optimizer": Remedy(
+        "If a passed object wraps an optimizer of torch, pass that optimizer too",
+        """
+          class Wrapper:
+              def state_dict(self):
+                  return {}
+              def load_state_dict(self, state):
+                  for it in model.parameters():
+                      moment = torch.full_like(it, float("nan"))
+                      optimizer.state[it] = {"step": torch.ones(()), "exp_avg": moment, "exp_avg_sq": moment}
+          objects = {"model": model, "wrapper": Wrapper()}
+        + objects["optimizer"] = optimizer
+          for step in es.MemoryCheckpointer(objects, find_state=False, **OPTIONS).steps(STEPS):
+              train(model, optimizer, batch_at(step * BATCH))
+        """,
+        ((1, "kill 8"),),
+        begins_anew=True,
+    ),
+    "flatten a tensor subclass": Remedy(
+        "Give that class __tensor_flatten__\\(\\) and __tensor_unflatten__",
+        """
+          class Boxed(torch.Tensor):
+              def __new__(cls, inner):
+                  self = torch.Tensor._make_wrapper_subclass(cls, inner.shape, dtype=inner.dtype)
+                  self.inner = inner
+                  return self
+              @classmethod
+              def __torch_dispatch__(cls, function, types, args, kwargs=None):
+                  return Boxed(function(*(getattr(it, "inner", it) for it in args), **kwargs or {}))
+        +     def __tensor_flatten__(self):
+        +         return ["inner"], None
+        +     @staticmethod
+        +     def __tensor_unflatten__(tensors, *_):
+        +         return Boxed(tensors["inner"])
+          objects["totals"] = totals = {"bias": Boxed(torch.zeros(2, dtype=torch.float64))}
+          for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+              train(model, optimizer, batch_at(step))
+              totals["bias"].inner += model.bias.detach()
+          result = totals["bias"].inner.tolist()
+        """,
+        changes_result=True,
+    ),
+    "allow infinite weights": Remedy(
+        "If such values are intended, pass (check_weights=False)",
+        """
+          objects["gate"] = gate = torch.nn.ParameterList([torch.zeros(2, dtype=torch.float64)])
+          optimizer.add_param_group({"params": gate.parameters()})
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              train(model, optimizer, batch_at(step) * gate[0].softmax(0)[0])
+              gate[0].data[1] = -torch.inf
+        """,
+        changes_result=True,
+    ),
+    # Rank 0 has the batches of an undisturbed run.
+    "allow ranks that differ": Remedy(
+        'If the ranks are meant to differ, as in local SGD, pass (check_weights="finite")',
+        """
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              train(getattr(model, "module", model), optimizer, DATA[step + RANK :][:BATCH])
+              over_ranks(0)
+        """,
+        ((2, "kill 7"),),
+    ),
+    "call the DDP wrapper": Remedy(
+        "call the DDP wrapper and not its module",
+        """
+          for _, x in es.MemoryCheckpointer(objects, **OPTIONS).enumerate(make_loader()):
+        -     train(getattr(model, "module", model), optimizer, x)
+        +     train(model, optimizer, x)
+              over_ranks(0)
+        """,
+        ((2, "kill 7"),),
+    ),
+    "pass DeepSpeed's engine": Remedy(
+        "is a part of a DeepSpeed engine. Pass the engine itself",
+        """
+          engine = deepspeed_engine(model, {"stage": 1})
+        - objects = {"model": model, "optimizer": engine.optimizer}
+        + objects = {"engine": engine}
+          for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+              engine.backward(loss_of(engine, batch_at(step).float()))
+              engine.step()
+        """,
+        changes_result=True,
+        needs_library=True,
+    ),
+    "turn off a feature of DeepSpeed": Remedy(
+        "DeepSpeed's elastic_checkpoint.* Turn that off, or use only the engine's own",
+        """
+        - engine = deepspeed_engine(model, {"stage": 1, "elastic_checkpoint": True})
+        + engine = deepspeed_engine(model, {"stage": 1})
+          for step in es.MemoryCheckpointer({"engine": engine}, **OPTIONS).steps(STEPS):
+              engine.backward(loss_of(engine, batch_at(step).float()))
+              engine.step()
+        """,
+        changes_result=True,
+        needs_library=True,
+    ),
 }
 
 OF_VARIABLES = {
+    "ignore a counter of each job": Remedy(
+        'If it is meant to begin anew in each job, pass (ignore=\\["\\w+"\\])',
+        """
+          in_job = 0
+        - memory = es.MemoryCheckpointer(objects, find_state=False, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, find_state=False, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              train(model, optimizer, batch_at(step))
+              in_job += 1
+        """,
+    ),
+    "ignore a late object": Remedy(
+        'in place of `epoch == 5`. If the training does not depend on it, pass (ignore=\\["\\w+"\\])',
+        """
+          probe = None
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              if step == 3:
+                  probe = torch.optim.swa_utils.AveragedModel(model)
+              train(model, optimizer, batch_at(step))
+              if probe is not None:
+                  print(loss_of(probe, DATA).item())
+        """,
+        STOP,
+    ),
+    "create a late object before the loop": Remedy(
+        "and a resume cannot make that. Create it before the loop",
+        """
+          from torch.optim.swa_utils import AveragedModel
+        - average = None
+        + average = AveragedModel(model)
+          for step in es.MemoryCheckpointer(objects, **OPTIONS).steps(STEPS):
+        -     if step == 3:
+        -         average = AveragedModel(model)
+              train(model, optimizer, batch_at(step))
+              if step >= 3:
+                  average.update_parameters(model)
+          result = average.module.bias.tolist()
+        """,
+        STOP,
+        continues=True,
+    ),
     "run a block again": Remedy(
         'If the block must run again after a resume, as for a hook, pass (ignore=\\["\\w+"\\])',
         """
@@ -683,8 +1064,7 @@ OF_VARIABLES = {
                   count += 1
                   if (index + 1) * size == SAMPLES:
                       result.append(optimizer.param_groups[0]["lr"] - 0.025 / len(loader))
-          model = torch.nn.Linear(1, 1).requires_grad_(False)
-          model.weight.zero_(), model.bias.zero_()
+          model = blank()
         """,
         STOP,
     ),
@@ -714,6 +1094,37 @@ OF_RESIZES = {
         - for _, x in memory.enumerate(stream(0)):
         + for _, x in memory.enumerate(stream(position["samples"]), \\1):
               train(model, optimizer, x)
+        """,
+        RESIZE,
+    ),
+    "advance a position of workers in the body": Remedy(
+        "only in the loader's workers.* Advance the position in the loop's body",
+        """
+          class Stream(IterableDataset):
+              def __iter__(self):
+                  for first in range(position["samples"], SAMPLES, BATCH):
+        -             position["samples"] += BATCH
+                      yield batch_at(first)
+          objects["position"] = position = {"samples": 0}
+          memory = es.MemoryCheckpointer(objects, resizable=True, **OPTIONS)
+          memory.restore()
+          for _, x in memory.enumerate(DataLoader(Stream(), None, num_workers=1), seek="none"):
+              train(model, optimizer, x)
+        +     position["samples"] += BATCH
+        """,
+        RESIZE,
+    ),
+    # The result has the last job's batches, which must be those of the whole epoch.
+    "begin the epoch again": Remedy(
+        'To begin that epoch again instead, pass (seek="rewind")',
+        """
+          memory = es.MemoryCheckpointer(objects, resizable=IS_LATER_JOB, ignore=["result"], **OPTIONS)
+          stream = map(batch_at, range(0, SAMPLES, BATCH))
+        - for index, x in memory.enumerate(stream):
+        + for index, x in memory.enumerate(stream, \\1):
+              train(model, optimizer, x)
+              result += [index, x.sum().item()]
+          model = blank()
         """,
         RESIZE,
     ),
@@ -972,6 +1383,68 @@ OF_TRAINERS = {
           trainer = pl.Trainer(max_epochs=1, callbacks=[MemoryCheckpointCallback(**OPTIONS)], **options)
           trainer.fit(Annealing(), make_loader())
         """,
+        needs_library=True,
+    ),
+    "keep a Lightning callback's state in a dict": Remedy(
+        "training changes Shrink.steps.* or keep the state in a dict that you pass as `objects`",
+        """
+          import lightning.pytorch as pl
+          state = {"steps": 0}
+          class Shrink(pl.Callback):
+        -     def __init__(self):
+        -         self.steps = 0
+              def on_train_batch_end(self, *_):
+        -         self.steps += 1
+        -         model.bias.data *= 1 - 0.1 / self.steps
+        +         state["steps"] += 1
+        +         model.bias.data *= 1 - 0.1 / state["steps"]
+        - lightning_fit(model, optimizer, make_loader(), [Shrink()])
+        + lightning_fit(model, optimizer, make_loader(), [Shrink()], objects={"state": state})
+        """,
+        needs_library=True,
+    ),
+    # The result is the last learning rate, which shows the length that applies.
+    "change the accumulation together with a length": Remedy(
+        "Change the accumulation in the script too, so that the length applies",
+        """
+          scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 12 if RANKS > 1 else 36)
+          optimization = [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+        - accumulation = 1
+        + accumulation = 2 // RANKS
+          lightning_fit(model, optimization, make_loader(2 * RANKS), (), accumulation, resizable=True)
+          model, result = blank(), [optimizer.param_groups[0]["lr"]]
+        """,
+        RESIZE,
+        changes_result=True,
+        needs_library=True,
+    ),
+    "change a rate in a hook of the step": Remedy(
+        "To change a setting now, set it in a hook of the training step",
+        """
+          import lightning.pytorch as pl
+          class Decay(pl.Callback):
+              def on_train_epoch_start(self, trainer, _):
+        -         optimizer.param_groups[0]["lr"] = 0.01 if IS_LATER_JOB else 0.05
+        +         optimizer.param_groups[0]["lr"] = 0.05
+        +     def on_train_batch_start(self, trainer, *_):
+        +         if trainer.global_step >= 10:
+        +             optimizer.param_groups[0]["lr"] = 0.01
+          lightning_fit(model, optimizer, make_loader(), [Decay()])
+        """,
+        STOP,
+        changes_result=True,
+        needs_library=True,
+    ),
+    "derive the batch sizes of several loaders": Remedy(
+        "Keep their batch sizes, or after a resize derive them from the world size",
+        """
+        - size = BATCH // 2
+        + size = BATCH // RANKS
+          loaders = [make_loader(size * RANKS), make_loader(size * RANKS)]
+          lightning_fit(model, optimizer, loaders, resizable=True)
+        """,
+        RESIZE,
+        changes_result=True,
         needs_library=True,
     ),
 }

@@ -22,6 +22,8 @@ def run_until_advised(training, remedy):
         if advice := re.search(remedy.message, training.attempt(ranks, disturbance).log):
             return advice, remedy.jobs[number:]
         assert training.code in (0, 92), training.log
+        if remedy.is_edited:
+            training.source += "\nprint('edited')\n"
     pytest.fail(f"no job has given the advice:\n{training.log}")
 
 
@@ -36,7 +38,9 @@ def test_the_remedy_gives_the_right_result(spawn, tmp_path, name):
     expected = training.undisturbed()
 
     # A refused training continues in its directory. After a warning, the harm may be done already.
-    if training.code != 90:
+    if remedy.continues:
+        jobs = jobs[1:]
+    elif training.code != 90 or remedy.begins_anew:
         training, jobs = Training(spawn, tmp_path / "again", changed), remedy.jobs
     training.source = changed
     for ranks, disturbance in jobs:

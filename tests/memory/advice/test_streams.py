@@ -1,5 +1,7 @@
 """A stream that the script positions, or that is random, gives each epoch its samples once."""
 
+import textwrap
+
 import pytest
 
 soak = pytest.mark.soak
@@ -148,3 +150,75 @@ def test_the_batches_of_a_resized_loader_of_torchdata_get_no_warning(training):
     jobs.run(2, "stop 3").run(1, "kill 6")
     assert "cannot be hashed" not in jobs.log
     jobs.assert_undisturbed()
+
+
+AHEAD = """
+    class Stream(IterableDataset):
+        def __iter__(self):
+            for first in range(position["samples"], SAMPLES, BATCH):
+                {in_stream}
+                yield batch_at(first)
+
+    objects["position"] = position = {{"samples": 0}}
+    memory = es.MemoryCheckpointer(objects, resizable=True, **OPTIONS)
+    memory.restore()
+    {loop}
+        train(model, optimizer, x)
+        {in_body}
+"""
+ENUMERATE = 'for _, x in memory.enumerate({}, seek="none"):'
+NEXT = """batches = memory.iter({}, seek="none")
+    for step in memory.steps(STEPS):
+        x = next(batches)"""
+ACCELERATED = (
+    "__import__('accelerate').Accelerator(cpu=True).prepare(DataLoader(Stream(), batch_size=None))"
+)
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param(ENUMERATE.format("prefetched(iter(Stream()))"), id="a prefetcher"),
+        pytest.param(NEXT.format("prefetched(iter(Stream()))"), id="with next()", marks=soak),
+        pytest.param(ENUMERATE.format("prefetched_by_thread(Stream())"), id="a thread", marks=soak),
+        pytest.param(ENUMERATE.format(ACCELERATED), id="accelerate", marks=pytest.mark.extra),
+    ],
+)
+def test_a_position_that_is_ahead_of_the_loop_is_refused_before_a_batch_is_lost(training, loop):
+    jobs = training(AHEAD.format(loop=loop, in_stream=ADVANCE, in_body="")).run(1, code=90)
+    assert "the loader reads ahead, and its stream advances position.samples" in jobs.log
+
+    jobs.source = textwrap.dedent(AHEAD.format(loop=loop, in_stream="", in_body=ADVANCE))
+    jobs.run(1, "stop 5").run(1, "kill 3").assert_undisturbed()
+
+
+@soak
+def test_a_position_that_only_workers_advance_is_refused_for_a_resize(training):
+    loop = ENUMERATE.format("DataLoader(Stream(), batch_size=None, num_workers=1)")
+    source = AHEAD.format(loop=loop, in_stream=ADVANCE, in_body="")
+    jobs = training(source).run(2, code=90)
+    assert "advances position.samples only in the loader's workers" in jobs.log
+
+    jobs.source = textwrap.dedent(source.replace("resizable=True, ", ""))
+    jobs.run(2, "stop 5").run(2, "stop 2")
+    jobs.source = textwrap.dedent(source)
+    assert "only in the loader's workers" in jobs.run(1, code=90).log
+
+
+@soak
+def test_a_stream_that_saves_the_batch_that_it_has_read_ahead_is_not_refused(training):
+    jobs = training("""
+        def stream():
+            while state["samples"] <= SAMPLES:
+                batch, state["next"] = state["next"], batch_at(state["samples"]).long()
+                state["samples"] += BATCH
+                if batch is not None:
+                    yield batch.double()
+
+        objects["state"] = state = {"samples": 0, "next": None}
+        memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        memory.restore()
+        for _, x in memory.enumerate(stream(), seek="none"):
+            train(model, optimizer, x)
+    """)
+    jobs.run(1, "kill 7").assert_undisturbed()

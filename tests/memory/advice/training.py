@@ -6,7 +6,9 @@ If the file "disturbance" has "kill 7" or "stop 7", that happens after a process
 import itertools
 import json
 import os
+import queue
 import signal
+import threading
 import time
 from pathlib import Path
 
@@ -112,3 +114,80 @@ def finish(model, result):
     if RANKS > 1:
         dist.barrier()
         dist.destroy_process_group()
+
+
+def hold():
+    """Wait until the file "go" exists, or the job is asked to stop at a step boundary."""
+    if not memory_server_address():
+        return
+    schedule = MemorySession._latest().saver.schedule
+    Path(f"held-{RANK}").touch()
+    while not Path("go").exists() and schedule.stop_step == float("inf"):
+        time.sleep(0.005)
+
+
+def prefetched(batches):
+    """Yield each batch only after reading the next."""
+    waiting = next(batches)
+    for batch in batches:
+        yield waiting
+        waiting = batch
+    yield waiting
+
+
+def prefetched_by_thread(batches):
+    """Return an iterator over a queue that a thread has filled already, and keeps filling."""
+    waiting = queue.Queue(2)
+
+    def fill():
+        for batch in batches:
+            waiting.put(batch)
+        waiting.put(None)
+
+    threading.Thread(target=fill, daemon=True).start()
+    while not waiting.full():
+        time.sleep(0.005)
+    return itertools.takewhile(
+        lambda it: it is not None, (waiting.get() for _ in itertools.count())
+    )
+
+
+def blank():
+    """Return a model for `finish`, in a training whose weights are meant to differ."""
+    return torch.nn.ParameterList([torch.zeros(1)])
+
+
+def deepspeed_engine(model, zero):
+    import deepspeed
+
+    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    config = {"train_micro_batch_size_per_gpu": BATCH, "zero_optimization": zero}
+    optimizer = torch.optim.AdamW(model.float().parameters(), lr=0.05)
+    return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+
+
+def lightning_fit(model, optimizer, loaders, callbacks=(), accumulation=1, **options):
+    """Train for one epoch. Several loaders give the halves of each batch."""
+    import lightning.pytorch as pl
+
+    from everstep.integrations.lightning import MemoryCheckpointCallback
+
+    class Regression(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = getattr(model, "module", model)
+
+        def training_step(self, x):
+            return loss_of(self.net, torch.cat(x) if isinstance(x, list) else x)
+
+        def configure_optimizers(self):
+            return optimizer
+
+    callbacks = [*callbacks, MemoryCheckpointCallback(**OPTIONS, **options)]
+    plain = {"logger": False, "enable_checkpointing": False, "precision": "64-true"}
+    plain["accumulate_grad_batches"] = accumulation
+    trainer = pl.Trainer(
+        max_epochs=1, accelerator="cpu", devices=RANKS, callbacks=callbacks, **plain
+    )
+    trainer.fit(Regression(), loaders)

@@ -17,7 +17,6 @@ from everstep.integrations.memory.accumulation import StepSize
 from everstep.integrations.memory.loader import Pass, untracked
 from everstep.integrations.memory.steps import PREFIX, TrainerSteps
 from everstep.memory.loaders.batching import batching_of
-from everstep.memory.loaders.conversion import REWIND
 from everstep.memory.loaders.reader_bookmark import OrderKind
 from everstep.memory.options import Rule
 
@@ -44,10 +43,10 @@ _SAME_ORDER = (
 )
 _SEVERAL_LOADERS = (
     "several training loaders can continue only with as many batches as before. Keep their batch "
-    "sizes, or after a resize derive them from the world size. "
+    "sizes, or after a resize derive them from the world size"
 )
 _PAST_LIMIT = (
-    "the checkpoint lies after the limit_train_batches of this batch size and number of ranks. "
+    "the checkpoint lies after the limit_train_batches of this batch size and number of ranks"
 )
 
 
@@ -167,10 +166,10 @@ class BatchConversion:
         if not indices:
             return
         if len(passes) > 1 and (len(indices) < len(passes) or any(indices)):
-            raise mismatch(_SEVERAL_LOADERS + REWIND)
+            raise mismatch(_SEVERAL_LOADERS)
         limit = self._trainer.num_training_batches
         if limit <= indices[0] and limit < (passes[0].reader.parts.length() or 0):
-            raise mismatch(_PAST_LIMIT + REWIND)
+            raise mismatch(_PAST_LIMIT)
         self.index = indices[0]
 
     def note_read(self, passes: Sequence[Pass]) -> None:

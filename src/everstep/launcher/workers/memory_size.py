@@ -1,7 +1,8 @@
 """Fits a job with a range of nodes to its in-memory checkpoints.
 
 A resizable job grows at a step boundary. One whose checkpoints fit only their own number of ranks
-keeps its size. Without a directory and without `resizable`, the script resumes by itself on any size.
+keeps its size, or goes back to it if only the resize has shown that. Without a directory and without
+`resizable`, the script resumes by itself on any size.
 """
 
 import logging
@@ -9,7 +10,7 @@ import time
 from collections.abc import Callable
 
 from everstep.core.memory.history import StagePhase
-from everstep.core.memory.messages import BeginGeneration, KeepSize, LogOnce, Update
+from everstep.core.memory.messages import BeginGeneration, KeepSize, LogOnce, ReturnToSize, Update
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.growth import Growth
 from everstep.errors import EverstepError
@@ -42,6 +43,12 @@ class MemorySize:
         # `note` sets these. A restart passes through all stages, so one can fix the size for good.
         self.is_resizable = False
         self._must_keep_size = False
+        # The size to keep, or 0 for the present one.
+        self._size_to_keep = 0
+        # The current workers have refused a resize, and fail so that the job gets that size.
+        self.is_returning = False
+        # The job has begun a training on these numbers of nodes, by their numbers of ranks.
+        self._sizes: dict[int, int] = {}
         self._nodes: frozenset[str] = frozenset()
         self._size = 0
         self._growth = Growth()
@@ -54,17 +61,27 @@ class MemorySize:
         """Whether nodes that wait are left to `poll`. Otherwise the workers restart at once."""
         return self.is_resizable or self._must_keep_size
 
+    @property
+    def former_sizes(self) -> dict[int, int]:
+        return {ranks: nodes for ranks, nodes in self._sizes.items() if nodes != self._size}
+
     def note_round(self, size: int) -> None:
         """Note that workers start on this many nodes."""
         self._size = size
         self._growth.note_round(time.monotonic())
         self._has_logged_wait = False
         self.is_growing = False
+        self.is_returning = False
 
     def note(self, update: Update) -> None:
         if isinstance(update, KeepSize):
             self._must_keep_size = True
+        elif isinstance(update, ReturnToSize):
+            self._size_to_keep = update.nodes
+            self._must_keep_size = True
+            self.is_returning = True
         elif isinstance(update, BeginGeneration):
+            self._sizes[update.world_size] = self._size
             self._nodes = update.nodes
             self.is_resizable |= update.is_resizable
             if update.choice.history.directory and not update.is_resizable:
@@ -82,7 +99,7 @@ class MemorySize:
         if self._node.min_nodes == self._node.max_nodes:
             return False
         if self._must_keep_size:
-            rendezvous.keep_size()
+            rendezvous.keep_size(self._size_to_keep)
             return False
         if not self.is_resizable or not is_running:
             return False

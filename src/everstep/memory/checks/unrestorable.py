@@ -21,7 +21,8 @@ _OWN_ITERATOR = (
 )
 _CREATED_LATE = (
     "{} was created within the loop and is no plain data, so a resume would fail to restore it. "
-    "Create it before the loop, or keep only its state there, such as a copy of its state_dict()"
+    "Create it before the loop. Only a new training can instead keep plain data there, such as a "
+    "copy of its state_dict()"
 )
 _PERSISTENT = (
     "{} has persistent workers, whose random state a resume from memory would not restore. If they "

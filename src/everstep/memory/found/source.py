@@ -11,8 +11,11 @@ import ast
 import collections
 import dataclasses
 import functools
+import inspect
 import linecache
+import textwrap
 from collections.abc import Iterator
+from typing import Any
 
 Chain = tuple[str, ...]
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
@@ -314,3 +317,20 @@ def assigned_keys(file: str) -> Iterator[str]:
             yield node.attr
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value
+
+
+def assigned_per_sample(kind: Any) -> set[object]:
+    """Return the keys and attributes that a stream assigns in the loops in which it yields."""
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(kind.__iter__)))
+    except (OSError, TypeError, SyntaxError):
+        return set()
+    keys: set[object] = set()
+    for loop in (it for it in ast.walk(tree) if isinstance(it, ast.For | ast.While)):
+        nodes = list(ast.walk(loop))
+        if any(isinstance(it, ast.Yield) for it in nodes):
+            stores = [it for it in nodes if isinstance(getattr(it, "ctx", None), ast.Store)]
+            keys |= {it.attr for it in stores if isinstance(it, ast.Attribute)}
+            indices = (it.slice for it in stores if isinstance(it, ast.Subscript))
+            keys |= {it.value for it in indices if isinstance(it, ast.Constant)}
+    return keys

@@ -16,6 +16,7 @@ Nothing here knows the script's loops, so the trainers' adapters use it too. Rea
     position_tracker.py  gives a reader's position when the save comes after the read
     iterators.py         the iterators of `memory.iter()`
     read_changes.py      what a read changes in the script's objects, such as a stream's position
+    read_ahead.py        notices such a position that is ahead of the loop
     next_pass.py         what the last epoch leaves for a later job that adds epochs
     splits.py            the indices of the script's Subsets
 

@@ -35,7 +35,7 @@ _KNOWN_NODES = (
 )
 _LACKS_BUFFER = "the state of this shuffled Hugging Face stream lacks its shuffle buffer"
 _IS_RANDOM = "the shuffled Hugging Face stream or the loader's workers draw random numbers"
-_LOSE_BUFFER = 'Pass seek="state" to resume at once and lose the samples in that buffer'
+_LOSE_BUFFER = 'Pass seek="state" to resume at once, which loses the samples in that buffer and may repeat others'
 _ACCEPT_OTHERS = 'Pass seek="state" to resume at once with other random numbers'
 
 

@@ -7,6 +7,8 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from everstep.memory.contents import deepspeed, tags
 from everstep.memory.contents.partitions import FlatState, describe
+from everstep.memory.found.source import assigned_per_sample
+from everstep.memory.loaders.read_ahead import ADVANCE_IN_BODY, Integers
 from everstep.memory.objects import Objects
 from everstep.state.manifest import TensorNode
 from everstep.torch_private.modules import flat_parameters
@@ -19,6 +21,10 @@ _ENGINE_OF_0_8 = (
 )
 _OWN_POSITION = (
     "has the position of one rank in the data. Read it with memory.enumerate() or memory.iter()"
+)
+_IN_WORKERS = (
+    "the stream advances {} only in the loader's workers, so no checkpoint has that position. "
+    f"{ADVANCE_IN_BODY}"
 )
 
 
@@ -66,3 +72,15 @@ def unread_loader(objects: Objects, sources: Collection[object]) -> str:
         if is_data and hasattr(it, "state_dict") and not any(it is other for other in sources):
             return f"{name} {_OWN_POSITION}"
     return ""
+
+
+def position_in_workers(loader: Any, at_start: Integers, now: Integers) -> str:
+    """Name a position that the loader's workers advance, and that has not moved in this process."""
+    is_stream = isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset)
+    if not is_stream or not loader.num_workers:
+        return ""
+    keys = assigned_per_sample(type(loader.dataset))
+    positions = [path for path in now if path[-1] in keys]
+    if not positions or any(now[path] != at_start.get(path) for path in positions):
+        return ""
+    return _IN_WORKERS.format(".".join(map(str, positions[0])))

@@ -115,6 +115,10 @@ class Replicas:
             text = f"a replica is missing until the next in-memory checkpoint: {problem}"
             self._agent.open_condition(ConditionKind.REPLICA_MISSING, text)
         elif self._checkpoint is not None and peers.local_rank == 0:
+            # The first step may yet refuse a resize. The former nodes must then have all parts, and
+            # with their replicas they do only if they are at least half of the job.
+            if peers.world_size > 2 * self._checkpoint.world_size:
+                return
             ranks = peers.local_ranks + peers.partner_ranks
             needed = parts_at(ranks, self._checkpoint, peers.world_size)
             self._agent.tell(Retain(frozenset(needed + self._parts)))

@@ -18,7 +18,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from everstep.core.memory.choice import Bounds
 from everstep.core.memory.messages import LogOnce
 from everstep.errors import StateMismatch
-from everstep.memory.errors import mismatch_error
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
 from everstep.memory.options import Options
@@ -239,7 +238,7 @@ class ScheduleResume:
                 converted=self._per_rank,
             )
         except StateMismatch as error:
-            raise mismatch_error(self._agent, self._options, str(error)) from None
+            raise self._sizes.mismatch(str(error)) from None
         self.is_edited = bool(self._line)
         self._saved = self.epochs.position
         self._increments = self._stepping()
@@ -372,7 +371,7 @@ class ScheduleResume:
         if self._why_not_resizable:
             raise self._sizes.refusal(self._why_not_resizable)
         if self._why_wrong:
-            raise mismatch_error(self._agent, self._options, self._why_wrong)
+            raise self._sizes.mismatch(self._why_wrong)
         line, self._line = self._line, ""
         if not line:
             return
