@@ -336,7 +336,8 @@ class Leader(Replica):
         match event:
             case ReadyToJoin():
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
-                self.joining.serves_at = (self.config.recovery, *follower_addresses)
+                own_address = reports[LEADER_RANK].recovery or self.config.recovery
+                self.joining.serves_at = (own_address, *follower_addresses)
                 allows_catch_up = all(report.allows_catch_up for report in reports.values())
                 serves_passes = all(report.serves_passes for report in reports.values())
                 ready = ReadyToJoin(allows_catch_up=allows_catch_up, serves_passes=serves_passes)

@@ -54,9 +54,9 @@ class JoinChoice(Listener):
 
     def session_begins(self) -> None:
         session = self._participant.session
-        if session.can_catch_up:
-            # If the job is running already, the first forward pass fetches the job's weights.
-            session.recovery.first_weights.watch_if_job_runs()
+        if session.runtime.has_lighthouse:
+            # If the job is running already, the first forward pass gets the job's weights.
+            session.recovery.first_weights.start(join=self._loop.join_unmarked)
 
     def state_dict(self) -> dict[str, object]:
         return {JOINS_UNMARKED: self._does_job_join_unmarked}
@@ -71,7 +71,7 @@ class JoinChoice(Listener):
         if self._may_catch_up:
             self._allow_learners()
         session = self._participant.session
-        if session.can_catch_up and self._loop.has_joined_unmarked:
+        if session.runtime.has_lighthouse and self._loop.has_joined_unmarked:
             session.stepper.serve_early_passes()
         self._does_job_join_unmarked = self._loop.has_joined_unmarked
         # `prepare` searches for the schedulers, which is slow. No other group waits for this one

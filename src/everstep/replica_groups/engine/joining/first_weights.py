@@ -12,8 +12,9 @@ The fetch happens at whichever of these comes first:
 - The beginning of the first step, just before the group joins (`before_joining`).
 
 Members that let no group catch up serve only the first case, and only if their script's loop has no
-marked start. Such a loop may begin with a rollout. If no job runs, that pass gets the weights from
-the checkpoint.
+marked start. Such a loop may begin with a rollout. If that pass finds no donor, as when the members
+are too few to train, the group joins before the pass. If no job runs, the pass gets the weights
+from the checkpoint.
 
 If all donors are busy with other groups, a forward pass waits for its turn. A group that is about
 to join does so at once: many groups get the state sooner from each other (core/recovery.py).
@@ -83,6 +84,7 @@ class FirstWeights:
         self._has_donor_to_catch_up = False
         # What the lighthouse has answered when the Manager started.
         self._first_answer = Donor()
+        self._join: Callable[[], None] = lambda: None
         # The early fetch has completed, though its pieces are from different steps.
         self.is_fetched = False
         # Some of this process's tensors have been overwritten.
@@ -91,10 +93,11 @@ class FirstWeights:
         # moments. They are kept, so catching_up.py need not fetch them again when the group joins.
         self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
-    def watch_if_job_runs(self) -> None:
+    def start(self, join: Callable[[], None]) -> None:
+        """Ask whether the job runs, and `watch`. `join` begins a step, for a pass without a donor."""
+        self._join = join
         self._first_answer = self._wait_for_answer()
-        if self._first_answer.exists:
-            self.watch()
+        self.watch()
 
     def watch(self) -> None:
         """Have the first forward pass get the job's weights."""
@@ -174,13 +177,32 @@ class FirstWeights:
         joins = torch.is_grad_enabled() and module in modules.values()
         if joins and not _lets_catch_up(self._first_answer):
             return
+        registry = self._state.registry
+        # Until the script has an optimizer, a pass belongs to its setup, and is no rollout.
+        may_be_rollout = bool(registry.wrapped_optimizers or registry.optimizers)
+        answer = self._first_answer
+        if may_be_rollout and not answer.exists and self._runtime.has_lighthouse:
+            # The job may have begun, or got enough members, while this script was setting up.
+            answer = self._wait_for_answer()
+        is_job_elsewhere = answer.exists or answer.has_unmarked_loop
+        may_read = self._state.checkpoints.can_read_early and not is_job_elsewhere
+        if not (may_be_rollout or answer.exists or may_read):
+            return
         self.stop_watching()
-        # Save only the modules. Saving an es.Optimizer would start its search for schedulers, which
-        # the script may not have created yet.
+        # The state must not become inference tensors, which no optimizer could update.
+        with torch.inference_mode(mode=False):
+            # Save only the modules. Saving an es.Optimizer would start its search for schedulers,
+            # which the script may not have created yet.
+            if answer.exists:
+                self._fetch(self._state.save_parts(modules), self._wait_for_donor)
+            elif may_read:
+                self._read_checkpoint(modules)
+            if may_be_rollout and answer.has_unmarked_loop and not self.is_fetched:
+                self._join()
+
+    def _read_checkpoint(self, modules: dict[str, torch.nn.Module]) -> None:
         own_state = self._state.save_parts(modules)
-        if self._first_answer.exists:
-            self._fetch(own_state, self._wait_for_donor)
-        elif (saved := self._state.checkpoints.read_early(own_state)) is not None:
+        if (saved := self._state.checkpoints.read_early(own_state)) is not None:
             self.has_written = True
             self._state.load_parts(saved, modules, own_state)
 

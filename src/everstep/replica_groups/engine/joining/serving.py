@@ -93,8 +93,6 @@ class StateServer:
     def __init__(self, runtime: MemberRuntime, state: LiveState) -> None:
         self._runtime = runtime
         self._state = state
-        transport = runtime.transport
-        self._transport = transport if isinstance(transport, HttpTransport) else None
         self._pre_join_key = pre_join_key(runtime)
         # Whether any rank of this group had `is_state_requested` at the last vote. The ranks learn
         # this with the vote's outcome, so all of them open the pre-join offer in the same step.
@@ -102,6 +100,10 @@ class StateServer:
         self._is_pre_join_offer_open = False
         # The key of the open offer of a pass or of a vote, or "" if there is none.
         self._offer_key = ""
+
+    @property
+    def _transport(self) -> HttpTransport | None:
+        return self._runtime.live_transport
 
     @property
     def is_state_requested(self) -> bool:

@@ -115,8 +115,7 @@ class SlicedFetches:
 
     @property
     def _http(self) -> HttpTransport:
-        assert isinstance(self._runtime.transport, HttpTransport)
-        return self._runtime.transport
+        return self._runtime.open_live_transport()
 
     def _next_slices(self, name: str, *, needs_check: bool) -> Slices | None:
         self.withdraw()
