@@ -41,6 +41,7 @@ from everstep.replica_groups.engine.api import Trait
 from everstep.replica_groups.engine.state.live_state import check_sendable
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.optimizer import Optimizer
+from everstep.settings.checks import check_flag
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
 POSITION_FILE = "everstep.json"
@@ -48,7 +49,13 @@ POSITION_FILE = "everstep.json"
 log = logging.getLogger("everstep")
 
 
-def prepare(accelerator: Any, *, skip_nonfinite: bool | None = None, **manager: Any) -> Manager:
+def prepare(
+    accelerator: Any,
+    *,
+    skip_nonfinite: bool | None = None,
+    allow_finished: bool = False,
+    **manager: Any,
+) -> Manager:
     """Make an `accelerate.Accelerator` train as one replica group, and return its Manager.
 
     Call this on every rank, before `accelerator.prepare(...)`. The first loader that the
@@ -57,10 +64,12 @@ def prepare(accelerator: Any, *, skip_nonfinite: bool | None = None, **manager: 
 
     `skip_nonfinite` is passed to `es.Optimizer`, and other keyword arguments to `es.Manager`. The
     group joins the job when `loader.epochs(n)` begins, and leaves when the script exits.
+    `allow_finished` is as for `es.Checkpointer`, and applies to `accelerator.load_state()`.
 
     Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """
     check_version("accelerate")
+    check_flag("allow_finished", allow_finished)
     kind = accelerator.distributed_type.value
     if accelerator.split_batches or kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         what = "split_batches" if accelerator.split_batches else kind
@@ -70,7 +79,9 @@ def prepare(accelerator: Any, *, skip_nonfinite: bool | None = None, **manager: 
     timeout = getattr(accelerator.init_handler, "timeout", None)
     timeout_s = None if timeout is None else timeout.total_seconds()
     own_manager = make_manager(accelerator.device, manager, timeout_s=timeout_s)
-    return _ReplicaGroup(accelerator, own_manager, skip_nonfinite=skip_nonfinite).manager
+    return _ReplicaGroup(
+        accelerator, own_manager, skip_nonfinite=skip_nonfinite, allow_finished=allow_finished
+    ).manager
 
 
 class Accelerated:
@@ -159,6 +170,7 @@ class Accelerated:
         self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any
     ) -> Any:
         name = f"optimizer.{len(self._accelerator._optimizers)}"
+        engine_of(self.manager).experiment.trainer_has_built(optimizer)
         wrapper = Optimizer(self.manager, optimizer, skip_nonfinite=self._skip_nonfinite, name=name)
         return original(wrapper, **kwargs)
 
@@ -176,8 +188,16 @@ class Accelerated:
 class _ReplicaGroup(Accelerated):
     """Adds what a script's own loop needs: the training loader, checkpoints and trackers."""
 
-    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool | None) -> None:
+    def __init__(
+        self,
+        accelerator: Any,
+        manager: Manager,
+        *,
+        skip_nonfinite: bool | None,
+        allow_finished: bool,
+    ) -> None:
         super().__init__(accelerator, manager, skip_nonfinite=skip_nonfinite)
+        self._allow_finished = allow_finished
         self._loader: _TrainingLoader | None = None
         self._saves = TrainerSaves(manager)
         # The script's call of `init_trackers`, deferred until this is the main process.
@@ -305,6 +325,7 @@ class _ReplicaGroup(Accelerated):
             position = self.manager.state_dict() | {
                 "samples": self._loader.position(),
                 "saves": project.iteration,
+                "experiment": engine_of(self.manager).experiment.record(),
             }
             # Scripts take this file as the sign of a complete checkpoint, so it must never be
             # empty.
@@ -345,6 +366,12 @@ class _ReplicaGroup(Accelerated):
             self.manager.load_state_dict(position)
             self._project.iteration = position.get("saves", self._project.iteration)
             self._loader.restore_position(position["samples"])
+            engine_of(self.manager).experiment.trainer_has_loaded(
+                position.get("experiment", {}),
+                str(folder),
+                owner="prepare()",
+                allow_finished=self._allow_finished,
+            )
 
     def skip_first_batches(
         self, original: Callable[..., Any], loader: Any, num_batches: int = 0
@@ -398,13 +425,14 @@ class _TrainingLoader(ReplicaGroupLoader):
         for epoch in self._sampler.epochs(count):
             # A job may resume from the checkpoint of its schedule's last step.
             if self._ends_with_schedule():
-                return
+                break
             self._group.update_main()
             self._is_in_epoch = True
             yield epoch
             self._is_in_epoch = False
             if self._has_schedule_ended:
                 return
+        engine_of(self._group.manager).experiment.no_step_remains()
 
     def _ends_with_schedule(self) -> bool:
         schedulers = self._accelerator._schedulers

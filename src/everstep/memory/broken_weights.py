@@ -15,7 +15,6 @@ import atexit
 import contextlib
 import itertools
 import os
-import sys
 import traceback
 import weakref
 from typing import NoReturn
@@ -32,7 +31,7 @@ from everstep.memory.checks.health import Defect, Finding, HealthCheck, WeightRe
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.saving.saver import Saver
 from everstep.memory.skipping.skips import Skips
-from everstep.monitor.error_file import is_failure, write_error
+from everstep.monitor.error_file import exit_at_once, is_failure
 from everstep.monitor.script_end import SCRIPT_END
 
 _FIND_NAN = (
@@ -199,17 +198,12 @@ class BrokenWeights:
 
     def _exit(self, finding: Finding) -> NoReturn:
         error = self._error(finding)
-        write_error(error, trace=None)
-        for stream in (sys.stdout, sys.stderr):
-            # The script may have closed or replaced it.
-            with contextlib.suppress(OSError, ValueError, AttributeError):
-                stream.flush()
         self._agent.warn(
             f"the workers exit, since their loop has ended with broken weights: {finding}"
         )
         code = error.exit_code if isinstance(error, ConfigError) else error.code
         assert isinstance(code, int)
-        os._exit(code)
+        exit_at_once(error, code)
 
 
 def check_after_failure(error: BaseException | None) -> None:

@@ -8,8 +8,10 @@ functions.
 
 import contextlib
 import os
+import sys
 import time
 from types import TracebackType
+from typing import NoReturn
 
 from everstep.settings.worker_environment import error_path
 
@@ -53,6 +55,16 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
             # Keep the exception that was written before, which is more informative.
             return
     _write_file(path, reported, stack, raised_at_ns)
+
+
+def exit_at_once(error: BaseException, code: int) -> NoReturn:
+    """End the process for this exception, where raising it would not set the exit code."""
+    write_error(error, trace=None)
+    for stream in (sys.stdout, sys.stderr):
+        # The script may have closed or replaced it.
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    os._exit(code)
 
 
 def shown_frames(error: BaseException, trace: TracebackType | None) -> TracebackType | None:
@@ -121,7 +133,6 @@ def write_hang(why: str) -> None:
 
     A thread other than the main thread calls this, just before it ends the process.
     """
-    import sys
     import threading
 
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
@@ -144,7 +155,6 @@ def handled_error() -> BaseException | None:
 
     Any thread may call this.
     """
-    import sys
     import threading
 
     found = sys._current_exceptions().get(threading.main_thread().ident or 0)

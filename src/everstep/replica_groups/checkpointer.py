@@ -8,6 +8,7 @@ before the next step. The emergency save thread of any group may save as well
 (engine/saving/emergency_saver.py).
 """
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -28,6 +29,7 @@ from everstep.replica_groups.checkpoints import bad_marks, files, resuming, shar
 from everstep.replica_groups.checkpoints.agent_reports import report_last_save
 from everstep.replica_groups.checkpoints.background import BackgroundSave
 from everstep.replica_groups.checkpoints.election import Elections
+from everstep.replica_groups.checkpoints.late_group import LateGroupCheck
 from everstep.replica_groups.checkpoints.ownership import Ownership, format_time
 from everstep.replica_groups.checkpoints.pruning import Pruner
 from everstep.replica_groups.checkpoints.reading import Checkpoint
@@ -35,6 +37,7 @@ from everstep.replica_groups.checkpoints.rollback import skip_data
 from everstep.replica_groups.checkpoints.saving import Writer
 from everstep.replica_groups.checkpoints.schedule import Schedule
 from everstep.replica_groups.checkpoints.slices import Exchange
+from everstep.replica_groups.checkpoints.time_limit import call_with_timeout
 from everstep.replica_groups.checkpoints.tree import StateCopy
 from everstep.replica_groups.engine.member.rank_exchange import Posted
 from everstep.replica_groups.engine.member.runtime import WAIT_SLICE_S
@@ -98,7 +101,8 @@ class Checkpointer(Checkpoints):
 
     Raises ConfigError if the directory cannot be written at the start. The first step raises it if
     the groups do not share the directory. A later error is logged, and training continues. If the
-    final checkpoint fails, the script runs to its end, and `failure` holds the reason.
+    final checkpoint fails, or a group that has joined later writes it into a directory of its own,
+    the script runs to its end, and `failure` holds the reason.
     """
 
     def __init__(
@@ -156,6 +160,8 @@ class Checkpointer(Checkpoints):
         self._skip_steps = 0
         # The `job-HISTORY` subfolder from which the job has resumed, or "" for the folder itself.
         self._resumed_subfolder = ""
+        # This is None in a group that has been there at the job's start.
+        self._late_check: LateGroupCheck | None = None
         # This object also writes the emergency saves, which the released API calls rescues.
         self.rescuer = self
         self.refuses_finished = not allow_finished
@@ -181,6 +187,7 @@ class Checkpointer(Checkpoints):
         self._rank = rank
         self._ranks = ranks
         self._storage.open()
+        self._engine.at_end(self._stop_late_check)
         start_id = secrets.token_hex(8)
         # If the storage is full, `write_probe` returns False, and the group starts without a probe.
         has_probe = rank == 0 and write_probe(self._storage, start_id)
@@ -197,6 +204,10 @@ class Checkpointer(Checkpoints):
         self.saves_to = self._storage.url
         self._engine.status.note_folder(without_login(self.saves_to))
 
+    def _stop_late_check(self) -> None:
+        if self._late_check is not None:
+            self._late_check.stop()
+
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
 
@@ -205,6 +216,7 @@ class Checkpointer(Checkpoints):
 
     def check_shared(self, name: str, folders: Mapping[str, str], members: Members) -> None:
         shared_folder.check(self._storage, files.digest_of(name.encode()), folders, members)
+        self._late_check = None
 
     def begin_history(
         self, lineage: Lineage, own: Callable[[], Mapping[str, object]], *, is_expected: bool
@@ -255,6 +267,7 @@ class Checkpointer(Checkpoints):
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
+        self.has_read_finished = files.FINISHED in resumed.checkpoint.size_by_file
         self.saved_at = time.monotonic()
         self._engine.status.note_saved(self.saved_at)
         self._announce_on_rank_0(
@@ -296,7 +309,13 @@ class Checkpointer(Checkpoints):
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
         """Adopt the quorum's history and job name, and warn if a group names another folder."""
+        earlier_writer = self._writer
         writer = self._writer_for(history)
+        # A group that has begun the history has its Writer already.
+        job_url = next(iter(folders.values()))
+        is_same_bucket = job_url == self._storage.url and not self._storage.is_local
+        if writer is not earlier_writer and self._rank == 0 and job_url and not is_same_bucket:
+            self._late_check = LateGroupCheck(self._storage, writer.ownership, job_url)
         # The argument `saved_job` is the job's name in its checkpoints, as told by one member of
         # the quorum. It is empty if that member has no Checkpointer.
         self.saved_job = saved_job or writer.ownership.history
@@ -324,6 +343,8 @@ class Checkpointer(Checkpoints):
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
             agent_notes.note_history(history_digest)
+            self._stop_late_check()
+            self._late_check = None
             # This lets jobs that share the folder ask each other's lighthouse who still trains.
             whereabouts = self._engine.checkpoint_tools().whereabouts(history)
             ownership = Ownership(
@@ -379,6 +400,11 @@ class Checkpointer(Checkpoints):
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
         # `is_first` is True in the one group that writes the checkpoints.
         self._step_to_save = step if is_first else None
+        if self._late_check is not None:
+            self._late_check.start()
+            if self._late_check.problem:
+                # The status shows a failure until a later save succeeds, so this is renewed.
+                self.failed_save = time.monotonic(), shown_failure(self._late_check.problem)
         if is_due:
             self._schedule.begin_interval()
             self.is_asked_for = is_first
@@ -403,6 +429,9 @@ class Checkpointer(Checkpoints):
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
+        if self._late_check is not None:
+            with saves.not_a_hang():
+                self._late_check.conclude()
         if state is None:
             # This group writes no last checkpoint, but a periodic save may still be running.
             with saves.not_a_hang():
@@ -411,7 +440,28 @@ class Checkpointer(Checkpoints):
         with saves.not_a_hang():
             why_unsaved = self._write_last(state)
         if self._step_to_save is not None and self._rank == 0:
+            if not why_unsaved and self._late_check is not None and self._late_check.problem:
+                why_unsaved = (
+                    f"it is missing where the job has begun, as {self._late_check.problem}"
+                )
             self._failure = report_last_save(self._step_to_save, why_unsaved)
+
+    def note_finished(self) -> None:
+        step, writer, save = self._step_to_save, self._writer, self._latest_save
+        if self._rank > 0 or step is None or writer is None or save is None or save.failure:
+            return
+
+        def mark() -> None:
+            # Without the mark, another experiment is refused later, when its Manager ends.
+            with contextlib.suppress(ConfigError):
+                folder = files.step_folder(
+                    writer.ownership.current_subfolder(may_claim=False), step
+                )
+                self._storage.write(f"{folder}/{files.FINISHED}", lambda _: None)
+
+        if step == self._last_save_begun_step:
+            with saves.not_a_hang():
+                call_with_timeout(mark, bad_marks.TIMEOUT_S)
 
     def _write_last(self, state: Callable[[], Mapping[str, object]]) -> str:
         """Write the job's last checkpoint, unless it exists. Return why that has failed, or ""."""

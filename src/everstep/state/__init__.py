@@ -12,6 +12,7 @@ seeker.py restores the one kind of state that cannot be copied: the position of 
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
 random number generators. inspection/ finds the state that a script has not registered.
 chosen_seed.py tells whether the user has chosen a seed.
+compared_int.py has an integer that reports the bound of a `while` loop.
 datasets_shuffle.py resumes a shuffled Hugging Face stream, whose parts datasets_nodes.py finds.
 whole_state.py has what both modes need to read the state of all ranks in one process.
 """

@@ -19,6 +19,7 @@ import msgspec
 import torch
 
 from everstep.errors import ConfigError, RemoteProtocolError
+from everstep.state.compared_int import ComparedInt
 from everstep.state.manifest import (
     ARRAY,
     BYTEARRAY,
@@ -168,6 +169,8 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
         return value
+    if type(value) is ComparedInt:
+        value = int(value)
     if type(value) is int:
         if _INT64_MIN <= value <= _UINT64_MAX:
             return value

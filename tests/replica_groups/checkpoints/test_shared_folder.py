@@ -1,5 +1,6 @@
 """A job whose groups do not share the Checkpointer's directory stops before its first step."""
 
+import concurrent.futures
 import threading
 
 import pytest
@@ -90,3 +91,38 @@ def test_a_group_that_rejoins_with_another_directory_does_not_stop_the_job(tmp_p
 
     assert len(with_a_rejoin(loop)) == 2
     assert "specify different directories for checkpoints" in caplog.text
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_late_group_trains_but_reports_a_directory_that_is_its_own(tmp_path, caplog, is_shared):
+    """Group 0 begins the job alone, and leaves it to group 1."""
+    (tmp_path / "0").mkdir()
+    if is_shared:
+        (tmp_path / "1").symlink_to("0")
+    has_begun = threading.Event()
+
+    def run_group(group):
+        assert group == 0 or has_begun.wait(60)
+        with es.Manager(lighthouse=address, replica_group_id=group, replica_groups=1) as manager:
+            model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+            checkpointer = es.Checkpointer(manager, tmp_path / str(group))
+            checkpointers[group] = checkpointer
+            steps_alone = 0
+            while steps_alone < 3:
+                result = make_step(model, optimizer, torch.ones(4))
+                has_begun.set()
+                if group == 0 and result.participants == 2:
+                    manager.drain()
+                steps_alone += group == 1 and result.participants == 1
+
+    checkpointers = {}
+    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
+        address = lighthouse.address
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            first, late = pool.submit(run_group, 0), pool.submit(run_group, 1)
+            assert isinstance(first.exception(60), es.GroupDrained)
+            late.result(60)
+    assert saved(tmp_path / "1")
+    assert ("does not share the job's directory" in caplog.text) != is_shared
+    failure = checkpointers[1].failure
+    assert failure is None if is_shared else str(tmp_path / "1") in failure

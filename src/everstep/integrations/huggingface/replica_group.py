@@ -51,6 +51,7 @@ from everstep.integrations.huggingface.requests import (
     remove_jit_checkpoint,
 )
 from everstep.integrations.huggingface.resume import (
+    EXPERIMENT_KEY,
     POSITION_KEY,
     STATE_FILE,
     Beginning,
@@ -81,13 +82,14 @@ def prepare(
     skip_nonfinite: bool | None = None,
     exact: bool = False,
     global_batch_size: int | None = None,
+    allow_finished: bool = False,
     **manager: Any,
 ) -> None:
     """Make a `transformers.Trainer`, or a subclass, train as one replica group of the job.
 
     Call this on every rank, before `trainer.train()`. `skip_nonfinite` is passed to `es.Optimizer`,
     and other keyword arguments to `es.Manager`. The default backend is the one that the trainer's
-    device needs.
+    device needs. `allow_finished` is as for `es.Checkpointer`.
 
     With `exact=True` the weights do not depend on failures, as with `es.DistributedSampler`. Each
     step then has `global_batch_size` samples, which by default is the combined batch size of all
@@ -111,6 +113,7 @@ def prepare(
             "everstep.integrations.huggingface does not work with auto_find_batch_size: disable it"
         )
     check_flag("exact", exact)
+    check_flag("allow_finished", allow_finished)
     if global_batch_size is not None and not exact:
         raise ConfigError("prepare() takes a global_batch_size only together with exact=True")
     check_sharding(trainer)
@@ -126,7 +129,13 @@ def prepare(
     )
     exact_steps = ExactSteps(trainer, own_manager, global_batch_size) if exact else None
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
-    _ReplicaGroup(trainer, own_manager, exact_steps, skip_nonfinite=skip_nonfinite)
+    _ReplicaGroup(
+        trainer,
+        own_manager,
+        exact_steps,
+        skip_nonfinite=skip_nonfinite,
+        allow_finished=allow_finished,
+    )
 
 
 def _scheduled(event: str, args: Any, state: Any) -> Any:
@@ -151,10 +160,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         exact: ExactSteps | None,
         *,
         skip_nonfinite: bool | None,
+        allow_finished: bool,
     ) -> None:
         super().__init__(trainer.accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._trainer = trainer
         self._exact = exact
+        self._allow_finished = allow_finished
         self._sharded = ShardedRanks(trainer, self) if trainer.is_fsdp_enabled else None
         self._loader: ReplicaGroupLoader | StreamLoader | None = None
         # This chooses the checkpoint to resume from. It recognizes the job's own checkpoints by a
@@ -468,6 +479,13 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # The script has not asked for this resume, so it could not ask for these states either.
             load_callbacks(self._trainer, state.stateful_callbacks)
         self._beginning.forget_foreign_mark(state)
+        if self._beginning.checkpoint is not None:
+            engine_of(self.manager).experiment.trainer_has_loaded(
+                state.stateful_callbacks.get(EXPERIMENT_KEY, {}),
+                str(self._beginning.checkpoint.folder),
+                owner="prepare()",
+                allow_finished=self._allow_finished,
+            )
         guard_loggers(self._trainer)
         self._totals.show()
         self.manager.start_step()
@@ -512,6 +530,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.global_step = self.manager.current_step()
         state.epoch = self._loader.epoch
         state.stateful_callbacks[POSITION_KEY] = self._loader.position()
+        state.stateful_callbacks[EXPERIMENT_KEY] = engine_of(self.manager).experiment.record()
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).status.note_final_step(state.max_steps)

@@ -66,8 +66,10 @@ from everstep.replica_groups.ddp import DistributedDataParallel, reducer_of
 from everstep.replica_groups.engine.state.live_state import Checkpoints
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.optimizer import Optimizer
+from everstep.settings.checks import check_flag
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 
+_EXPERIMENT_KEY = "everstep_experiment"
 _GATHERS = (
     "self.all_gather() in training_step() would not reach the other processes of the job. Use "
     "Lightning's DDP strategy with in-memory checkpoints for a loss that gathers (`everstep help "
@@ -90,7 +92,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     Only `fit` joins the job, and it can do so only once.
 
     `skip_nonfinite` is passed to `es.Optimizer`, and other keyword arguments to `es.Manager`.
-    `seed` shuffles the training data, and must be the same in every group.
+    `seed` shuffles the training data, and must be the same in every group. `allow_finished` is as
+    for `es.Checkpointer`.
 
     `fit` raises ConfigError for several devices in one process, for several training loaders, and
     for a dataset without a length. It also reports unsupported callbacks by name.
@@ -99,13 +102,22 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     optimizers: list[torch.optim.Optimizer]
 
     def __init__(
-        self, *, seed: int = 0, skip_nonfinite: bool | None = None, **manager: Any
+        self,
+        *,
+        seed: int = 0,
+        skip_nonfinite: bool | None = None,
+        allow_finished: bool = False,
+        **manager: Any,
     ) -> None:
         super().__init__()
+        check_flag("allow_finished", allow_finished)
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._layer_sync: Any = None  # the Trainer sets it for `sync_batchnorm`
         self._seed = seed
         self._skip_nonfinite = skip_nonfinite
+        self._allow_finished = allow_finished
+        # This returns the seed and the optimizers' settings for a checkpoint, even after `fit`.
+        self._experiment: Callable[[], dict[str, str]] = dict
         self._manager_arguments = manager
         self._manager: Manager | None = None
         self._trainer: Any = None
@@ -306,6 +318,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         super().setup_optimizers(trainer)
         self._first_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
+        experiment = engine_of(self._manager).experiment
+        self._experiment = experiment.record
+        for optimizer in self.optimizers:
+            experiment.trainer_has_built(optimizer)
         self.optimizers = [
             Optimizer(
                 self._manager,
@@ -330,6 +346,14 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def _run_as_member(self, run_loop: Callable[[], None]) -> None:
         """Join the job, and train. The Trainer has set everything up, and read its checkpoint."""
+        assert self._manager is not None
+        if self._checkpoint:
+            engine_of(self._manager).experiment.trainer_has_loaded(
+                self._checkpoint.get(_EXPERIMENT_KEY, {}),
+                str(self._trainer.ckpt_path),
+                owner="EverstepStrategy",
+                allow_finished=self._allow_finished,
+            )
         self._trainer.fit_loop.setup_data()
         try:
             if self._loader is not None:
@@ -550,6 +574,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
+        checkpoint[_EXPERIMENT_KEY] = self._experiment()
         save = functools.partial(super().save_checkpoint, checkpoint)
         saves = self._saves
         if saves is None:

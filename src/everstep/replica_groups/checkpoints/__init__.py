@@ -11,6 +11,7 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | slices.py | which rank saves a tensor that all ranks of the group hold |
 | host_copies.py | the copy into host memory, for which the training waits |
 | shared_folder.py | checks at a job's start that all groups see the same folder |
+| late_group.py | checks that for a group that joins later |
 | ownership.py | which job may write and delete in a folder that several jobs use |
 | succession.py | when a start resumes from the subfolder of a job that did not own the folder |
 | saving.py | how the ranks of a group write one checkpoint |

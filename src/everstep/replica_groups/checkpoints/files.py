@@ -10,6 +10,7 @@
                                     the index of an earlier save of this step; no code reads it
         everstep-HISTORY.rescue-3   a group applies to save this step in an emergency (election.py)
         everstep-HISTORY.doubted    what that history has saved here may hold wrong weights
+        everstep.finished           a job has finished at this step
         rollback.json               the Rollback: an operator has chosen this checkpoint
         left-out.txt                the data that the job has skipped for that Rollback
         damaged.txt                 left by a job that found this checkpoint damaged
@@ -39,6 +40,7 @@ VERSION = 1
 
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
+FINISHED = "everstep.finished"
 ROLLBACK = "rollback.json"
 SKIPPED_DATA = "left-out.txt"
 # Earlier releases write no Proof, so their checkpoints name no job. They count as having this job
@@ -54,6 +56,7 @@ _CHECKPOINT_FILE = re.compile(
     r"|\.metadata"
     r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata|\.rescue-\d+)"
     r"|everstep-[0-9a-f]+\.doubted"
+    r"|everstep\.finished"
     r")(\.tmp)?"
 )
 

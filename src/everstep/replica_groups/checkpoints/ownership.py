@@ -38,6 +38,8 @@ CLAIMS_KEPT = 8
 
 _CLAIM = re.compile(r"\.owner-([0-9]+)-([0-9a-f]+)-([0-9]{1,11})")
 _SUBFOLDER = re.compile(r"job-[0-9a-f]{16}")
+# A file with this before a claim's name says that the history has begun in another folder.
+_UNSHARED = ".unshared"
 # HISTORY begins with this in the claim of a rollback.
 _ROLLBACK_PREFIX = "0" * 16
 
@@ -89,6 +91,12 @@ def _last_rollback(claims: Iterable[_Claim]) -> _Claim | None:
 def claimants_among(names: Iterable[str]) -> list[str]:
     """Return the histories that have claimed the folder, the latest last."""
     return [claim.history for claim in _claims_among(names)]
+
+
+def is_folder_of(history: str, names: Collection[str]) -> bool:
+    """Return whether these are the names in the folder in which the history has begun."""
+    claims = (it for it in _claims_among(names) if _UNSHARED + it.name not in names)
+    return subfolder_of(history) in names or any(it.history == history for it in claims)
 
 
 def subfolders_among(names: Iterable[str]) -> list[str]:
@@ -156,6 +164,8 @@ class Ownership:
         # Another history has taken the folder over, so this one saves into `fallback_subfolder`.
         # It never goes back to the folder itself.
         self._is_displaced = False
+        # The history has begun in another group, and its claim has not been seen in this folder.
+        self.may_be_elsewhere = False
         # The subfolders that need no warning: they existed at the start, or were already logged.
         self._known_subfolders: set[str] = set()
 
@@ -172,6 +182,8 @@ class Ownership:
             return
         number = claims[-1].number + 1 if claims else 1
         new_claim = _Claim(number, self.history, int(time.time()))
+        if self.may_be_elsewhere:
+            self._storage.write(_UNSHARED + new_claim.name, lambda _: None)
         self._storage.write(new_claim.name, lambda _: None)
         self._has_claimed = True
         if owner and not is_resumed and not agent_notes.is_own_history(owner.history):

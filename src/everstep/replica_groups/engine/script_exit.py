@@ -10,9 +10,9 @@ import atexit
 import os
 import threading
 
-from everstep.errors import EverstepError, GroupDrained
+from everstep.errors import EverstepError, GroupDrained, JobRefused
 from everstep.monitor import saves
-from everstep.monitor.error_file import is_failure
+from everstep.monitor.error_file import exit_at_once, is_failure
 from everstep.monitor.script_end import SCRIPT_END
 from everstep.replica_groups.engine.engine import Engine
 
@@ -27,7 +27,15 @@ _END_UNKNOWN = (
 def leave_at_exit(engine: Engine) -> None:
     """Have the engine leave the job when this process exits."""
     is_on_main_thread = threading.current_thread() is threading.main_thread()
-    atexit.register(_leave, engine, os.getpid(), is_on_main_thread=is_on_main_thread)
+    pid = os.getpid()
+
+    @atexit.register
+    def leave() -> None:
+        try:
+            _leave(engine, pid, is_on_main_thread=is_on_main_thread)
+        except JobRefused as refusal:
+            # Python ignores an exit handler's exception, and would exit with code 0.
+            exit_at_once(refusal, refusal.exit_code)
 
 
 def was_asked_to_end(engine: Engine) -> bool:

@@ -86,10 +86,10 @@ class Listener:
     def batches_end(self) -> None:
         """An epoch's batches have run out, and the script's own lines for its end follow."""
 
-    def no_step_remains(self) -> None:
-        """A loop is about to run out, and the job has not trained beyond that loop's end."""
-
     def loop_runs_out(self, kind: LoopKind) -> None: ...
+
+    def no_step_remains(self) -> None:
+        """A loop has run out, and the job has not trained beyond that loop's end."""
 
     def script_ends(self, error: BaseException | None) -> None:
         """The Manager ends, and its group is still a member."""
