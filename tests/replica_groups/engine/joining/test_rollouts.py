@@ -143,3 +143,15 @@ def test_a_pass_before_a_loop_that_marks_its_start_keeps_the_scripts_weights(tmp
 
     assert run_groups(1, script, 3) == [(0, 3)]
     assert run_groups(1, script, 5) == [(0, 5)]
+
+
+@pytest.mark.filterwarnings("ignore:Using `torch.compile")
+def test_a_new_jobs_setup_may_call_a_module_that_is_compiled_as_one_graph(tmp_path):
+    def script(manager, group):
+        encoder = torch.compile(nn.Sequential(nn.Linear(1, 1)), fullgraph=True, backend="eager")
+        _, update = counter(manager)
+        es.Checkpointer(manager, tmp_path)
+        play(encoder)
+        return update().step
+
+    assert run_groups(1, script) == [1]

@@ -79,6 +79,7 @@ class FirstWeights:
         # cache, since the hook runs before every call of any module.
         self._modules: dict[str, torch.nn.Module] = {}
         self._submodules: set[torch.nn.Module] = set()
+        self._are_weights_trained = False
         self._has_tried = False
         # The lighthouse has named a donor that lets this group catch up.
         self._has_donor_to_catch_up = False
@@ -94,16 +95,22 @@ class FirstWeights:
         self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
     def start(self, join: Callable[[], None]) -> None:
-        """Ask whether the job runs, and `watch`. `join` begins a step, for a pass without a donor."""
+        """Ask whether the job runs, and watch the passes. `join` is for one without a donor."""
         self._join = join
         self._first_answer = self._wait_for_answer()
-        self.watch()
+        self.watch(are_trained=self._first_answer.exists or self._first_answer.has_unmarked_loop)
 
-    def watch(self) -> None:
-        """Have the first forward pass get the job's weights."""
+    def watch(self, *, are_trained: bool) -> None:
+        """Have the first forward pass get the job's weights, which are known to be trained or not."""
+        self._are_weights_trained |= are_trained
         if self._hook is None:
             # Scripts also call submodules directly, and only a global hook sees those calls.
-            self._hook = register_module_forward_pre_hook(self._before_forward)
+            self._hook = register_module_forward_pre_hook(self._on_forward)
+
+    def _on_forward(self, module: torch.nn.Module, inputs: object) -> None:
+        # In compiled code the call breaks the graph, which `fullgraph=True` does not allow.
+        if self._are_weights_trained or not torch.compiler.is_compiling():
+            self._before_forward(module, inputs)
 
     def stop_watching(self) -> None:
         if self._hook is not None:

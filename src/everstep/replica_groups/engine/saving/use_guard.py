@@ -24,7 +24,7 @@ class UseGuard:
         self._thread = threading.current_thread()
         for part in (part for module in modules for part in module.modules()):
             self._handles.append(part.register_forward_pre_hook(self._before_forward))
-            self._handles.append(part.register_state_dict_pre_hook(self._before_use))
+            self._handles.append(part.register_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
 
     def stop(self) -> None:
         while self._handles:
