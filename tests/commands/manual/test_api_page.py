@@ -23,8 +23,10 @@ OF_DATA_SOURCES = (
 INTERNAL = {
     "Checkpointer": (
         "open newest begin_history checkpoint_loaded meet_groups since_due_s state_replaced is_due "
-        "step_committed save end wait_for_save elect begin_rescue end_rescue check_shared read_early"
+        "step_committed save end wait_for_save elect begin_rescue end_rescue check_shared read_early "
+        "note_finished"
     ),
+    "ConfigError": "is_permanent",
     "DiLoCo": "begin_step note_step",
     "DistributedSampler": f"{OF_DATA_SOURCES} batches_drawn",
     "JobEvent": "line",
