@@ -79,11 +79,11 @@ accelerator.end_training()
 """
 
 
-def run(spawn, tmp_path, source):
+def run(spawn, tmp_path, source, code=None):
     options = ["--no-standby", "--replica-groups", "2", "--max-restarts", "0"]
     command = [*options, script(tmp_path, DATA + source), str(tmp_path)]
     job = start_agent(spawn, tmp_path, *command, as_typed=True, HF_HUB_OFFLINE="1")
-    job.wait(DEADLINE_S)
+    assert code in (job.wait(DEADLINE_S), None), stderr_of(job)
     return stderr_of(job)
 
 
@@ -104,7 +104,7 @@ def test_the_training_ends_at_its_planned_step_and_a_second_job_adds_none(spawn,
 @pytest.mark.extra
 def test_a_gather_in_lightnings_training_step_is_refused(spawn, tmp_path):
     source = LIGHTNING.replace("loss_of(self.net, x,", "loss_of(self.net, self.all_gather(x),")
-    assert "would not reach the other processes" in run(spawn, tmp_path, source)
+    assert "would not reach the other processes" in run(spawn, tmp_path, source, code=90)
     assert not (tmp_path / "last").exists()
 
 
