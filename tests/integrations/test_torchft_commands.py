@@ -215,7 +215,7 @@ def test_a_script_with_our_import_does_not_train_apart_at_torchfts_lighthouse(
 ):
     program = script(tmp_path, NAMES_ITS_GROUP)
     agent = start_agent(spawn, tmp_path, program, as_typed=True, REPLICA_GROUP_ID="0")
-    assert agent.wait(DEADLINE_S) == 1, agent.output()
+    assert agent.wait(DEADLINE_S) == 90, agent.output()
     assert f"{torchfts_address} is torchft's lighthouse, which" in agent.stderr_path.read_text()
 
 
