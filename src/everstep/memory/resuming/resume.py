@@ -102,7 +102,8 @@ class Replicas:
         self._problem = ""
 
     def start(self) -> None:
-        self._thread = start_thread("everstep-memory", self._fetch)
+        """Begin the transfers, unless they have begun."""
+        self._thread = self._thread or start_thread("everstep-memory", self._fetch)
 
     def finish(self) -> None:
         """Wait for all ranks' replicas. Only then may a node drop the parts of its former ranks."""
