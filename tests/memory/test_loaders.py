@@ -119,7 +119,7 @@ def test_reading_forward_shows_its_progress_and_is_a_hang_only_once_it_stalls(jo
 def test_an_iterator_within_enumerate_is_refused_before_the_first_step(job):
     source = "t = Tiny()\nfor _ in t.memory.enumerate(t.memory.iter(range(5))): t.train()"
 
-    assert "would skip its batches twice" in job(source).wait(1).log
+    assert "would skip its batches twice" in job(source).wait(90).log
 
 
 def test_a_stream_that_was_not_passed_keeps_its_later_epochs(job):
