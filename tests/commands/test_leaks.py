@@ -71,6 +71,8 @@ def test_the_secrets_of_a_url_in_an_exception_are_in_no_view(spawn, tmp_path):
     options = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=0", program)
     agent = start_agent(spawn, tmp_path, *options, as_typed=True, STEPS="100000", DATA=URL)
     wait_until(lambda: "group 1 died" in stderr_of(agent), 60)
+    # The reason for which the group's rendezvous is closed comes last.
+    wait_until(lambda: "rendezvous-closed" in views_of_job(spawn, tmp_path), 60)
     shown = views_of_job(spawn, tmp_path)
     agent.process.terminate()
     agent.wait(60)
