@@ -10,7 +10,7 @@ WARNING = "has its own SIGTERM handler"
 
 # The last rank signals its agent in step 3, and waits until the agent has passed that on.
 SCRIPT = """
-import contextlib, os, signal, sys, threading
+import contextlib, os, signal, sys, threading, time
 import torch, torch.distributed as dist
 import everstep as es
 
@@ -31,6 +31,7 @@ with block:
         model(torch.ones(4)).sum().backward()
         optimizer.step()
         if step == 3 and manager.rank == manager.world_size - 1:
+            time.sleep(0.2)  # its group's leader begins the reduction first
             os.kill(os.getppid(), signal.SIGTERM)
             has_notice.wait()
         must_stop = torch.tensor(int(has_notice.is_set() and reaction != "none"))

@@ -141,6 +141,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     is_learner: bool = False
     group_number: GroupNumber | None = None
     preempted: MemberId | None = None
+    is_preemption_known_to_all: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -482,6 +482,7 @@ class Leader(Replica):
             is_learner=self.is_learner,
             group_number=self.group_number,
             preempted=self.departure.preempted,
+            is_preemption_known_to_all=self.departure.is_preemption_known_to_all,
         )
 
 

@@ -10,7 +10,7 @@ delays the reduction until the lighthouse says that every member has answered:
     lighthouse -> all      Preempted(is_known_to_all)
 
 A group's leader answers for all its ranks. They get the reduction's result with a later View of the
-leader's, which names the preempted member too.
+leader's, which names the preempted member too. Each rank of the preempted group delays the reduction.
 """
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState

@@ -52,10 +52,14 @@ class OwnSigtermHandler(Listener):
     def pass_notice_on(self) -> None:
         """Tell all members that this group's agent has sent SIGTERM, and wait until they know."""
         runtime = self._participant.session.runtime
-        if self._has_passed_on or not is_handled_by_script() or not runtime.lighthouse_target():
+        if self._has_passed_on or not is_handled_by_script():
             return
         self._has_passed_on = True
-        runtime.send_heartbeat()
+        # A follower has no link. Its leader may be in the reduction already, but still sends heartbeats.
+        if runtime.group_rank == 0:
+            if not runtime.lighthouse_target():
+                return
+            runtime.send_heartbeat()
         runtime.wait_until(self._do_all_know, PASS_ON_TIMEOUT_S)
 
     def _do_all_know(self, view: MemberView) -> bool:
@@ -75,6 +79,8 @@ class OwnSigtermHandler(Listener):
         ):
             return
         runtime.feed(AskToLeave(grace_s=0.0))
+        # Until its leader has answered, a follower would report that the training has ended.
+        runtime.wait_until(lambda it: it.is_departing, PASS_ON_TIMEOUT_S)
         why = _ENDS_EARLY.format(group=view.preempted.replica_id)
         # An agent that has sent the signal itself knows why, and may be about to restart the group.
         if not saves.has_agent_signalled() and not agent_notes.note_unfinished(why):
