@@ -23,13 +23,17 @@ def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep
 
     said = everstep("rollback", 4, "--folder", kept)
     assert "it sets step 8 aside, and deletes none\n" in said
+    assert "abandoned" not in said
     table = everstep("checkpoints", kept)
     assert "the job's next start resumes from it" in table
     assert re.search(r"abandoned-1 .* step-8-final.*\n.* current .* step-4-", table)
     assert job(script("if step == 6: die()", stop=8)).wait(1).steps == spans((5, 7))
     assert folders(kept) == ["step-4", "step-6", "step-8-final set aside"]
 
-    everstep(*printed_command(said, "to undo this"))
+    said_of_export = everstep("export", kept, tmp_path / "model.pt", "--step", 8)
+    assert "step 8 belongs to an abandoned training" in said_of_export
+    said_of_undo = everstep(*printed_command(said, "to undo this"))
+    assert "step 8 belongs to an abandoned training" in said_of_undo
     assert job(script(stop=10)).wait().steps == spans((9, 10))
 
 

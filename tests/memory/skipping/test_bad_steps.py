@@ -31,6 +31,8 @@ def test_one_restart_is_enough_for_bad_batches_of_each_kind(training):
     assert all(bad_sample(batch) in it[2] for batch, it in zip(bad, skipped, strict=True))
     assert "skipped at step 13: samples 37, 39, 41, 43, 45, 47 of rank 1" in job.log
     assert "(rank 1: ValueError: cannot decode the image" in job.log
+    # NaN spreads with the gradients, so no rank is blamed.
+    assert "the batches of all ranks, which failed twice (the weights turn NaN" in job.log
     assert "differs from its first execution" not in job.log
     assert "GPU may be faulty" not in job.log
 

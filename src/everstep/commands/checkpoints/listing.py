@@ -30,7 +30,8 @@ _RIGHT_ALIGNED = ("step", "age", "size", "ranks")
 # The table names this many objects. The JSON has all.
 _OBJECTS_SHOWN_MAX = 4
 _CHOSEN = (
-    "after `everstep rollback`, the job's next start resumes from it, and sets later ones aside"
+    "after `everstep rollback`, the job's next start resumes from it. Only then does the column "
+    "`state` change"
 )
 
 _Whole = TypeVar("_Whole")

@@ -35,6 +35,7 @@ _STREAM = (
     "{}. Its data cannot be skipped, since a stream cannot be read past an error. Catch the error "
     "within the stream, and yield the next sample there"
 )
+_NOT_FINITE = "the weights turn NaN or infinite, and any rank may have the bad sample"
 _WITHDRAWN = (
     "step {:,} fails with other data too, so nothing is skipped. The cause is a bug, an outage, or "
     "more bad data in a row. For that, run `everstep rollback STEP --skip-steps N`"
@@ -69,19 +70,17 @@ class Suspect(msgspec.Struct, frozen=True, order=True):
         return (self.data.step, self.signature) == (other.data.step, other.signature)
 
     def as_skip(self) -> Skip:
-        # NaN spreads to all ranks, so the one that has reported it need not have the bad sample.
-        indices = () if self.is_not_finite else self.data.samples
-        data = self.data
-        return Skip(
-            step=data.step, why=self.cause, rank=self.rank, indices=indices, holes=data.holes
-        )
+        skip = Skip(step=self.data.step, rank=self.rank, holes=self.data.holes)
+        if self.is_not_finite:
+            # NaN spreads to all ranks, so the one that has reported it is not named.
+            return replace(skip, why=_NOT_FINITE)
+        return replace(skip, why=self.cause, indices=self.data.samples)
 
     def describe_repetition(self) -> str:
-        samples = describe_samples(self.as_skip().indices)
+        skip = self.as_skip()
+        samples = describe_samples(skip.indices)
         with_samples = f", with samples {samples} of rank {self.rank}" if samples else ""
-        return (
-            f"step {self.data.step:,} has failed twice in the same way ({self.cause}){with_samples}"
-        )
+        return f"step {skip.step:,} has failed twice in the same way ({skip.why}){with_samples}"
 
 
 class BadData(msgspec.Struct, frozen=True, order=True, kw_only=True):
