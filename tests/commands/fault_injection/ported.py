@@ -28,7 +28,8 @@ model = torch.nn.parallel.DistributedDataParallel(layers)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 ema = {name: it.clone() for name, it in layers.state_dict().items()}
 progress = {"step": 0}
-tokens = 0
+# A lost integer would stop the resume itself, before a campaign could compare it.
+tokens = 0.0
 objects = {"model": model, "optimizer": optimizer, "progress": progress}
 if "ema" not in sys.argv:
     objects["ema"] = ema
@@ -42,7 +43,7 @@ if not memory.restore() and (out / "last.pt").exists():
     model.load_state_dict(weights)
 start = progress["step"]
 if "counter" not in sys.argv:
-    tokens = 8 * start
+    tokens = 8.0 * start
 batches = memory.iter(stream(start), seek="count" if "stream" in sys.argv else "none")
 stepped_at = time.time()
 for step in memory.steps(start, 60):

@@ -78,7 +78,7 @@ def test_no_real_file_changes(campaign):
 def test_a_forgotten_ema_and_a_forgotten_counter_are_named(campaign, tmp_path):
     failed = campaign(f"{SMALL} --compare result.json,last.pt {PORTED} ema counter", 1)
     assert set(failed) == {"variable ema", "variable tokens", "file result.json"}
-    assert failed["file result.json"].endswith("instead of 480")
+    assert failed["file result.json"].endswith("instead of 480.0")
     assert not (tmp_path / "last.pt").exists()
 
 
