@@ -218,8 +218,8 @@ class StuckMemberDetector:
             return None
         stood_s = laggard.beat.activity_s
         place = f"{laggard.beat.place[:DETAIL_CHARS_MAX]}: " if laggard.beat.place else ""
-        detail = (
-            f"{place}no progress for {stood_s:.1f} s (timeout {limit:.1f} s) while others wait; "
+        why_evicted = (
+            f"no progress for {stood_s:.1f} s (timeout {limit:.1f} s) while others wait; "
             f"{REMEDY}, or raise --stuck-timeout"
         )
         floor_s = KILL_FLOOR_S if can_continue() else AWAITED_KILL_FLOOR_S
@@ -228,8 +228,8 @@ class StuckMemberDetector:
         needs = laggard.beat.needs
         others = self._quorum.group_names - {member.replica_id} if self._quorum else frozenset()
         if needs is not None and self._kill_timeout_s is None and not needs.are_met_by(others):
-            grace_s = 0.0
-        return Stuck(member, detail, grace_s=grace_s, why_killed=why_killed(stood_s))
+            return Stuck(member, place + why_evicted, why_killed=why_evicted)
+        return Stuck(member, place + why_evicted, grace_s=grace_s, why_killed=why_killed(stood_s))
 
     def take_charge(self, member: MemberId) -> float | None:
         """If the member is about to be declared stuck, return the time until its kill, once.
