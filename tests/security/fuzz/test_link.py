@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -67,7 +68,9 @@ def test_no_damaged_answer_gets_past_the_server_and_every_reply_can_be_read(fuzz
         except RemoteProtocolError:
             return
         reply = auth.check_answer(TOKEN, ASKED, answer)
-        assert isinstance(reply, Refused) or answer == ANSWERED
+        # The proof does not cover the release, since a lighthouse of 0.9 must be able to check it.
+        signed = msgspec.structs.replace(answer, release=ANSWERED.release)
+        assert isinstance(reply, Refused) or signed == ANSWERED
         assert auth.decode_from_server(auth.encode(reply)) == reply
 
     fuzz(holds)

@@ -37,8 +37,9 @@ def world_of(seed, replica, **options):
 def test_no_step_commits_without_them_and_the_job_finishes(seeds):
     for seed in seeds:
         outcome = world_of(seed, NeedsAll).run()
-        # In the simulator, a group that has been drained never comes back.
-        is_short = outcome.result.startswith("STUCK") and "drain" in "".join(outcome.faults)
+        # In the simulator, a group that has been drained, or has left, never comes back.
+        is_gone = any(fault.startswith(("drain", "leave")) for fault in outcome.faults)
+        is_short = outcome.result.startswith("STUCK") and is_gone
         assert outcome.is_ok or is_short, str(outcome)
 
 
