@@ -111,6 +111,8 @@ def test_a_job_ends_though_a_group_that_came_back_hangs(spawn, tmp_path, lightho
     options = ("--max-restarts", "5", "--term-timeout", "1000")
     agent = start_two_groups(spawn, tmp_path, lighthouse, *options)
     (tmp_path / "hang 1").touch()
+    # The job would wait ten minutes before it kills the group.
+    ask(lighthouse, "kill", group="1")
     where = f"it hangs in its first steps, at train.py:{line_of(TRAIN)}"
     summary_when(lighthouse, lambda summary: where in summary["groups"][1]["why"])
     ask(lighthouse, how, group="0")
