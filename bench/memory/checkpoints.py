@@ -7,7 +7,8 @@ agents of this machine. The run fails unless both ways of resuming end with the 
 The kill waits until the standbys are ready.
 
 For the step time, one rank with the default interval runs beside one under torchrun. Each job has
-a CPU of its own, and they swap those every second, so that both meet the same noise.
+a CPU of its own, and they swap those every second, so that both meet the same noise. The launcher
+and the worker's background threads share that CPU with the training, so their work counts too.
 """
 
 import argparse
@@ -27,13 +28,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import devices
 from workers.job import has_ready_standbys
+from workers.machine_load import cpu_s
 
 WORKER = Path(__file__).parents[1] / "workers/memory_worker.py"
 EVERSTEP = ("-m", "everstep.cli", "run", "--max-restarts", "1")
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--max-restarts", "1")
 TIMEOUT_S = 600.0
-# At the start, a standby imports torch, and the checkpoints' memory is allocated.
-WARM_UP_S = 30.0
+# Each of the first saves allocates the memory for a checkpoint. Later saves reuse that memory.
+WARM_UP_SAVES = 2
 
 
 class Job:
@@ -89,6 +91,16 @@ class Job:
                         sizes[link.stat().st_ino] = link.stat().st_blocks * 512
         return sum(sizes.values())
 
+    def background_cpu_s(self):
+        """Return the CPU time of the launcher, and that of its descendants' background threads."""
+        others_ns = 0
+        for process in self.processes()[1:]:
+            with contextlib.suppress(OSError):
+                for thread in process.glob("task/*"):
+                    if thread.name != process.name:
+                        others_ns += int((thread / "schedstat").read_text().split()[0])
+        return cpu_s(self.agents[0].pid), others_ns / 1e9
+
     def move_to(self, cpu):
         for process in self.processes():
             with contextlib.suppress(OSError):
@@ -133,24 +145,48 @@ def saves_and_kill(options, nodes):
     return {name: round(value, 3) for name, value in figures.items()}
 
 
-def step_time(options, seconds):
+def take_turns(jobs, seconds):
     cpus = sorted(os.sched_getaffinity(0))[:2]
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        cpus.reverse()
+        for job, cpu in zip(jobs, cpus, strict=True):
+            job.move_to(cpu)
+        time.sleep(1)
+
+
+def count_saves(figures):
+    return len(set(figures["saved"]) - {0})
+
+
+def step_time(options, seconds):
     with contextlib.ExitStack() as stack:
         jobs = [Job(stack, launcher, "steps", options) for launcher in (EVERSTEP, TORCHRUN)]
         while not all(job.is_running() and job.figures() for job in jobs):
             time.sleep(1)
-        began_at = time.monotonic() + WARM_UP_S
-        while time.monotonic() < began_at + seconds + 1:
-            cpus.reverse()
-            for job, cpu in zip(jobs, cpus, strict=True):
-                job.move_to(cpu)
-            time.sleep(1)
+        while jobs[0].is_running() and count_saves(jobs[0].figures()) < WARM_UP_SAVES:
+            take_turns(jobs, 2)
+        began_at = time.monotonic()
+        cpu_before = [job.background_cpu_s() for job in jobs]
+        take_turns(jobs, seconds)
+        cpu_after = [job.background_cpu_s() for job in jobs]
+        seconds = time.monotonic() - began_at
         figures = [job.figures() for job in jobs]
-    ours, theirs = (sum(0 <= at - began_at < seconds for at in it["stepped_at"]) for it in figures)
+    # For each step, this is the time between the previous iteration's end and this one's start.
+    ours, theirs = (
+        [between_s for at, between_s in it["step"] if 0 <= at - began_at < seconds]
+        for it in figures
+    )
+    usual_s = statistics.median(ours) * len(ours)
+    lost_s = {"pauses for saves": sum(ours) - usual_s, "the loop's other work": usual_s}
+    for owner, before, after in zip(("", "torchrun: "), cpu_before, cpu_after, strict=True):
+        lost_s[f"{owner}the launcher"] = after[0] - before[0]
+        lost_s[f"{owner}the worker's background threads"] = after[1] - before[1]
     return {
-        "torchrun's step, ms": round(1e3 * seconds / theirs, 2),
-        "step / torchrun's": round(theirs / ours, 4),
-        "saves after the first": len(set(figures[0]["saved"]) - {0}) - 1,
+        "torchrun's step, ms": round(1e3 * seconds / len(theirs), 2),
+        "step / torchrun's": round(len(theirs) / len(ours), 4),
+        "saves": count_saves(figures[0]) - WARM_UP_SAVES,
+        "% of the time": {name: round(100 * it / seconds, 2) for name, it in lost_s.items()},
     }
 
 

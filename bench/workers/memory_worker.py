@@ -162,9 +162,11 @@ def with_disk():
 
 def only_steps():
     steps = es.MemoryCheckpointer(objects).steps if memory_server_address() else range
+    left_at = time.monotonic()
     for step in steps(10**9):
+        between_s = time.monotonic() - left_at
         train(step).item()
-        note("stepped_at", time.monotonic())
+        note("step", [time.monotonic(), between_s])
         if memory_server_address() and step % 200 == 0:
             note(
                 "saved",
@@ -172,6 +174,7 @@ def only_steps():
                 .ask(GetHoldings(), Holdings)
                 .oldest_valid.step,
             )
+        left_at = time.monotonic()
 
 
 {"memory": with_memory, "disk": with_disk, "steps": only_steps}[args.task]()
