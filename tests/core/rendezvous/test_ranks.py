@@ -4,8 +4,18 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy, WorkerRanks
+from everstep.core.messages import SendToNodes
+from everstep.core.rendezvous.exclusions import Exclusions
+from everstep.core.rendezvous.node_messages import (
+    NodeHello,
+    NodeRefused,
+    NodeSpec,
+    RankPolicy,
+    WorkerRanks,
+)
 from everstep.core.rendezvous.ranks import assign, worker_ranks
+from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 
 
 def nodes(*ids: str, most: int = 9, ranks: RankPolicy = RankPolicy.PREVIOUS) -> list[NodeSpec]:
@@ -106,3 +116,21 @@ def test_ranks_of_workers_are_consecutive_and_unique(shape: list[tuple[str, int]
         numbers = [r.base_role_rank + i for r, n in mine for i in range(n.local_world_size)]
         assert numbers == list(range(sum(n.local_world_size for _, n in mine)))
         assert all(r.role_world_size == len(numbers) for r, _ in mine)
+
+
+def test_two_nodes_with_one_number_are_told_where_it_comes_from_and_what_to_change() -> None:
+    def refusals(numbers: list[int], ranks: RankPolicy) -> list[str]:
+        machine = RendezvousMachine(RendezvousConfig(group="", life="life1"), Exclusions())
+        effects = []
+        for link, spec in enumerate(nodes("a", "b", ranks=ranks)):
+            node = msgspec.structs.replace(spec, infrastructure_rank=numbers[link])
+            effects += machine.receive(NodeMessage(link, NodeHello(group="", node=node)), 0.0)
+        sent = [effect.message for effect in effects if isinstance(effect, SendToNodes)]
+        return [message.detail for message in sent if isinstance(message, NodeRefused)]
+
+    (detail,) = refusals([1, 1], RankPolicy.INFRASTRUCTURE)
+    assert "nodes a and b both have number 1, from --node-rank" in detail
+    assert "give each node a different number" in detail
+    assert refusals([1, 0], RankPolicy.INFRASTRUCTURE) == []
+    assert "--rdzv-conf ranks=previous" in detail
+    assert refusals([1, 1], RankPolicy.PREVIOUS) == []

@@ -174,11 +174,11 @@ class NodeRoster:
         if spec.ranks is not RankPolicy.INFRASTRUCTURE:
             return ""
         number = spec.infrastructure_rank
-        remedy = "use ranks=previous, which lets nodes wait as spares"
+        remedy = "pass --rdzv-conf ranks=previous on every node, which lets nodes wait as spares"
         if number is None:
             return (
-                "ranks=infrastructure, but neither SLURM_PROCID nor GROUP_RANK is set: set one on "
-                "every node"
+                "ranks=infrastructure needs each node's number, and this node has none: pass "
+                "--node-rank, or set SLURM_PROCID or GROUP_RANK"
             )
         if not 0 <= number < spec.max_nodes:
             return (
@@ -189,8 +189,9 @@ class NodeRoster:
         holder = self.nodes.get(self._by_infrastructure_rank.get(number, ""))
         if holder is not None and holder.spec.node_id != spec.node_id and holder.link is not None:
             return (
-                f"ranks=infrastructure does not support spares: nodes {holder.spec.node_id} and "
-                f"{spec.node_id} both have number {number} (SLURM_PROCID or GROUP_RANK); {remedy}"
+                f"nodes {holder.spec.node_id} and {spec.node_id} both have number {number}, from "
+                "--node-rank, SLURM_PROCID or GROUP_RANK: give each node a different number, or "
+                f"{remedy}"
             )
         return ""
 
