@@ -117,7 +117,9 @@ def cases():
 def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fault, kind):
     is_converted = kind == "converted"
     path = script(tmp_path, CONVERTED if is_converted else UNCHANGED, "train.py")
-    options = ("--job-ranks",) if is_converted else ("--restart-on-hang",)
+    # By default, a hung group would have ten minutes to wake up.
+    with_groups = ("--job-ranks", "--stuck-kill-timeout", "30")
+    options = with_groups if is_converted else ("--restart-on-hang",)
     # The status cuts its rows to this width.
     monkeypatch.setenv("COLUMNS", "300")
     address = lighthouse.url.removeprefix("http://")
