@@ -428,12 +428,12 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_continue_while_it_
     assert command.wait() == 0
     # The lines of workers begin with a bracket.
     logged = re.findall(r",\d+ ((?:INFO|WARNING) [^\[].*)", stderr_of(command))
-    assert len(logged) == 3, logged  # the first two say where to see how the job is
+    assert len(logged) == 2, logged  # the first says how to see the status
     pattern = (
         r"WARNING group 1 died \(ValueError: bad record, script\.py:23, [^ ]+\); "
         r"others went on after [\d.]+ m?s, 0 steps lost; restart 1 of 10"
     )
-    assert re.fullmatch(pattern, logged[2]), logged
+    assert re.fullmatch(pattern, logged[1]), logged
 
 
 ONE_GROUP_FINISHES = """
