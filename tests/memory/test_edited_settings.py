@@ -213,13 +213,30 @@ def test_the_steps_in_an_epoch_are_measured_after_a_resume(width, step_sizes, ra
     index, measured = 32 // width, []
     for size in step_sizes:
         for _ in range(size):
-            epochs.note_batch(index)
+            epochs.note_batch(index, is_kept=True)
             index += 1
         epochs.measure(is_schedule_edited=False)
         measured.append(epochs.ratios.steps)
         epochs.note_step()
 
     assert (measured, epochs.saved) == (ratios, None)
+
+
+@pytest.mark.parametrize("width", [8, 4])
+def test_skipped_batches_belong_to_no_step(width):
+    epochs = EpochLength()
+    epochs.position = EpochPosition(loop=1, epochs=1, length=20, index=4, width=8, accumulation=1)
+    epochs.expect(may_be_edited=True)
+    epochs.begin_loop(EpochPosition(loop=1, epochs=1, length=160 // width, width=width))
+    first = 32 // width
+    for index in (first, first + 2):
+        epochs.note_batch(index, is_kept=False)
+        epochs.note_batch(index + 1, is_kept=True)
+        epochs.measure(is_schedule_edited=True)
+        assert epochs.ratios.steps == 8 / width
+        epochs.note_step()
+
+    assert (epochs.position.index, epochs.position.accumulation) == (first + 4, 1)
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,14 @@ def test_a_step_loses_all_of_its_batches_and_no_others(training, options, remove
     training(**options).run().assert_equals_run_without(removed)
 
 
+@SOAK
+def test_skipped_batches_do_not_look_like_another_accumulation_to_the_next_job(training):
+    job = training(memory=STORED, epochs=1).run()
+    bad = {11: "raises", 13: "raises"}
+
+    job.run(epochs=2, bad=bad).assert_equals_run_without(bad)
+
+
 @pytest.mark.extra
 def test_a_stateful_loader_is_read_past_a_sample_that_raises(training):
     job = training(source="stateful", noise=0, bad={13: "raises"}, events={18: "dies once"})

@@ -72,10 +72,13 @@ class EpochLength:
         self._loop = loop
         self._batches_in_step = 0
 
-    def note_batch(self, index: int) -> bool:
-        """Note that an iteration begins. Return whether that gives the first `ratios`."""
+    def note_batch(self, index: int, *, is_kept: bool) -> bool:
+        """Note that a batch was read. Return whether that gives the first `ratios`.
+
+        A skipped batch has its place in the epoch, but belongs to no step.
+        """
         self._index = index
-        self._batches_in_step += 1
+        self._batches_in_step += is_kept
         saved, loop = self.saved, self._loop
         if saved is None or loop is None or self._first is not None or loop.loop != saved.loop:
             return False

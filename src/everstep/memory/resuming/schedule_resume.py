@@ -299,10 +299,10 @@ class ScheduleResume:
             return False
         return bool(self._increments or self._own_counter(self._saved))
 
-    def note_batch(self, index: int) -> None:
+    def note_batch(self, index: int, *, is_kept: bool) -> None:
         self._is_measured = False
         # An unedited schedule suggests that the accumulation makes up for the other batches.
-        if self.epochs.note_batch(index) and self.edits.has_edited_schedule:
+        if self.epochs.note_batch(index, is_kept=is_kept) and self.edits.has_edited_schedule:
             self._advance(self.epochs.ratios)
 
     def note_step(self) -> None:
