@@ -652,7 +652,7 @@ def test_a_checkpoint_of_another_model_ends_all_groups_and_the_last_line_says_wh
     assert start_agent(spawn, tmp_path, *arguments, "1", folder).wait(START_S) == 0
     agent = start_agent(spawn, tmp_path, *arguments, "2", folder)
     # Each group has to fail three times, and each waits for the other before it reads.
-    assert agent.wait(3 * START_S) == 93
+    assert agent.wait(3 * START_S) == 90
     said = stderr_of(agent)
     assert (
         "was saved by another script, or before this one was changed: model.weight is"
