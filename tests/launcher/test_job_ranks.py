@@ -5,7 +5,7 @@ import json
 import pytest
 
 from everstep.settings.worker_environment import job_rank_variables
-from tests.launcher.observed_job import lighthouse, start
+from tests.launcher.observed_job import lighthouse, start, wait_for
 from tests.support.kit.agents import script, stderr_of
 from tests.support.waiting import wait_until
 
@@ -163,11 +163,13 @@ def test_a_world_of_nodes_starts_again_once_and_a_replacement_not_at_all(job):
 
 
 @pytest.mark.soak
-def test_a_node_that_comes_to_a_growing_job_restarts_only_its_own_workers(job):
-    for ranks in ([0], [0, 1]):
-        job.add_node("--nnodes", "1:3", "--rdzv-conf", "last_call_timeout=1", *AUTO)
-        job.check_ranks(ranks, 3)
+def test_the_world_is_the_nodes_that_began_the_job_and_a_later_one_is_a_spare(job):
+    options = ("--nnodes", "1:3", "--rdzv-conf", "last_call_timeout=1", *AUTO)
+    job.add_node(*options)
+    job.check_ranks([0], 1)
     job.check_one_quiet_restart()
+    wait_for(job.add_node(*options), "this node is a spare")
+    assert len(job.records("starts")) == 2
 
 
 @pytest.mark.soak
