@@ -160,7 +160,7 @@ def test_a_job_has_finished_only_once_its_last_write_has(job, lighthouse, tmp_pa
         assert ended.startswith("Everstep: the job has finished\n")
     else:
         assert end["headline"] == "FAILED: checkpoints are failing"
-        assert "is NOT complete in" in ended
+        assert "the final checkpoint, of step 5, is NOT in" in ended
 
 
 def test_metrics_returns_what_a_logger_takes_and_no_thread_of_the_checkpointer_outlives_python(job):
