@@ -193,7 +193,7 @@ def test_the_last_write_outlasts_an_outage_or_else_the_job_has_not_finished(
     if recovers:
         (tmp_path / "full").unlink()
 
-    assert ("is NOT complete in" in run.wait(0 if recovers else 1).log) != recovers
+    assert ("is NOT in" in run.wait(0 if recovers else 1).log) != recovers
     assert any(tmp_path.glob("kept/progress-*")) == recovers
 
 
