@@ -204,7 +204,7 @@ def test_the_command_of_the_native_example_trains_two_groups_through_a_kill(
     workers = [
         stat.pid
         for stat in proc.descendants(agent.pid)
-        if "examples/train.py" in proc.command_line(stat.pid)
+        if f"-u {ROOT}/examples/train.py" in proc.command_line(stat.pid)
     ]
     assert len(workers) == 2
     os.kill(workers[1], signal.SIGKILL)
