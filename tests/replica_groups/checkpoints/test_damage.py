@@ -89,7 +89,7 @@ def test_a_damaged_checkpoint_is_named_and_left_and_the_one_before_is_taken(
 def test_no_changed_byte_of_any_file_gives_other_weights(tmp_path):
     nets = {step: Drifting(tmp_path).run(step) for step in (1, 2)}
     for file in list((tmp_path / "step-2").iterdir()):
-        for at in range(0, file.stat().st_size, file.stat().st_size // 100):
+        for at in range(0, file.stat().st_size, file.stat().st_size // 100 or 1):
             flip(file, at)
             training = Drifting(tmp_path)
             assert same(training.run(0), nets[training.began_at])
