@@ -8,23 +8,16 @@ import urllib.request
 
 import pytest
 
+from everstep.lighthouse.app import Lighthouse
 from everstep.link.subscribe import target
-from tests.launcher.observed_job import (
-    PATIENCE_S,
-    QUICK,
-    lighthouse,
-    start,
-    summary_when,
-    wait_for,
-)
+from everstep.settings.config import LighthouseSettings
+from tests.launcher.observed_job import PATIENCE_S, QUICK, start, summary_when, wait_for
 from tests.launcher.reports.unattended_job import everstep, told
 from tests.lighthouse.server import get
 from tests.support.kit.agents import ROOT, script, stderr_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook
-
-__all__ = ["lighthouse"]
 
 # A worker obeys the file that has its node's name, once.
 UNCHANGED = """
@@ -93,6 +86,13 @@ def test_every_failure_of_the_manual_is_tried_here_or_has_a_reason():
     assert tried == {*OF_WORKER, *OF_NODE}
 
 
+@pytest.fixture
+def lighthouse():
+    # By default, a hung group would have ten minutes to wake up.
+    with Lighthouse.in_thread(LighthouseSettings(port=0, stuck_kill_timeout_s=30)) as running:
+        yield target(lighthouse=running.address, job_id="plain")
+
+
 def metric(lighthouse, name):
     text = get(f"{lighthouse.url}/metrics")[1]
     return float(re.search(rf"^everstep_{name}{{.*}} (\S+)$", text, flags=re.MULTILINE)[1])
@@ -117,9 +117,7 @@ def cases():
 def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fault, kind):
     is_converted = kind == "converted"
     path = script(tmp_path, CONVERTED if is_converted else UNCHANGED, "train.py")
-    # By default, a hung group would have ten minutes to wake up.
-    with_groups = ("--job-ranks", "--stuck-kill-timeout", "30")
-    options = with_groups if is_converted else ("--restart-on-hang",)
+    options = ("--job-ranks",) if is_converted else ("--restart-on-hang",)
     # The status cuts its rows to this width.
     monkeypatch.setenv("COLUMNS", "300")
     address = lighthouse.url.removeprefix("http://")
