@@ -303,13 +303,18 @@ def test_the_dashboard_follows_a_job_without_groups_through_the_loss_of_a_node(
         in_browser(tmp_path, look)
 
 
-# The script runs the code in the file "order" once.
+# The script runs the code in the file "order" once. While the file "hold" exists, it waits between
+# the save that finds NaN and the check that makes the job go back.
 OBEDIENT = """
     t = Tiny(directory="kept", keep_every=20, keep=1)
-    loss = lambda: 1 + 30 / (step + 10)
+    broken_steps = 0
     for step in t.memory.steps(10**6):
         t.train_at_once()
-        t.memory.metrics(loss=loss())
+        loss = 1 + 30 / (step + 10) + 0 * t.model.weight.detach().sum()
+        t.memory.metrics(loss=loss.item())
+        broken_steps += int(loss.isnan())
+        while broken_steps == 3 and Path("hold").exists():
+            time.sleep(0.05)
         if Path("order").exists():
             code = Path("order").read_text()
             Path("order").unlink()
@@ -361,15 +366,16 @@ def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
         await page.read_until("SIGKILL")
         give_order(tmp_path, "t.memory.metrics(loss=1e12)")
         await page.read_until("Spikes: 1e+12 at step ", "a spike", "Stored steps: 20; 40; 60")
-        give_order(tmp_path, "t.model.weight.data.fill_(torch.nan); loss = lambda: torch.nan")
-        text = await page.read_until(
-            "diverged", "Not finite: nan at step ", "last seen finite", "not finite"
-        )
+        (tmp_path / "hold").touch()
+        give_order(tmp_path, "t.model.weight.data.fill_(torch.nan)")
+        text = await page.read_until("the job has diverged", "Not finite: nan at step ", "is kept")
         assert "diverged" in await page.evaluate("document.title")
         assert "healthy" not in text
         assert await page.evaluate("document.querySelector('rect.gap') !== null")
         (tmp_path / "diverged.png").write_bytes(await page.look(height=1200))
         await page.look(width=360)
+        (tmp_path / "hold").unlink()
+        await page.read_until("RUNNING", "a worker failed: Diverged: at step ")
 
         await asyncio.to_thread(everstep, spawn, tmp_path, "rollback", "40", *naming)
         await page.read_until("RUNNING", "rolled the job back to step 40", "a rollback", "loss 1.")
