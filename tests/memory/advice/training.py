@@ -3,6 +3,7 @@
 If the file "disturbance" has "kill 7" or "stop 7", that happens after a process's seventh step.
 """
 
+import importlib
 import itertools
 import json
 import os
@@ -160,6 +161,8 @@ def blank():
 def deepspeed_engine(model, zero):
     import deepspeed
 
+    # This operator would compile for minutes, and Gloo will do.
+    importlib.import_module("deepspeed.comm.torch").build_shm_op = lambda: None
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     config = {"train_micro_batch_size_per_gpu": BATCH, "zero_optimization": zero}
