@@ -8,7 +8,7 @@ stamp=$2
 checkout=$(pwd -P)
 
 find_python() {
-  for candidate in python3.11 python3; do
+  for candidate in python3.15 python3; do
     if $candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 10))' &>/dev/null; then
       echo $candidate
       return

@@ -186,7 +186,7 @@ class Record:
             minutes = entry.get("minutes", 0) + (time.monotonic() - began_at) / 60
             self.note(part, {**entry, "result": result, "minutes": round(minutes, 1)})
 
-    def take_over(self, part: Part, earlier: "Record") -> None:
+    def take_over(self, part: Part, earlier: Record) -> None:
         """Count what has passed on an earlier commit, unless this one has begun the part."""
         if part.name in self.parts or part.name not in earlier.parts:
             return

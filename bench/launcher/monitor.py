@@ -172,7 +172,7 @@ def kills(times: int) -> dict[str, Any]:
     for _ in range(times):
         hung: queue.SimpleQueue[RankHung] = queue.SimpleQueue()
 
-        def note(event: Finding, hung: "queue.SimpleQueue[RankHung]" = hung) -> None:
+        def note(event: Finding, hung: queue.SimpleQueue[RankHung] = hung) -> None:
             if isinstance(event, RankHung):
                 hung.put(event)
 

@@ -60,7 +60,7 @@ def main():
         "torch pinned, GiB/s": bandwidth(torchs_copy(tensors, is_pinned=True)),
         "torch pageable, GiB/s": bandwidth(torchs_copy(tensors, is_pinned=False)),
     }
-    if not all(map(torch.equal, read_state([own.data], {}, ())["tensors"], tensors)):
+    if not all(map(torch.equal, read_state([own.data], {}, ())["tensors"], tensors, strict=True)):
         sys.exit("the copy differs from the tensors")
     print(json.dumps(figures))
 

@@ -49,7 +49,8 @@ def main():
     for strategy in [args.only] if args.only else STRATEGIES:
         first, second = measure(strategy, args.layers)
         memory, own = (
-            statistics.median(map(max, first[it], second[it])) for it in ("memory", "own")
+            statistics.median(map(max, first[it], second[it], strict=True))
+            for it in ("memory", "own")
         )
         print(f"{strategy:8}  {memory:7.3f} s  {own:12.3f} s  {own / memory:5.1f}", flush=True)
 

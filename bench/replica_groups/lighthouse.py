@@ -72,7 +72,7 @@ class Instants:
 class Member:
     """Enough of a member to be believed: it says Hello, freezes, answers, takes the grant."""
 
-    def __init__(self, name: str, bench: "Bench") -> None:
+    def __init__(self, name: str, bench: Bench) -> None:
         self.name = name
         self.bench = bench
         self.member = MemberId(name, 0)

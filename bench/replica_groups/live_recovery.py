@@ -191,7 +191,7 @@ def donors(count: int, mib: int) -> Iterator[list[Donor]]:
 
 
 def transfers(
-    mib: int, times: int, count: int, rival: "Receiver | None", own: dict[str, Any]
+    mib: int, times: int, count: int, rival: Receiver | None, own: dict[str, Any]
 ) -> dict[str, Any]:
     touched = torch.zeros(mib << 20, dtype=torch.uint8)
     ours = (("one", 1), ("donors", count), ("one_again", 1))

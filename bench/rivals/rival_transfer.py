@@ -14,7 +14,7 @@ NAMES = ("http", "group", "group_in_place")
 
 
 @contextmanager
-def receiver(mib: int, own: dict[str, Any]) -> Iterator["Receiver"]:
+def receiver(mib: int, own: dict[str, Any]) -> Iterator[Receiver]:
     """Of a donor with so much state; `own`: where it lands in place."""
     from replica_groups.live_recovery import spawn
 

@@ -39,7 +39,7 @@ class GroupJoiner:
         self._store = HostedStore("127.0.0.1")
         self._quorums = 0
 
-    def __enter__(self) -> "GroupJoiner":
+    def __enter__(self) -> GroupJoiner:
         self._transport.open(Place(host="127.0.0.1"))
         return self
 

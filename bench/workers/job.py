@@ -138,7 +138,7 @@ class Job:
         self._processes: list[Process] = []
         self._stack = contextlib.ExitStack()
 
-    def __enter__(self) -> "Job":
+    def __enter__(self) -> Job:
         temporary = tempfile.TemporaryDirectory(prefix="everstep-bench-")
         self.folder = Path(self._stack.enter_context(temporary))
         return self

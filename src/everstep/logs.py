@@ -26,8 +26,7 @@ LINE_START = "\r\x1b[0m\x1b[K"
 STDERR_FD = 2
 
 
-# Before Python 3.11, LoggerAdapter is generic only in the type stubs.
-class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
+class JobLog(logging.LoggerAdapter[logging.Logger]):
     """Puts `[group g, rank r, step n]` before every line, and keeps those values for JSON."""
 
     def __init__(

@@ -12,7 +12,7 @@ import threading
 import time
 import urllib.error
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from tests.clusters.control_plane import ControlPlane
@@ -89,7 +89,7 @@ class Kubelet:
 
     def _send_heartbeats(self) -> None:
         while not self._is_over.wait(HEARTBEAT_S):
-            now = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+            now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             ready = {"type": "Ready", "status": "True", "lastHeartbeatTime": now}
             for name in self._nodes:
                 status = {"status": {"conditions": [ready]}}
@@ -174,7 +174,7 @@ class Kubelet:
         current = (code, is_ready, pod.restarts)
         if current == running.reported:
             return
-        now = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         phase = "Running"
         state: dict[str, object] = {"running": {"startedAt": now}}
         if code is not None:

@@ -125,7 +125,7 @@ class Job:
         answer = subprocess.run(command, env=environment, capture_output=True, text=True)
         return answer.stdout + answer.stderr
 
-    def __enter__(self) -> "Job":
+    def __enter__(self) -> Job:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

@@ -11,7 +11,7 @@ import torch
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.replica_groups.collectives.membership import Membership
-from everstep.replica_groups.collectives.nccl import NcclProcessGroup, check_nccl
+from everstep.replica_groups.collectives.nccl import NcclProcessGroup
 from everstep.replica_groups.collectives.process_group import ReduceOp
 from everstep.replica_groups.collectives.store import HostedStore, connect_store
 from everstep.replica_groups.engine.reductions.buckets import BUCKET_BYTES
@@ -21,7 +21,6 @@ from everstep.replica_groups.engine.reductions.module_buffers import (
     buffers_of,
 )
 from everstep.settings.nccl_variables import NCCL_VARIABLES
-from everstep.settings.torch_version import release_of
 from tests.gpu import EMULATED
 from tests.support import fakegpu
 from tests.support.waiting import wait_until
@@ -229,18 +228,3 @@ def test_members_take_the_first_ones_buffers_but_for_one_whose_shape_it_has_chan
         [[True] * 3, [0.0] * 6, 20],
         [[True] * 3, [11.0] * 5, 20],
     ]
-
-
-@pytest.mark.parametrize("monitoring", ["0", "1"])
-def test_a_script_that_has_made_its_own_group_with_the_monitor_on_is_warned(
-    caplog: pytest.LogCaptureFixture, monitoring: str
-) -> None:
-    torch.distributed.init_process_group(
-        "nccl", store=torch.distributed.HashStore(), rank=0, world_size=1
-    )
-    try:
-        check_nccl(torch.device("cuda", 0), {"TORCH_NCCL_ENABLE_MONITORING": monitoring})
-    finally:
-        torch.distributed.destroy_process_group()
-    is_in_danger = monitoring == "1" and release_of(torch.__version__) < (2, 15)
-    assert ("set TORCH_NCCL_ENABLE_MONITORING=0" in caplog.text) == is_in_danger

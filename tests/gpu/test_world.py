@@ -48,18 +48,12 @@ es.Checkpointer(manager, "checkpoints")
 for _ in manager.steps(3):
     model(torch.ones(2).cuda()).sum().backward()
     optimizer.step()
-
-def refuse(thread):
-    raise RuntimeError("can't create new thread at interpreter shutdown")
-
-# Python 3.12.1 refuses so in every exit handler.
-atexit.register(setattr, threading.Thread, "start", refuse)
 """
 
 
 @pytest.mark.cold
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_script_leaves_and_saves_at_its_exit_although_no_thread_may_start(start, tmp_path, ranks):
+def test_a_script_leaves_and_saves_at_its_exit(start, tmp_path, ranks):
     job = start(script(tmp_path, ENDS_AT_EXIT), ranks=ranks).wait()
     assert "Traceback" not in job.log, job.log
     assert list(tmp_path.glob("checkpoints/step-*3/.metadata")), job.log

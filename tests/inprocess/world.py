@@ -65,7 +65,7 @@ class Rank:
             while True:
                 try:
                     kind, what = self._pipe.recv()
-                except (EOFError, ConnectionResetError):
+                except EOFError, ConnectionResetError:
                     return
                 match kind:
                     case "said":
@@ -106,7 +106,7 @@ class World:
         self._stack = ExitStack()
         self.ranks: list[Rank] = []
 
-    def __enter__(self) -> "World":
+    def __enter__(self) -> World:
         port = {"MASTER_PORT": str(self._stack.enter_context(reserved_port()))}
         for place in self._places:
             rank = Rank(port | place, self._function, self._arguments)

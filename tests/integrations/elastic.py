@@ -3,7 +3,7 @@
 import contextlib
 import os
 import signal
-import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,11 +14,6 @@ from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
 # torchrun imports torch, and so does its worker; on a busy machine that takes a while

@@ -33,7 +33,7 @@ def dataset(size: int) -> list[dict[str, Any]]:
 
 
 class Net(torch.nn.Module):
-    def __init__(self, watch: "Watch") -> None:
+    def __init__(self, watch: Watch) -> None:
         super().__init__()
         self.drawn = watch.drawn
         self.layers = torch.nn.Sequential(

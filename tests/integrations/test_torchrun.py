@@ -52,7 +52,7 @@ class Agents:
         self._handlers.append(handler)
         return handler
 
-    def join(self, handler: EverstepRendezvousHandler) -> "Future[RendezvousInfo]":
+    def join(self, handler: EverstepRendezvousHandler) -> Future[RendezvousInfo]:
         return self._threads.submit(handler.next_rendezvous)
 
     def round(self, *handlers: EverstepRendezvousHandler) -> list[RendezvousInfo]:

@@ -17,7 +17,6 @@ from everstep.link.websocket.dial import LinkTarget
 from tests.link.parties import hello
 
 DEADLINE_S = 20.0
-CANCEL_AGAIN_S = 0.5
 UPGRADE = (
     b"GET /link HTTP/1.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
     b"Host: localhost\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
@@ -28,7 +27,7 @@ PING = struct.pack("!BB", 0x89, 0x80) + b"\0\0\0\0"
 class OneOfMany:
     """A handler that says Hello whenever its link is open, and counts the welcomes."""
 
-    def __init__(self, crowd: "Crowd", number: int) -> None:
+    def __init__(self, crowd: Crowd, number: int) -> None:
         self._crowd = crowd
         self._number = number
         target = LinkTarget(
@@ -72,7 +71,7 @@ class Crowd:
         self._thread = threading.Thread(target=self._loop.run_forever, name="a crowd of members")
         self._tasks: list[asyncio.Task[None]] = []
 
-    def __enter__(self) -> "Crowd":
+    def __enter__(self) -> Crowd:
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self._start(), self._loop).result(DEADLINE_S)
         return self
@@ -88,11 +87,9 @@ class Crowd:
         self._tasks = [asyncio.ensure_future(member.client.run()) for member in members]
 
     async def _stop(self) -> None:
-        # Before Python 3.12, `wait_for` swallows a cancellation that comes just as its attempt ends.
-        while running := [task for task in self._tasks if not task.done()]:
-            for task in running:
-                task.cancel()
-            await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
 def connection_to(url: str, receive_bytes: int = 0) -> socket.socket:
@@ -153,7 +150,7 @@ def is_cut(sock: socket.socket, timeout_s: float = 0.0) -> bool:
     try:
         while sock.recv(1 << 16):
             pass
-    except (BlockingIOError, TimeoutError):
+    except BlockingIOError, TimeoutError:
         return False
     except OSError:
         pass

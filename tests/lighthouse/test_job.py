@@ -52,7 +52,7 @@ class Script:
 class Outbox:
     """Stands where the job has its links."""
 
-    def __init__(self, journal: "SlowJournal | None" = None) -> None:
+    def __init__(self, journal: SlowJournal | None = None) -> None:
         self.sent: list[str] = []
         self.sent_over: list[int] = []  # the newest durable epoch when it was sent
         self._journal = journal

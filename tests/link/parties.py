@@ -124,7 +124,7 @@ class Server:
         asyncio.run_coroutine_threadsafe(run(), self._loop).result(DEADLINE_S)
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["Server"]:
+    def running(self) -> Iterator[Server]:
         thread = threading.Thread(target=self._loop.run_forever, name="link server of a test")
         thread.start()
         runner = asyncio.run_coroutine_threadsafe(self._start(), self._loop).result(DEADLINE_S)
@@ -187,7 +187,7 @@ class Party:
             self,
         )
 
-    def __enter__(self) -> "Party":
+    def __enter__(self) -> Party:
         self.client.start()
         return self
 
@@ -216,7 +216,7 @@ class StuckParty(Party):
         super().__init__(url)
         self.proceed = threading.Event()
 
-    def __enter__(self) -> "StuckParty":
+    def __enter__(self) -> StuckParty:
         super().__enter__()
         return self
 
@@ -251,7 +251,7 @@ class Member(Party):
             self.replica, self._perform, lock=self.lock
         )
 
-    def __enter__(self) -> "Member":
+    def __enter__(self) -> Member:
         super().__enter__()
         return self
 

@@ -4,7 +4,6 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
 
 import pytest
 
@@ -25,7 +24,6 @@ from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
-T = TypeVar("T")
 
 
 class Nodes:
@@ -62,13 +60,13 @@ class Nodes:
         client.start()
         return client
 
-    def join(self, client: NodeClient) -> "Future[RoundInfo]":
+    def join(self, client: NodeClient) -> Future[RoundInfo]:
         return self.call(lambda: client.next_round(self.open_store))
 
     def round(self, *clients: NodeClient) -> list[RoundInfo]:
         return [future.result(DEADLINE_S) for future in [self.join(client) for client in clients]]
 
-    def call(self, call: Callable[[], T]) -> "Future[T]":
+    def call[T](self, call: Callable[[], T]) -> Future[T]:
         return self._threads.submit(call)
 
     def open_store(self) -> str:

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import TypeVar
 
 from everstep.core.hangs.clocks import HangPolicy
 from everstep.core.hangs.findings import Finding
@@ -18,7 +17,6 @@ from everstep.monitor.reader import Monitor, MonitorSettings
 from tests.support.processes import Spawned, Spawner
 
 DEADLINE_S = 20.0
-E = TypeVar("E", bound=Finding)
 BEGIN = "import threading\nimport everstep as es\nforever = threading.Event().wait\n"
 
 
@@ -58,7 +56,7 @@ class Agent:
         self.monitor.add_rank(rank, self.ranks[rank], self._note, log_fd)
         return spawned
 
-    def expect(
+    def expect[E: Finding](
         self,
         kind: type[E],
         fits: Callable[[E], object] = lambda _: True,
@@ -90,7 +88,7 @@ class Agent:
             self._events.append((time.monotonic(), event))
             self._changed.notify_all()
 
-    def __enter__(self) -> "Agent":
+    def __enter__(self) -> Agent:
         self.monitor.__enter__()
         return self
 

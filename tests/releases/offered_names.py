@@ -10,6 +10,7 @@ import enum
 import importlib
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from types import ModuleType
 
@@ -90,7 +91,7 @@ def _public_members(cls: type) -> list[str]:
     names = set(getattr(cls, "__members__", ()))
     for base in cls.__mro__:
         if base.__module__.startswith("everstep"):
-            names.update(vars(base), vars(base).get("__annotations__", ()))
+            names.update(vars(base), get_annotations(base, format=Format.FORWARDREF))
     protocols = ("__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__bool__")
     return sorted(name for name in names if not name.startswith("_") or name in protocols)
 
@@ -116,7 +117,7 @@ def _plain(default: object) -> object:
         return default
     try:
         return ast.literal_eval(repr(default))
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         return SOME_DEFAULT
 
 
@@ -142,7 +143,10 @@ def _is_of_instances(cls: object, name: str) -> bool:
     """Say whether the class declares this attribute, or its constructor assigns it."""
     for base in getattr(cls, "__mro__", ()):
         constructor = getattr(vars(base).get("__init__"), "__code__", None)
-        if name in (*vars(base).get("__annotations__", ()), *getattr(constructor, "co_names", ())):
+        if name in (
+            *get_annotations(base, format=Format.FORWARDREF),
+            *getattr(constructor, "co_names", ()),
+        ):
             return True
     return False
 

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # `make test` does not need these. They are slow to import, or are not installed.
 OPTIONAL = {
     *("torchft", "nvidia_resiliency_ext", "torchtitan", "deepspeed", "transformers", "accelerate"),
-    *("datasets", "lightning", "peft", "trl", "torchvision", "matplotlib", "tomli"),
+    *("datasets", "lightning", "peft", "trl", "torchvision", "matplotlib"),
     *("tensorboard", "torchtitan_recipes"),
 }
 

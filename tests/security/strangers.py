@@ -32,7 +32,7 @@ class Strangers:
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="strangers")
 
-    def __enter__(self) -> "Strangers":
+    def __enter__(self) -> Strangers:
         self._thread.start()
         return self
 

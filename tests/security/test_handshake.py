@@ -31,7 +31,7 @@ class Guarded:
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="a gate under test")
 
-    def __enter__(self) -> "Guarded":
+    def __enter__(self) -> Guarded:
         self._thread.start()
         return self
 

@@ -1,18 +1,13 @@
 """What Everstep says of the Python and the torch that it runs with, and where it says it."""
 
 import re
-import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from everstep.settings import torch_version
 from tests.support.processes import Spawner
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
 PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]

@@ -35,7 +35,7 @@ RESTART_S = (0.0, 0.2)  # from the end that the lighthouse ordered to the next s
 class Agent:
     """Of one place. Its processes report to it; it lives as long as the world, and forgets all when it dies."""
 
-    def __init__(self, world: "World", name: str, rng: random.Random) -> None:
+    def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self._world = world
         self._name = name
         self._rng = rng
@@ -112,11 +112,11 @@ class Agent:
 
     # ---- its processes
 
-    def started(self, party: "Party") -> None:
+    def started(self, party: Party) -> None:
         self._parties[party.name] = party
         self._say(self._machine.worker_started(party.name))
 
-    def ended(self, party: "Party", is_clean: bool) -> None:
+    def ended(self, party: Party, is_clean: bool) -> None:
         detail = "exit code 0" if is_clean else "SIGKILL"
         report = WorkerEnded(party.name, detail, is_clean)
 
@@ -141,7 +141,7 @@ class Agent:
             self._world.faults.done.append(f"kill by order {worker}")
             self._end(party)
 
-    def _end(self, party: "Party") -> None:
+    def _end(self, party: Party) -> None:
         party.kill()
         self._world.after(
             self._rng.uniform(*RESTART_S), lambda: self._world.restart(party.replica_id)
@@ -160,13 +160,13 @@ class Agent:
 class Agents:
     """All of them; none where the world has no agents."""
 
-    def __init__(self, world: "World", *, are_there: bool) -> None:
+    def __init__(self, world: World, *, are_there: bool) -> None:
         self._world = world
         self.are_there = are_there
         self._rng = random.Random(f"agents {world.seed}")
         self._at: dict[tuple[str, int], Agent] = {}
 
-    def of(self, party: "Party") -> Agent:
+    def of(self, party: Party) -> Agent:
         place = party.replica_id, party.rank
         if place not in self._at:
             agent = self._at[place] = Agent(
@@ -175,11 +175,11 @@ class Agents:
             agent.connect()
         return self._at[place]
 
-    def started(self, party: "Party") -> None:
+    def started(self, party: Party) -> None:
         if self.are_there:
             self.of(party).started(party)
 
-    def ended(self, party: "Party") -> None:
+    def ended(self, party: Party) -> None:
         if self.are_there:
             self.of(party).ended(
                 party, bool(getattr(party, "has_left", party.replica.departure.has_left))

@@ -86,7 +86,7 @@ class Trigger:
     seconds: float | None = None
 
     @staticmethod
-    def drawn(rng: random.Random, more_points: tuple[str, ...] = ()) -> "Trigger":
+    def drawn(rng: random.Random, more_points: tuple[str, ...] = ()) -> Trigger:
         return Trigger(
             point=rng.choice(MEMBER_POINTS * 2 + LIGHTHOUSE_POINTS + more_points),
             fault=rng.choice(FAULTS_AT_POINTS),
@@ -96,7 +96,7 @@ class Trigger:
         )
 
     @staticmethod
-    def drawn_of_sends(rng: random.Random) -> "Trigger":
+    def drawn_of_sends(rng: random.Random) -> Trigger:
         nth = rng.choice((1, 2, 3, 4, 5, 8))
         return Trigger(point=rng.choice(SENDING_POINTS), fault="lighthouse_sending", nth=nth)
 
@@ -159,7 +159,7 @@ class Faults:
     # What the lighthouse may find on its disk after a blackout.
     journals: tuple[str, ...] = ("whole",)
 
-    def with_those_of_ranks(self, rng: random.Random) -> "Faults":
+    def with_those_of_ranks(self, rng: random.Random) -> Faults:
         """`rng` is a stream of its own."""
         return dataclasses.replace(
             self,
@@ -174,7 +174,7 @@ class Faults:
             rank_hang=rng.choice((0, 0, 0, 0, 0, 1)),
         )
 
-    def with_those_of_agents(self, rng: random.Random) -> "Faults":
+    def with_those_of_agents(self, rng: random.Random) -> Faults:
         return dataclasses.replace(
             self,
             hold=rng.choice((0, 1, 1, 2)),
@@ -183,14 +183,14 @@ class Faults:
             kill_agent=rng.choice((0, 0, 0, 1)),
         )
 
-    def with_those_of_many(self, rng: random.Random) -> "Faults":
+    def with_those_of_many(self, rng: random.Random) -> Faults:
         """Only where there are many groups: seeds with few still mean what they meant when they were found."""
         return dataclasses.replace(
             self, crash_loop=rng.choice((0,) * 7 + (1,)), switch=rng.choice((0,) * 5 + (1,))
         )
 
     @staticmethod
-    def drawn(rng: random.Random) -> "Faults":
+    def drawn(rng: random.Random) -> Faults:
         """The mix of everything that `--seed` runs."""
         spare = random.Random()
         # so that older seeds still mean what they meant when they were found
@@ -240,7 +240,7 @@ class Climate:
     # A fault whose length is drawn lasts this many times as long.
     fault_scale: float = 1.0
 
-    def for_many_groups(self) -> "Climate":
+    def for_many_groups(self) -> Climate:
         """What a schedule costs grows with its heartbeats, which are nearly all that happens in these two."""
         timeout_s = {"heavy": 20.0, "hasty": 0.16}.get(self.name, self.heartbeat_timeout_s)
         return dataclasses.replace(self, heartbeat_timeout_s=timeout_s)

@@ -31,7 +31,7 @@ class CatchUpFault(enum.Enum):
 class CatchUp:
     """One rank's way from its entry to the whole state."""
 
-    def __init__(self, party: "Trainer", world: "World") -> None:
+    def __init__(self, party: Trainer, world: World) -> None:
         self._party = party
         self._world = world
         self._lacking = random.Random(f"{world.seed} {party.name}").randint(0, PIECES_MAX)

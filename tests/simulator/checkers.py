@@ -31,7 +31,7 @@ class Weights:
     value: int = 0
     step: int = 0
 
-    def applied(self, units: tuple[Unit, ...]) -> "Weights":
+    def applied(self, units: tuple[Unit, ...]) -> Weights:
         digest = hashlib.blake2b(repr((self.value, units)).encode(), digest_size=8).digest()
         return Weights(int.from_bytes(digest, "big"), self.step + 1)
 

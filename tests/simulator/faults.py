@@ -21,7 +21,7 @@ DOWN_S = (0.5, 3.0, 8.0, 15.0, 25.0)
 class Injector:
     """Does to the world what the budget and the triggers say."""
 
-    def __init__(self, world: "World", faults: Faults, triggers: tuple[Trigger, ...]) -> None:
+    def __init__(self, world: World, faults: Faults, triggers: tuple[Trigger, ...]) -> None:
         self._world = world
         self._rng = world.rng
         self._faults = faults
@@ -96,7 +96,7 @@ class Injector:
             return True
         return False
 
-    def reached(self, point: str, process: "Party | None") -> None:
+    def reached(self, point: str, process: Party | None) -> None:
         """`process` (None: the lighthouse) is at `point`."""
         for trigger, count in list(self._waiting):
             if trigger.point != point:
@@ -108,7 +108,7 @@ class Injector:
                 self._waiting = [pair for pair in self._waiting if pair[0] is not trigger]
                 self._pull(trigger, process)
 
-    def _pull(self, trigger: Trigger, process: "Party | None") -> None:
+    def _pull(self, trigger: Trigger, process: Party | None) -> None:
         def strike() -> None:
             self._unstruck -= 1
             if not self._is_calm:
@@ -120,7 +120,7 @@ class Injector:
         else:
             self._world.after(trigger.after_s, strike)
 
-    def _victim_of(self, trigger: Trigger, process: "Party | None") -> "Party | None":
+    def _victim_of(self, trigger: Trigger, process: Party | None) -> Party | None:
         if trigger.victim == "self":
             return process
         if trigger.victim == "other":
@@ -133,12 +133,12 @@ class Injector:
             )
         return self._world.processes.get(trigger.victim)
 
-    def _living(self) -> "list[Party]":
+    def _living(self) -> list[Party]:
         return sorted(self._world.living(), key=lambda p: natural_key(p.name))
 
     # ---- the faults
 
-    def _strike(self, kind: str, victim: "Party | None", seconds: float | None) -> None:
+    def _strike(self, kind: str, victim: Party | None, seconds: float | None) -> None:
         if kind in ("lighthouse", "lighthouse_sending"):
             self._lighthouse(seconds, arrives=kind == "lighthouse_sending")
         elif kind == "old_journal":
@@ -219,10 +219,10 @@ class Injector:
             elif fate != "spared":
                 self._strike(fate, process, self._rng.choice(DOWN_S))
 
-    def _cut_off(self, victim: "Party", seconds: float | None) -> None:
+    def _cut_off(self, victim: Party, seconds: float | None) -> None:
         victim.cut_off(self._or(seconds, DOWN_S))
 
-    def _kill(self, victim: "Party", seconds: float | None, is_noticed: bool = True) -> None:
+    def _kill(self, victim: Party, seconds: float | None, is_noticed: bool = True) -> None:
         if len(self._world.living()) < 2:
             self.done.pop()
             return
@@ -230,7 +230,7 @@ class Injector:
         delay = self._or(seconds, (0.0, 0.01, 0.2, 1.0, 3.0))
         self._world.after(delay, lambda: self._world.restart(victim.replica_id))
 
-    def _crash_loop(self, victim: "Party", seconds: float | None) -> None:
+    def _crash_loop(self, victim: Party, seconds: float | None) -> None:
         self._crash_again(victim.replica_id, self._rng.choice((3, 5, 9)), seconds)
 
     def _crash_again(self, replica_id: str, deaths: int, seconds: float | None) -> None:
@@ -243,60 +243,60 @@ class Injector:
         after_s = self._or(seconds, (0.05, 0.2, 0.5))
         self._world.after(after_s, lambda: self._crash_again(replica_id, deaths - 1, seconds))
 
-    def _kill_unnoticed(self, victim: "Party", seconds: float | None) -> None:
+    def _kill_unnoticed(self, victim: Party, seconds: float | None) -> None:
         self._kill(victim, seconds, is_noticed=False)
 
-    def _link(self, victim: "Party", seconds: float | None) -> None:
+    def _link(self, victim: Party, seconds: float | None) -> None:
         victim.link_lost("lost", self._or(seconds, (0.005, 0.1, 1.0, 4.0)))
 
-    def _stall(self, victim: "Party", seconds: float | None) -> None:
+    def _stall(self, victim: Party, seconds: float | None) -> None:
         victim.stall_link(self._or(seconds, (0.05, 0.5, 3.0)))
 
-    def _stall_up(self, victim: "Party", seconds: float | None) -> None:
+    def _stall_up(self, victim: Party, seconds: float | None) -> None:
         victim.stall_link(self._or(seconds, (0.05, 0.5, 3.0)), down=False)
 
-    def _stall_down(self, victim: "Party", seconds: float | None) -> None:
+    def _stall_down(self, victim: Party, seconds: float | None) -> None:
         victim.stall_link(self._or(seconds, (0.05, 0.5, 3.0)), up=False)
 
-    def _stop(self, victim: "Party", seconds: float | None) -> None:
+    def _stop(self, victim: Party, seconds: float | None) -> None:
         victim.stop(self._or(seconds, (0.05, 0.5, 3.0, 6.0)))
 
-    def _hold(self, victim: "Party", seconds: float | None) -> None:
+    def _hold(self, victim: Party, seconds: float | None) -> None:
         victim.hold(self._or(seconds, (0.5, 3.0, 6.0)))
 
-    def _agent_link(self, victim: "Party", seconds: float | None) -> None:
+    def _agent_link(self, victim: Party, seconds: float | None) -> None:
         self._world.agents.of(victim).link_lost(self._or(seconds, (0.005, 0.1, 1.0, 4.0)))
 
-    def _agent_stall(self, victim: "Party", seconds: float | None) -> None:
+    def _agent_stall(self, victim: Party, seconds: float | None) -> None:
         self._world.agents.of(victim).stall(self._or(seconds, (0.05, 0.5, 3.0)))
 
-    def _kill_agent(self, victim: "Party", _seconds: float | None) -> None:
+    def _kill_agent(self, victim: Party, _seconds: float | None) -> None:
         if len(self._world.living()) < 2:
             self.done.pop()
             return
         self._world.agents.of(victim).die()
 
-    def _error(self, victim: "Party", _seconds: float | None) -> None:
+    def _error(self, victim: Party, _seconds: float | None) -> None:
         victim.report_spurious_error(self._rng.choice((None, None, 0, 1, 2)))
 
-    def _drain(self, victim: "Party", _seconds: float | None) -> None:
+    def _drain(self, victim: Party, _seconds: float | None) -> None:
         if len(self._world.living()) < 2:
             self.done.pop()
             return
         victim.drain()
 
-    def _hang(self, victim: "Party", seconds: float | None) -> None:
+    def _hang(self, victim: Party, seconds: float | None) -> None:
         victim.hang()
         if seconds is not None:
             self._world.after(seconds, victim.wake_up)
 
-    def _drain_group(self, victim: "Party", _seconds: float | None) -> None:
+    def _drain_group(self, victim: Party, _seconds: float | None) -> None:
         if len(self._world.living()) < 2:
             self.done.pop()
             return
         self._world.lighthouse.drain(victim.replica_id)
 
-    def _broken_path(self, victim: "Party", seconds: float | None) -> None:
+    def _broken_path(self, victim: Party, seconds: float | None) -> None:
         others = [p for p in self._living() if p is not victim]
         if not others:
             self.done.pop()
@@ -309,7 +309,7 @@ class Injector:
         self.broken_paths_s.append(lasts_s)
         self.done[-1] += f"-{other.name}"
 
-    def _leave(self, victim: "Party", _seconds: float | None) -> None:
+    def _leave(self, victim: Party, _seconds: float | None) -> None:
         if len(self._world.living()) < 2:
             self.done.pop()
             return

@@ -19,7 +19,7 @@ class LeaderParty(RankParty):
 
     replica: Leader
 
-    def __init__(self, team: "Team", name: str, initial: Weights) -> None:
+    def __init__(self, team: Team, name: str, initial: Weights) -> None:
         super().__init__(team, name, 0, initial)
         self.replica = team.world.leader_type(team.config, team.world.ranks, team.world.now)
         self.replica.stopwatch.ledger.begin(team.world.now)
@@ -53,7 +53,7 @@ class FollowerParty(RankParty):
 
     replica: Follower
 
-    def __init__(self, team: "Team", name: str, rank: int, initial: Weights) -> None:
+    def __init__(self, team: Team, name: str, rank: int, initial: Weights) -> None:
         super().__init__(team, name, rank, initial)
         self.replica = team.world.follower_type(team.config)
         self.replica.stopwatch.ledger.begin(team.world.now)

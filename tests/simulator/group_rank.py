@@ -22,7 +22,7 @@ class GroupRank(Trainer):
 
     replica: Any
 
-    def __init__(self, team: "Team", name: str, rank: int, initial: Weights) -> None:
+    def __init__(self, team: Team, name: str, rank: int, initial: Weights) -> None:
         super().__init__(team.world, name, team.config.replica_id, initial)
         self.team = team
         self.rank = rank
@@ -48,7 +48,7 @@ class GroupRank(Trainer):
     @abc.abstractmethod
     def receive(self, message: Any) -> None: ...
 
-    def lose(self, ended: "GroupRank") -> None:
+    def lose(self, ended: GroupRank) -> None:
         if not self.replica.have_all_scripts_ended:
             self.team.fail(self, f"{ended.name} ended")
 

@@ -35,7 +35,7 @@ class LighthouseNode:
 
     keeps_its_disk = False  # sabotage: another one leads, and it can write all the same
 
-    def __init__(self, world: "World", config: JobConfig) -> None:
+    def __init__(self, world: World, config: JobConfig) -> None:
         self._world = world
         self.config = config
         self.disk: JournalRecord | None = None
@@ -112,7 +112,7 @@ class LighthouseNode:
         for agent in agents:
             agent.link_lost()
 
-    def depose(self, seconds: float) -> "LighthouseNode":
+    def depose(self, seconds: float) -> LighthouseNode:
         """Another one leads from now on. This one keeps its links until it wants to write, or `seconds` are over."""
         leader = type(self)(self._world, self.config)
         leader.disk, leader._records = self.disk, self._records
@@ -127,7 +127,7 @@ class LighthouseNode:
         """The process is stopped and continued: it notices nothing, its clock keeps running."""
         self._stopped_until = max(self._stopped_until, self._world.now + seconds)
 
-    def on_opened(self, link: int, process: "Party") -> None:
+    def on_opened(self, link: int, process: Party) -> None:
         self._links[link] = self._losses.linked[link] = process
 
     def on_closed(self, link: int, detail: str) -> None:
@@ -136,7 +136,7 @@ class LighthouseNode:
         elif self._former is not None:
             self._former.on_closed(link, detail)
 
-    def agent_opened(self, link: int, agent: "Agent") -> None:
+    def agent_opened(self, link: int, agent: Agent) -> None:
         self._agent_links[link] = agent
 
     def agent(self, event: LinkMessage | LinkClosed) -> None:

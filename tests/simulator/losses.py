@@ -46,7 +46,7 @@ SETTLING = (EventKind.JOB_FOUNDED, EventKind.JOB_ENDED)
 class LossWatch:
     """Watches one life of a lighthouse. Raises Violation."""
 
-    def __init__(self, world: "World", record: JournalRecord | None) -> None:
+    def __init__(self, world: World, record: JournalRecord | None) -> None:
         self._world = world
         # A process is in here until the lighthouse learns that its link has closed.
         self.linked: dict[int, Party] = {}
@@ -121,7 +121,7 @@ class LossWatch:
             self._refused.add((link, process.replica.member))
             self._check_giving_way(process)
 
-    def _check_giving_way(self, process: "Party") -> None:
+    def _check_giving_way(self, process: Party) -> None:
         if not self._has_something_to_lose(process):
             return
         lineage = process.replica.lineage
@@ -135,7 +135,7 @@ class LossWatch:
             if process.name == worker and self._world.now >= process.frozen_until:
                 self._check_giving_way(process)
 
-    def _check_grant(self, survivor: "Party") -> None:
+    def _check_grant(self, survivor: Party) -> None:
         lineage, quorum = survivor.replica.lineage, survivor.replica.quorum
         if lineage is None or quorum is None:
             return
@@ -155,7 +155,7 @@ class LossWatch:
             if is_named and self._has_something_to_lose(process):
                 raise Violation(f"I9 a history begins while {process.name} holds {replica.lineage}")
 
-    def _has_something_to_lose(self, process: "Party") -> bool:
+    def _has_something_to_lose(self, process: Party) -> bool:
         replica = process.replica
         if (
             not process.is_alive
@@ -172,7 +172,7 @@ class LossWatch:
             return False
         return not any(self._carries_on(other, replica.lineage) for other in self._world.leavers)
 
-    def _carries_on(self, other: "Party", lineage: Lineage) -> bool:
+    def _carries_on(self, other: Party, lineage: Lineage) -> bool:
         """The last step does not count: the others may have voted for it, and commit it next."""
         checkers = self._world.checkers
         held = other.replica.lineage

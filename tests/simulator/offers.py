@@ -28,7 +28,7 @@ LOOK_AGAIN_S = 0.01  # at a donor that has not offered the state yet
 class Seen:
     """The first half of a chunk, as it was read."""
 
-    donor: "Trainer"
+    donor: Trainer
     offer: Offer
     memory: Memory
 
@@ -37,7 +37,7 @@ class Transfer:
     """One fetch, from all donors of `move`; it ends when the joiner aborts its collectives."""
 
     def __init__(
-        self, joiner: "Trainer", world: "World", move: Recover, then: Callable[[Weights], None]
+        self, joiner: Trainer, world: World, move: Recover, then: Callable[[Weights], None]
     ) -> None:
         self._joiner = joiner
         self._world = world
@@ -89,7 +89,7 @@ class Transfer:
                 return
         self._soon(max(LOOK_AGAIN_S, self._half_s), self._read)
 
-    def _next_chunk_of(self, relay: "Trainer", arrived: Arrived) -> Memory | None:
+    def _next_chunk_of(self, relay: Trainer, arrived: Arrived) -> Memory | None:
         index = len(self._chunks)
         return arrived.chunks[index] if index < len(arrived.chunks) else None
 
@@ -105,7 +105,7 @@ class Transfer:
         else:
             self._joiner.fail_fetch(self._move, "no donor is left")
 
-    def _look_round(self) -> tuple[list["Trainer"], bool]:
+    def _look_round(self) -> tuple[list[Trainer], bool]:
         """Who offers the state, and whether others may yet; who is gone or has withdrawn it is asked no more."""
         offering: list[Trainer] = []
         left: list[MemberId] = []

@@ -15,7 +15,7 @@ LOOKS_EVERY_S = 15.0
 class Operator:
     """Looks at the job now and then, once no fault comes any more."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._rng = random.Random(f"operator {world.seed}")
         # The processes whose state the operator has discarded.

@@ -28,7 +28,7 @@ class Party(abc.ABC):
     replica: Any  # its machine: a Replica, or in a group of several ranks its Leader or a Follower
     rank = 0  # in its replica group
 
-    def __init__(self, world: "World", name: str, replica_id: str, initial: Weights) -> None:
+    def __init__(self, world: World, name: str, replica_id: str, initial: Weights) -> None:
         self._world = world
         self.name = name
         self.replica_id = replica_id
@@ -147,14 +147,14 @@ class Party(abc.ABC):
 
     # ---- both threads
 
-    def feed(self, event: "ToMember | ReplicaEvent") -> None:
+    def feed(self, event: ToMember | ReplicaEvent) -> None:
         """From the link thread: the training thread sees the outcome a little later."""
         if self.is_alive:
             self._perform(self.replica.receive(event, self._world.now))
             self._world.after_delay("wake", self._advance)
             self._world.faults.reached(type(event).__name__, self)
 
-    def _report(self, event: "ReplicaEvent") -> None:
+    def _report(self, event: ReplicaEvent) -> None:
         """From the training thread, which continues at once."""
         if self.is_alive:
             self._perform(self.replica.receive(event, self._world.now))

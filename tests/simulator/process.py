@@ -21,7 +21,7 @@ class Process(Trainer):
 
     replica: Replica
 
-    def __init__(self, world: "World", name: str, config: ReplicaConfig, initial: Weights) -> None:
+    def __init__(self, world: World, name: str, config: ReplicaConfig, initial: Weights) -> None:
         super().__init__(world, name, config.replica_id, initial)
         self.replica = world.replica_type(config)
         self._batch: Batch = (name, 1)

@@ -22,7 +22,7 @@ MOVES_MAX = 100  # without anything that takes time: more is a spin
 class RankParty(GroupRank):
     """One rank. Its script computes, may wait for a first reduction before it adds a second, and comes to the vote."""
 
-    def __init__(self, team: "Team", name: str, rank: int, initial: Weights) -> None:
+    def __init__(self, team: Team, name: str, rank: int, initial: Weights) -> None:
         super().__init__(team, name, rank, initial)
         self._script_has_ended = False
         self._try: AttemptId | None = None  # the attempt under way

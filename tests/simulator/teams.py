@@ -32,7 +32,7 @@ AGENT_S = (0.1, 0.5, 3.0, 6.0)
 class Team:
     """One start of a group."""
 
-    def __init__(self, world: "World", name: str, config: ReplicaConfig, initial: Weights) -> None:
+    def __init__(self, world: World, name: str, config: ReplicaConfig, initial: Weights) -> None:
         self.world = world
         self.name = name
         self.config = config
@@ -201,7 +201,7 @@ class Script:
     """What the training script does in each step; the same on every rank but where it `divides`."""
 
     def __init__(
-        self, seed: int, faults: "Injector", *, is_sharded: bool | None, optimizers: int
+        self, seed: int, faults: Injector, *, is_sharded: bool | None, optimizers: int
     ) -> None:
         self._rng = random.Random(f"script {seed}")
         # which take turns, a step each: together they are an iteration
@@ -245,7 +245,7 @@ class Script:
 class Teams:
     """All groups of several ranks; none where every group is one process."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._newest: dict[str, Team] = {}
         self._starts: dict[str, int] = {}

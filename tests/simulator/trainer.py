@@ -52,7 +52,7 @@ def _batches(quorum: Quorum, values: Sequence[object]) -> tuple[Batch, ...]:
 class Trainer(Party):
     """A party, as far as the other members of its quorum see it."""
 
-    def __init__(self, world: "World", name: str, replica_id: str, initial: Weights) -> None:
+    def __init__(self, world: World, name: str, replica_id: str, initial: Weights) -> None:
         super().__init__(world, name, replica_id, initial)
         self._settling: QuorumId | None = None  # past its own barrier; what comes of it is next
         self._last_barrier: QuorumId | None = None

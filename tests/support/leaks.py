@@ -22,8 +22,6 @@ INTERPRETER_OWNED = ("multiprocessing.resource_tracker", "multiprocessing.forkse
 # Where the fork server listens; the cache that torch makes when the first optimizer is built in this process; where
 # torchrun keeps logs, and leaves them.
 INTERPRETER_TEMP = ("pymp-", "torchinductor_", "torchelastic_")
-# In a folder that older torches (2.6) make in every process, and leave where one is killed.
-TORCHS_OWN_FILE = "_remote_module_non_scriptable.py"
 
 
 class LeakWatch:
@@ -98,7 +96,7 @@ def _is_interpreters(path: Path) -> bool:
     # its lighthouse, until some later command happens to look for jobs.
     if path.name == f"everstep-{os.getuid()}":
         return True
-    return path.name.startswith(INTERPRETER_TEMP) or (path / TORCHS_OWN_FILE).exists()
+    return path.name.startswith(INTERPRETER_TEMP)
 
 
 def _command(pid: int) -> str:

@@ -130,7 +130,7 @@ def resident_bytes(pid: int) -> int:
     """0 once it has ended."""
     try:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

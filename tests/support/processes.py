@@ -216,7 +216,7 @@ class Spawner:
         self.working_directory.mkdir(exist_ok=True)
         return self.working_directory
 
-    def __enter__(self) -> "Spawner":
+    def __enter__(self) -> Spawner:
         return self
 
     def __exit__(

@@ -25,7 +25,7 @@ class Relay:
         # The first bytes of each direction of each connection.
         self.first_bytes: list[bytes] = []
 
-    def __enter__(self) -> "Relay":
+    def __enter__(self) -> Relay:
         self._run(self._accept)
         return self
 

@@ -1,7 +1,6 @@
 """Python sources as syntax trees, and what they import and use. Nothing is executed."""
 
 import ast
-import gc
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -27,12 +26,7 @@ class Source:
 
     @cached_property
     def tree(self) -> ast.Module:
-        # Python 3.11 fails to parse (SystemError) when the garbage collector has an earlier test's traceback to print.
-        gc.disable()
-        try:
-            return ast.parse(self.text, self.path)
-        finally:
-            gc.enable()
+        return ast.parse(self.text, self.path)
 
     @cached_property
     def nodes(self) -> list[ast.AST]:

@@ -42,7 +42,7 @@ JOB_OPTIONS = (
 )
 
 
-def target_of(args: Namespace) -> "LinkTarget":
+def target_of(args: Namespace) -> LinkTarget:
     """Return the lighthouse and the job that the options or the environment name."""
     from everstep.link.subscribe import target
 

@@ -197,7 +197,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
             )
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    lines = ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
     return "\n".join(_truncate(line, width) for line in lines)
 
 

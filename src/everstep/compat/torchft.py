@@ -237,7 +237,7 @@ class ManagedProcessGroup(MembersGroup):
     def __init__(self, manager: everstep.replica_groups.manager.Manager) -> None:
         super().__init__(engine_of(manager, "ManagedProcessGroup"), manager.backend)
 
-    def register(self, name: str) -> "ManagedProcessGroup":  # noqa: ARG002
+    def register(self, name: str) -> ManagedProcessGroup:  # noqa: ARG002
         return self
 
 

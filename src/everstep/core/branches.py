@@ -53,17 +53,17 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
             return False
         return not any(gap.contains(quorum_id) for gap in self.gaps)
 
-    def continues(self, other: "Branch") -> bool:
+    def continues(self, other: Branch) -> bool:
         """Return whether this branch is `other`, or descends from it."""
         is_same_history = (self.record_id, self.history) == (other.record_id, other.history)
         return is_same_history and self.has_passed(other.newest)
 
-    def up_to(self, quorum_id: QuorumId) -> "Branch":
+    def up_to(self, quorum_id: QuorumId) -> Branch:
         """Return the part of this branch that ends with that quorum."""
         gaps = tuple(gap for gap in self.gaps if gap.epoch <= quorum_id.epoch)
         return Branch(self.record_id, self.history, quorum_id, gaps)
 
-    def whole_history(self) -> "Branch":
+    def whole_history(self) -> Branch:
         """Return a branch with all possible ids. It `continues` every branch of this history."""
         return Branch(self.record_id, self.history, _ABOVE_ALL_IDS)
 

@@ -33,7 +33,7 @@ _NOT_LOGGED = (
 _CURSOR = re.compile(r"(?P<stream>[0-9a-zA-Z_.-]{1,80})-(?P<number>\d{1,18})")
 
 
-class EventKind(str, enum.Enum):
+class EventKind(enum.StrEnum):
     """The type of a JobEvent. `everstep help event kinds` describes each value."""
 
     # The subscription cannot continue from its cursor. `evidence` has the reason, and `snapshot`

@@ -10,25 +10,22 @@ delay.
 
 import heapq
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 import msgspec
 
 from everstep.core.types import Cause, OrderedSet
 
-MemberT = TypeVar("MemberT", bound=Hashable)
-
 # If `expire` is called this long after `next_deadline`, the detector itself counts as late.
 LATENESS_MIN_S = 0.05
 
 
-class SilenceWarning(msgspec.Struct, Generic[MemberT], frozen=True):
+class SilenceWarning[MemberT: Hashable](msgspec.Struct, frozen=True):
     """This silent member is about to be suspected, unless `record_contact` is called first."""
 
     member: MemberT
 
 
-class Suspicion(msgspec.Struct, Generic[MemberT], frozen=True):
+class Suspicion[MemberT: Hashable](msgspec.Struct, frozen=True):
     """This member's deadline has passed, so it is held to have failed."""
 
     member: MemberT
@@ -36,7 +33,7 @@ class Suspicion(msgspec.Struct, Generic[MemberT], frozen=True):
     detail: str
 
 
-class FailureDetector(Generic[MemberT]):
+class FailureDetector[MemberT: Hashable]:
     """Keeps one deadline for each member, and `expire` returns those that have passed.
 
     A member is suspected after `heartbeat_timeout_s` of silence, or `link_grace_s` after its link

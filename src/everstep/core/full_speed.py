@@ -21,7 +21,7 @@ class FullSpeed(msgspec.Struct, frozen=True, array_like=True):
     steps: int = 0
     seconds: Seconds = 0.0
 
-    def after(self, groups: int, took_s: float) -> "FullSpeed":
+    def after(self, groups: int, took_s: float) -> FullSpeed:
         """Return the totals after one more step, which `groups` groups have made in `took_s`."""
         if groups > self.groups:
             # The job has more groups than ever, so begin again from zero. This step is not counted,

@@ -57,14 +57,14 @@ class ImportPlan:
     # The paths and checksums of the user's files. The plan holds only while they are unchanged.
     sources: tuple[tuple[str, int], ...] = ()
 
-    def imports_torch_like(self, other: "ImportPlan") -> bool:
+    def imports_torch_like(self, other: ImportPlan) -> bool:
         return (
             self.allows_torch == other.allows_torch
             and self.allows_compiler == other.allows_compiler
             and self.allocator == other.allocator
         )
 
-    def before(self, refused: Collection[str]) -> "ImportPlan":
+    def before(self, refused: Collection[str]) -> ImportPlan:
         """Return the plan up to its first refused module, on which later ones may depend."""
         for index, module in enumerate(self.modules):
             if module in refused:

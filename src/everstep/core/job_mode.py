@@ -6,7 +6,7 @@ import enum
 WORLD = ""
 
 
-class JobMode(str, enum.Enum):
+class JobMode(enum.StrEnum):
     """The entry `mode` of a job's summary. Programs rely on the values."""
 
     # A failure restarts all ranks, and the script resumes by itself.

@@ -133,7 +133,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def wall_s(self) -> float:
         return max(0.0, self.until - self.began_at)
 
-    def ending_at(self, until: float) -> "JobTime":
+    def ending_at(self, until: float) -> JobTime:
         """Return the same totals on another clock, by which they end at `until`."""
         if not self.began_at:
             return self
@@ -141,7 +141,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         began_at = max(1.0, until - self.wall_s)
         return msgspec.structs.replace(self, began_at=began_at, until=began_at + self.wall_s)
 
-    def after(self, before: Spent, current: Spent, share: float, at: float) -> "JobTime":
+    def after(self, before: Spent, current: Spent, share: float, at: float) -> JobTime:
         """Return these totals plus the time between two snapshots of a member's ledger.
 
         `share` is the fraction of the job's groups that have trained in that time. `at` is the Unix
@@ -159,7 +159,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
             disturbed_s=self.disturbed_s + share * (total_s - training_s),
         )
 
-    def taken_over(self, spent: Spent, at: float) -> "JobTime":
+    def taken_over(self, spent: Spent, at: float) -> JobTime:
         """Return the totals for a member that has fetched them from a peer at `at`.
 
         The peer has waited for the transfer since `until`, so that gap counts as disturbed. But a
@@ -170,7 +170,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
             return self.ending_at(at)
         return msgspec.structs.replace(self, until=at, disturbed_s=self.disturbed_s + gap_s)
 
-    def resumed(self, at: float) -> "JobTime":
+    def resumed(self, at: float) -> JobTime:
         """Return the totals for a job that has read them from a checkpoint at `at`.
 
         Unless the job was stopped, the time since `until` is added to the wall time and to no

@@ -24,7 +24,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from everstep.errors import ConfigError
 from everstep.inprocess.connections import Connections
@@ -53,7 +52,6 @@ CUT_ALL_AFTER_S = 1.0
 _STDERR_FD = 2
 
 _log = logging.getLogger("everstep.restartable")
-_Result = TypeVar("_Result")
 
 
 class Interrupted(BaseException):
@@ -115,7 +113,7 @@ class Interrupter:
             target=self._watch, name="everstep-restartable", daemon=True
         )
 
-    def __enter__(self) -> "Interrupter":
+    def __enter__(self) -> Interrupter:
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError(
                 "call a restartable function on the main thread: a signal can interrupt it only there"
@@ -182,7 +180,7 @@ class Interrupter:
 
     # ---- the main thread
 
-    def call(self, function: Callable[[], _Result]) -> _Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Call the function, and pass on what it returns or raises.
 
         If the function was told to end, this raises Interrupted, even if the function caught it.

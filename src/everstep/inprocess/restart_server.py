@@ -57,7 +57,7 @@ _from_rank_decoder: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(
 # Counts how often the script has invoked a restartable function. It is the same on every rank.
 _invocations = itertools.count()
 # The server processes that this process has started. Each exits by itself, and is reaped later.
-_servers: list["subprocess.Popen[bytes]"] = []
+_servers: list[subprocess.Popen[bytes]] = []
 
 
 class OneRank:

@@ -22,7 +22,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -66,8 +66,6 @@ from everstep.torch_private.script_groups import (
 from everstep.torch_private.script_stores import override_env_rendezvous
 
 _log = logging.getLogger("everstep.restartable")
-_Result = TypeVar("_Result")
-_Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
@@ -177,13 +175,13 @@ class restartable:  # noqa: N801  # used like a function
         if self.hang_timeout_s is not None:
             check_duration("hang_timeout_s", self.hang_timeout_s)
 
-    def __call__(self, function: Callable[..., _Result]) -> Callable[..., _Result]:
+    def __call__[Result](self, function: Callable[..., Result]) -> Callable[..., Result]:
         names = list(inspect.signature(function).parameters)
         position = names.index("attempt") if "attempt" in names else None
 
         @functools.wraps(function)
-        def invoke(*args: object, **kwargs: object) -> _Result:
-            def call_once(attempt: Attempt) -> _Result:
+        def invoke(*args: object, **kwargs: object) -> Result:
+            def call_once(attempt: Attempt) -> Result:
                 if position is None:
                     return function(*args, **kwargs)
                 if len(args) < position:
@@ -191,7 +189,7 @@ class restartable:  # noqa: N801  # used like a function
                 # For `def f(a, attempt, b)`, the script's `f(1, 2)` becomes `f(1, attempt, 2)`.
                 return function(*args[:position], attempt, *args[position:], **kwargs)
 
-            return cast(_Result, _Run(self, call_once).run())
+            return cast(Result, _Run(self, call_once).run())
 
         return invoke
 
@@ -444,7 +442,7 @@ class _Run:
             self._interrupter.interrupt(message.why)
         self._inbox.put(message)
 
-    def _receive(self, *kinds: type[_Message]) -> _Message:
+    def _receive[Message](self, *kinds: type[Message]) -> Message:
         """Return the next message of these kinds. Skip others, which are for an earlier attempt.
 
         Raises NotRestarted if an `Over` message with a reason arrives.

@@ -83,7 +83,7 @@ def get_handler() -> Callable[[RendezvousParameters], RendezvousHandler]:
     return create_handler
 
 
-def create_handler(params: RendezvousParameters) -> "EverstepRendezvousHandler":
+def create_handler(params: RendezvousParameters) -> EverstepRendezvousHandler:
     """Return a handler that has not connected yet.
 
     Raises ConfigError if the endpoint or `--rdzv-conf` is wrong.

@@ -64,7 +64,7 @@ class LastingSaves:
             try:
                 if notes := _lines_of(path):
                     agent_notes.inherit_saves(self._scratch, notes, str(path.absolute()))
-            except OSError as error:  # noqa: PERF203
+            except OSError as error:
                 self._warn(error)
 
     def note_step(self) -> None:

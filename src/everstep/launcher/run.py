@@ -145,7 +145,7 @@ def _rerun_after_split_brain(
     while True:
         try:
             return run_groups()
-        except JobYielded:  # noqa: PERF203 - each pass runs a job
+        except JobYielded:
             log.warning(
                 "two jobs had this name and endpoint, and the other one continues. This node's "
                 "workers restart and copy its state"

@@ -99,7 +99,7 @@ class Lighthouse:
     def url(self) -> str:
         return f"{'https' if self._settings.tls_cert else 'http'}://{self.address}"
 
-    async def __aenter__(self) -> "Lighthouse":
+    async def __aenter__(self) -> Lighthouse:
         tls = tls_context(self._settings)
         listener = bind_socket(self._settings)
         try:
@@ -121,7 +121,7 @@ class Lighthouse:
 
     @classmethod
     @contextlib.contextmanager
-    def in_thread(cls, settings: LighthouseSettings) -> Iterator["Lighthouse"]:
+    def in_thread(cls, settings: LighthouseSettings) -> Iterator[Lighthouse]:
         """Return a context manager that runs a Lighthouse on a background thread, and yields it."""
         lighthouse = cls(settings)
         ready: concurrent.futures.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = (

@@ -137,7 +137,7 @@ class ClusterLinks:
                 connection = _Connection(*await asyncio.wait_for(opening, CONNECT_TIMEOUT_S))
                 stack.callback(connection.writer.transport.abort)
                 await asyncio.wait_for(self._prove_to_listener(connection), HANDSHAKE_S)
-            except (OSError, EOFError, ValueError, asyncio.TimeoutError) as error:
+            except (TimeoutError, OSError, EOFError, ValueError) as error:
                 # NotProven is an OSError, so a refused handshake ends here too.
                 del self._queued_frames[address]
                 self._note_failure(address, error)
@@ -185,7 +185,7 @@ class ClusterLinks:
         with contextlib.closing(connection.writer):
             try:
                 await asyncio.wait_for(self._prove_to_caller(connection), HANDSHAKE_S)
-            except (OSError, EOFError, asyncio.TimeoutError):
+            except TimeoutError, OSError, EOFError:
                 return
             finally:
                 del self._handshaking[connection]
@@ -229,7 +229,7 @@ class ClusterLinks:
                     addresses.add(message.sender.address)
                     self._routes[message.sender.address] = connection
                     self._deliver(message)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The peer is gone, or has sent garbage. The state machine notices both as silence.
             pass
         finally:

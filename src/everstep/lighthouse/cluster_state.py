@@ -35,7 +35,7 @@ class ClusterState:
     def leads(self) -> bool:
         return not self._is_closed and self._raft.leads and self._raft.term == self._term
 
-    def journal(self, job_id: str) -> "ClusterJournal":  # noqa: ARG002 - a cluster has one job
+    def journal(self, job_id: str) -> ClusterJournal:  # noqa: ARG002 - a cluster has one job
         # Each entry of Raft's log holds the whole record, so Raft keeps only the newest entry.
         entry = self._raft.entry
         why_lost = "it was lost with most of the voters" if entry.is_record_lost else ""

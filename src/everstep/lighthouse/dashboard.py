@@ -142,7 +142,7 @@ class Dashboard:
                 while not (await asyncio.wait({rebuild}, timeout=KEEPALIVE_S))[0]:
                     await write(response, b": alive\n\n")
             await self._send_last(response, job_id)
-        except (ConnectionError, asyncio.TimeoutError):
+        except TimeoutError, ConnectionError:
             # The reader went away, or does not read.
             pass
         finally:

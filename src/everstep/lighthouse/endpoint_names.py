@@ -75,7 +75,7 @@ async def _resolve(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
     for endpoint in endpoints:
         try:
             found = await loop.getaddrinfo(*host_and_port(endpoint), type=socket.SOCK_STREAM)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The other agent's next message brings another try.
             continue
         for *_, socket_address in found:

@@ -103,7 +103,7 @@ class EtcdState:
         assert self._lease_renewal is not None, "lead first"
         return await asyncio.shield(asyncio.wrap_future(self._lease_renewal))
 
-    def journal(self, job_id: str) -> "EtcdJournal":
+    def journal(self, job_id: str) -> EtcdJournal:
         return EtcdJournal(self, job_id)
 
     def close(self) -> None:
@@ -252,7 +252,7 @@ class EtcdState:
         while self.leads and not self._stopped.wait(RENEW_INTERVAL_S):
             try:
                 self._renew()
-            except OSError as error:  # noqa: PERF203
+            except OSError as error:
                 why = str(error)
         self._stopped.set()
         # A lease that cannot be revoked ends by itself.

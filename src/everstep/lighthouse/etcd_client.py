@@ -84,7 +84,7 @@ class Etcd:
         for member in tuple(self._members):
             try:
                 return self._call_member(member, method, body)
-            except OSError as error:  # noqa: PERF203
+            except OSError as error:
                 errors.append(error)
                 if self._members[0] == member:
                     # Move this member to the end, so that the next call does not wait for it.

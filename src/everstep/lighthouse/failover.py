@@ -17,7 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 
@@ -53,8 +53,6 @@ POLL_INTERVAL_S = 0.01
 COURSE_INTERVAL_S = 0.5
 
 log = logging.getLogger("everstep.lighthouse")
-
-_Result = TypeVar("_Result")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -164,7 +162,7 @@ class FailoverNode:
         self._on_loop(watch())
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["FailoverNode"]:
+    def running(self) -> Iterator[FailoverNode]:
         """Be in the cluster until the block ends. Then hand the lead over, and stop voting."""
         # Once the thread has started up, it sets this future's result to the Event that stops it.
         ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
@@ -188,12 +186,12 @@ class FailoverNode:
                 self._loop.call_soon_threadsafe(stop.set)
             thread.join(LEAVE_TIMEOUT_S + STOP_TIMEOUT_S)
 
-    def _on_loop(self, work: Coroutine[None, None, _Result]) -> _Result:
+    def _on_loop[Result](self, work: Coroutine[None, None, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     # ---- the thread
 
-    async def _run(self, ready: "concurrent.futures.Future[asyncio.Event]") -> None:
+    async def _run(self, ready: concurrent.futures.Future[asyncio.Event]) -> None:
         self._loop = asyncio.get_running_loop()
         async with contextlib.AsyncExitStack() as stack:
             runner = web.AppRunner(self._agent_http_app(), access_log=None, shutdown_timeout=0.1)
@@ -348,7 +346,7 @@ class FailoverNode:
             )
             await asyncio.sleep(COURSE_INTERVAL_S)
 
-    async def _stop_leading(self, leading: "asyncio.Task[None]") -> None:
+    async def _stop_leading(self, leading: asyncio.Task[None]) -> None:
         leading.cancel()
         await asyncio.wait({leading})
 

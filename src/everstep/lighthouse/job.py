@@ -15,7 +15,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from everstep.core.events import JobEvent, Publish
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
@@ -66,9 +66,6 @@ class JobMachine(Machine[Any], Protocol):
     def start(self, now: float, /) -> list[Effect]: ...
 
 
-MachineT = TypeVar("MachineT", bound=JobMachine)
-
-
 def make_machine(
     job_id: str,
     settings: LighthouseSettings,
@@ -109,7 +106,7 @@ def make_machine(
     return kind(config, record, is_journal_damaged=is_journal_damaged)
 
 
-class Job(Generic[MachineT]):
+class Job[MachineT: JobMachine]:
     """One state machine and its links. It runs on the server's loop, except for journal writes.
 
     If `journal` is None, the records are kept in memory only. `on_event` gets the entries of the
@@ -122,7 +119,7 @@ class Job(Generic[MachineT]):
         job_id: str,
         machine: MachineT,
         links: LinkServer,
-        on_crash: Callable[["Job[MachineT]", Exception], None],
+        on_crash: Callable[[Job[MachineT], Exception], None],
         on_event: Callable[[JobEvent], None],
         journal: AnyJournal | None = None,
         executor: concurrent.futures.Executor | None = None,

@@ -126,7 +126,7 @@ class StateDir:
         if fd >= 0:
             os.close(fd)
 
-    def journal(self, job_id: str) -> "Journal":
+    def journal(self, job_id: str) -> Journal:
         return Journal(self._path / _file_name(job_id), job_id)
 
     def check(self) -> None:

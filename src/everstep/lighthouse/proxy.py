@@ -110,7 +110,7 @@ class Proxy:
         self._destination_changed.set_result(None)
         self._destination_changed = asyncio.get_running_loop().create_future()
 
-    def _start_routing(self, connection: "_NewConnection") -> None:
+    def _start_routing(self, connection: _NewConnection) -> None:
         if len(self._routing_tasks) >= UNROUTED_MAX:
             oldest = next(iter(self._routing_tasks))
             del self._routing_tasks[oldest]
@@ -124,7 +124,7 @@ class Proxy:
 
         task.add_done_callback(forget)
 
-    async def _route(self, connection: "_NewConnection") -> None:
+    async def _route(self, connection: _NewConnection) -> None:
         await asyncio.wait({connection.head_received}, timeout=KEEPALIVE_TIMEOUT_S)
         if not connection.head_received.done() or connection.transport.is_closing():
             return
@@ -143,7 +143,7 @@ class Proxy:
         if not connection.is_passed and not is_link:
             connection.pass_to(self._agent_http_protocol())
 
-    async def _pass_to_lighthouse(self, connection: "_NewConnection", is_link: bool) -> None:
+    async def _pass_to_lighthouse(self, connection: _NewConnection, is_link: bool) -> None:
         """Pass the connection to the lighthouse, as soon as there is one that can be reached."""
         while not connection.is_passed and not connection.transport.is_closing():
             if is_link and self.refuses_links and not connection.is_relayed:
@@ -160,7 +160,7 @@ class Proxy:
             else:
                 await self._relay(connection, destination)
 
-    async def _relay(self, connection: "_NewConnection", leader: Peer) -> None:
+    async def _relay(self, connection: _NewConnection, leader: Peer) -> None:
         """Try once to connect the client with the leader's proxy.
 
         If that fails, pause before returning, since the caller tries again at once. A change of
@@ -195,7 +195,7 @@ class _NewConnection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, on_connect: Callable[["_NewConnection"], None]) -> None:
+    def __init__(self, on_connect: Callable[[_NewConnection], None]) -> None:
         self._on_connect = on_connect
         self.head = b""
         self.is_relayed = False
@@ -256,7 +256,7 @@ class _RelayEnd(asyncio.Protocol):
         self._has_transport = False
         self._has_received_eof = False
 
-    def make_other_end(self) -> "_RelayEnd":
+    def make_other_end(self) -> _RelayEnd:
         self._other = _RelayEnd()
         self._other._other = self
         return self._other

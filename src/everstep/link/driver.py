@@ -9,14 +9,12 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from everstep.core.messages import Effect
 
-EventT = TypeVar("EventT", contravariant=True)
 
-
-class Machine(Protocol[EventT]):
+class Machine[EventT](Protocol):
     """The methods that a state machine of core/ needs, so that a Driver can run it."""
 
     def receive(self, event: EventT, now: float, /) -> list[Effect]: ...
@@ -24,7 +22,7 @@ class Machine(Protocol[EventT]):
     def next_deadline(self) -> float | None: ...
 
 
-class Driver(Generic[EventT]):
+class Driver[EventT]:
     """Calls one state machine, and hands the effects of every call to `perform`, in order.
 
     `perform` must not block, and must not call the driver.

@@ -66,7 +66,7 @@ class BrokenWeights:
     """Makes the joint checks of one training, and raises their findings. Use it on the training thread."""
 
     # This training has begun most recently, and its weights have not been checked at its end.
-    unchecked: "weakref.ref[BrokenWeights] | None" = None
+    unchecked: weakref.ref[BrokenWeights] | None = None
 
     def __init__(
         self, agent: AgentClient, choice: Choice, health: HealthCheck, saver: Saver, skips: Skips

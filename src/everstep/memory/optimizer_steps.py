@@ -25,7 +25,7 @@ Gradients = dict[str, dict[int, torch.Tensor | None]]
 class _UsedGradient(NamedTuple):
     """An optimizer's first gradient, as its latest step has left it."""
 
-    tensor: "weakref.ref[torch.Tensor]"
+    tensor: weakref.ref[torch.Tensor]
     # The tensor's version counter, which grows with each in-place write.
     writes: int
 

@@ -74,7 +74,7 @@ class OtherOptimizers:
         return ""
 
     def _is_exempt(self, optimizer: Optimizer) -> bool:
-        found = find_objects((Optimizer,), is_thorough=True)
+        found = find_objects((Optimizer,))
         names = (name for name, it in found.items() if it is optimizer)
         is_ignored = any(self._ignored.has((it,)) for name in names for it in Names([name]).names)
         return is_ignored or _is_within(optimizer, self._objects.by_name.values())

@@ -1,14 +1,12 @@
 """The iterator that `epochs()`, `steps()` and `enumerate()` return to the script."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from everstep.monitor.breaks import is_left_by_exit, is_left_on_purpose
 
-T = TypeVar("T")
 
-
-class ScriptLoop(Generic[T]):
+class ScriptLoop[T]:
     """An iterator with the length of the whole loop, for progress bars."""
 
     def __init__(

@@ -15,14 +15,8 @@ Nothing here imports torch. The names below are loaded when they are first used,
 worker imports this package before its script begins.
 """
 
-import importlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from everstep.monitor.client import RankMonitorClient as RankMonitorClient
-    from everstep.monitor.client import RankMonitorClientError as RankMonitorClientError
-    from everstep.monitor.events import WorkloadAction as WorkloadAction
-    from everstep.monitor.events import WorkloadControlRequest as WorkloadControlRequest
+lazy from everstep.monitor.client import RankMonitorClient, RankMonitorClientError
+lazy from everstep.monitor.events import WorkloadAction, WorkloadControlRequest
 
 __all__ = [
     "RankMonitorClient",
@@ -30,15 +24,3 @@ __all__ = [
     "WorkloadAction",
     "WorkloadControlRequest",
 ]
-_MODULE_OF = {
-    "RankMonitorClient": "everstep.monitor.client",
-    "RankMonitorClientError": "everstep.monitor.client",
-    "WorkloadAction": "everstep.monitor.events",
-    "WorkloadControlRequest": "everstep.monitor.events",
-}
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULE_OF:
-        raise AttributeError(f"module 'everstep.monitor' has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULE_OF[name]), name)

@@ -114,6 +114,6 @@ def _usage_of(process: Process, traffic: dict[int, int]) -> _Usage:
         # Only `read_bytes` shows the reads of a mapped file.
         io_bytes = sum(int(counts[name]) for name in ("rchar", "wchar", "read_bytes"))
         sockets = tcp_traffic.socket_inodes(process.pid)
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return _Usage(cpu_s, None, {})
     return _Usage(cpu_s, io_bytes, {inode: traffic[inode] for inode in sockets if inode in traffic})

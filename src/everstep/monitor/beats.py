@@ -146,7 +146,7 @@ class Beats:
         """
         try:
             found: SectionHandle = self._local.thread.sections[name]
-        except (AttributeError, KeyError):
+        except AttributeError, KeyError:
             return self._new_section(name)
         return found
 

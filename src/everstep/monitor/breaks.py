@@ -11,14 +11,11 @@ from types import FrameType
 
 # `break` and `return` drop the loop's iterator with one of these. Neither can raise an exception.
 _DROPS_ITERATOR = ("POP_TOP", "POP_ITER")
-# An exit loads one of these names, and perhaps its code. The instructions depend on Python's release.
+# An exit loads one of these names, and perhaps its code.
 _EXITS = ("exit", "quit", "SystemExit")
-_LOADS_NAME = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD")
+_LOADS_NAME = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_ATTR")
 _LOADS_CONSTANT = ("LOAD_CONST", "LOAD_SMALL_INT")
-_CALLS_OR_RAISES = (
-    *("CALL", "CALL_FUNCTION", "CALL_METHOD", "RAISE_VARARGS"),
-    *("PRECALL", "PUSH_NULL", "EXTENDED_ARG"),
-)
+_CALLS_OR_RAISES = ("CALL", "RAISE_VARARGS", "PUSH_NULL", "EXTENDED_ARG")
 
 
 def is_left_on_purpose() -> bool:

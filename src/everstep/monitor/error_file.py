@@ -157,9 +157,7 @@ def handled_error() -> BaseException | None:
     """
     import threading
 
-    found = sys._current_exceptions().get(threading.main_thread().ident or 0)
-    # Before Python 3.12 this is a tuple like that of sys.exc_info().
-    return found[1] if isinstance(found, tuple) else found
+    return sys._current_exceptions().get(threading.main_thread().ident or 0)
 
 
 def _argparse_message(trace: TracebackType | None) -> str:

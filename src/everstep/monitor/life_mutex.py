@@ -65,6 +65,6 @@ def wait_for_release(words: page.Words, timeout_s: float) -> bool:
     return error != errno.ETIMEDOUT
 
 
-def _mutex_in(words: page.Words) -> "ctypes.Array[ctypes.c_uint64]":
+def _mutex_in(words: page.Words) -> ctypes.Array[ctypes.c_uint64]:
     kind = ctypes.c_uint64 * page.LIFE_MUTEX_WORDS
     return kind.from_buffer(words, page.W_LIFE_MUTEX * page.WORD_BYTES)

@@ -69,7 +69,7 @@ def read_stat(path: str) -> list[str]:
         with open(path, encoding="utf-8", errors="replace") as file:
             # The name is in parentheses, and may itself contain spaces and parentheses.
             return file.read().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 
@@ -135,7 +135,7 @@ def has_signal(path: str, name: str, signal_number: int) -> bool:
         start = text.index(name.encode())
         _label, hex_mask, *_ = text[start:].split(maxsplit=2)
         return bool(int(hex_mask, 16) & (1 << (signal_number - 1)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -83,7 +83,7 @@ class Monitor:
 
     # ---- any thread
 
-    def __enter__(self) -> "Monitor":
+    def __enter__(self) -> Monitor:
         self._pipe_read, self._pipe_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         # If the kernel refuses a pipe of this size, the default size will do.
         with contextlib.suppress(OSError):

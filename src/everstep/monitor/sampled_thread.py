@@ -1,6 +1,5 @@
 """Tells the sampler where the training thread is, from that thread's frames."""
 
-import gc
 import sys
 import threading
 from types import FrameType
@@ -57,13 +56,7 @@ class SampledThread:
 
     def _frames(self) -> list[FrameType]:
         """Return the thread's frames, the innermost first."""
-        # Up to Python 3.11, a collection within `_current_frames` can deadlock.
-        must_pause_gc = sys.version_info < (3, 12) and gc.isenabled()
-        if must_pause_gc:
-            gc.disable()
         frame = sys._current_frames().get(self._ident)
-        if must_pause_gc:
-            gc.enable()
         frames = []
         while frame is not None:
             frames.append(frame)

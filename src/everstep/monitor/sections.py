@@ -47,7 +47,7 @@ class SectionHandle:
         "track",
     )
 
-    def __init__(self, beats: PageWriter, name: str, row_start: int, thread: "ThreadState") -> None:
+    def __init__(self, beats: PageWriter, name: str, row_start: int, thread: ThreadState) -> None:
         """`row_start` is the index of the first word of the section's row in the page."""
         self._beats = beats
         self._row_start = row_start
@@ -117,7 +117,7 @@ class UnwatchedSection(SectionHandle):
     __slots__ = ("_shared_row_start",)
 
     def __init__(
-        self, beats: PageWriter, name: str, shared_row_start: int, thread: "ThreadState"
+        self, beats: PageWriter, name: str, shared_row_start: int, thread: ThreadState
     ) -> None:
         # The base class needs a row to write to, so it gets the dummy, which the agent ignores.
         super().__init__(beats, name, page.DUMMY_ROW_START, thread)

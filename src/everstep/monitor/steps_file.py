@@ -30,7 +30,7 @@ _DONE_OFFSET = _FIELDS.size - 1
 _DEPARTED_OFFSET = _FIELDS.size
 
 # Each running Manager has a StepsFile in here, with or without an agent.
-_in_use: "weakref.WeakSet[StepsFile]" = weakref.WeakSet()
+_in_use: weakref.WeakSet[StepsFile] = weakref.WeakSet()
 
 
 class Progress(NamedTuple):
@@ -52,7 +52,7 @@ def read_progress(path: Path) -> Progress | None:
     try:
         data = path.read_bytes()
         steps, reached, is_done = _FIELDS.unpack_from(data)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return Progress(steps, reached, is_done, has_departed=len(data) > _FIELDS.size)
 
@@ -61,7 +61,7 @@ def read_note(path: Path) -> ScriptNote:
     """Return the note beside this steps file, or an empty one if the worker has written none."""
     try:
         return msgspec.json.decode(Path(f"{path}.note").read_bytes(), type=ScriptNote)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return ScriptNote()
 
 

@@ -83,7 +83,7 @@ class Call:
             return self._continue_handshake()
         except BlockingIOError:
             return False
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             if self._tries >= TRIES_MAX:
                 raise
             self.sock.close()

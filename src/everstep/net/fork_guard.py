@@ -100,7 +100,7 @@ def _inspect(fd: int) -> _Socket | None:
         inode = os.fstat(fd).st_ino
         # Without SOCK_NONBLOCK, Python would apply `setdefaulttimeout()` to the parent's socket.
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return None
     try:
         if sock.family not in (socket.AF_INET, socket.AF_INET6) or sock.proto != socket.IPPROTO_TCP:

@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Container
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -24,9 +24,6 @@ from everstep.net.gate import Gate
 # The limit for the partly received frames of all peers together, and for each peer's send queue.
 BUFFERED_BYTES_MAX = 256 * 1024 * 1024
 _READ_BYTES = 64 * 1024
-
-_MessageT = TypeVar("_MessageT")
-_MessageT_contra = TypeVar("_MessageT_contra", contravariant=True)
 
 
 @dataclass(eq=False)
@@ -45,19 +42,19 @@ class Connection:
     events: int = select.EPOLLIN
 
 
-class Handler(Protocol[_MessageT_contra]):
+class Handler[MessageT](Protocol):
     """The protocol that a FrameServer serves. Its methods run on the server's thread."""
 
     def on_connect(self, connection: Connection) -> None: ...
 
-    def on_message(self, connection: Connection, message: _MessageT_contra) -> None:
+    def on_message(self, connection: Connection, message: MessageT) -> None:
         """Handle a message. Raise IllegalFrame to have its sender disconnected."""
 
     def on_disconnect(self, connection: Connection) -> None:
         """Handle a closed connection. This is called once, and never from within `send`."""
 
 
-class FrameServer(Generic[_MessageT]):
+class FrameServer[MessageT]:
     """Serves the connections of one gate, which it owns. Call `poll` in a loop.
 
     Any thread may call `send`, `hang_up` and `fds`. Only the polling thread may call the others.
@@ -66,8 +63,8 @@ class FrameServer(Generic[_MessageT]):
     def __init__(
         self,
         gate: Gate,
-        handler: Handler[_MessageT],
-        decoder: "msgspec.msgpack.Decoder[_MessageT]",
+        handler: Handler[MessageT],
+        decoder: msgspec.msgpack.Decoder[MessageT],
         frame_bytes_max: int,
         buffered_bytes_max: int = BUFFERED_BYTES_MAX,
     ) -> None:

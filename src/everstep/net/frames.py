@@ -9,13 +9,11 @@ and for in-memory checkpoints. local_messages.py sends them over a Unix socket, 
 import socket
 import struct
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
 LENGTH = struct.Struct(">I")
 
-_MessageT = TypeVar("_MessageT")
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -33,9 +31,9 @@ def frame(message: object) -> bytes:
     return LENGTH.pack(len(payload)) + payload
 
 
-def read_message(
-    read: Callable[[int], bytes], decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
-) -> _MessageT:
+def read_message[MessageT](
+    read: Callable[[int], bytes], decoder: msgspec.msgpack.Decoder[MessageT], bytes_max: int
+) -> MessageT:
     """Wait for the next message. `read(count)` must return exactly `count` bytes, or raise."""
     length = _checked_length(read(LENGTH.size), bytes_max)
     return _decode(read(length), decoder)
@@ -52,9 +50,9 @@ def read_exactly(sock: socket.socket, count: int) -> bytes:
     return data
 
 
-def take_message(
-    received: bytearray, decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
-) -> _MessageT | None:
+def take_message[MessageT](
+    received: bytearray, decoder: msgspec.msgpack.Decoder[MessageT], bytes_max: int
+) -> MessageT | None:
     """Remove the first frame from `received` and return its message, or None if it is partial."""
     if len(received) < LENGTH.size:
         return None
@@ -73,7 +71,7 @@ def _checked_length(head: bytes | bytearray, bytes_max: int) -> int:
     return length
 
 
-def _decode(payload: bytes, decoder: "msgspec.msgpack.Decoder[_MessageT]") -> _MessageT:
+def _decode[MessageT](payload: bytes, decoder: msgspec.msgpack.Decoder[MessageT]) -> MessageT:
     try:
         return decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

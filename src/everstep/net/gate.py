@@ -137,7 +137,7 @@ class Gate:
                 break
             try:
                 sock, _ = self._listener.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 # No connection is waiting, or its caller has already disconnected.
                 break
             except OSError:  # no descriptors left

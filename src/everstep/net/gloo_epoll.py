@@ -23,7 +23,7 @@ class _Event(ctypes.Structure):
     """This is `struct epoll_event` of linux/eventpoll.h, which is packed on x86-64 alone."""
 
     _pack_ = 1 if os.uname().machine == "x86_64" else 0
-    # Python 3.14 warns of a packed structure that does not name this layout.
+    # ctypes warns of a packed structure that does not name this layout.
     _layout_ = "ms"
     _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
 

@@ -6,15 +6,12 @@ A worker and its agent pass the files of in-memory checkpoints this way, without
 import functools
 import os
 import socket
-from typing import TypeVar
 
 import msgspec
 
 from everstep.net.frames import frame, read_exactly, read_message
 
 MESSAGE_BYTES_MAX = 16 << 20
-
-T = TypeVar("T")
 
 
 def send_with_file(sock: socket.socket, message: object, descriptor: int | None = None) -> None:
@@ -23,8 +20,8 @@ def send_with_file(sock: socket.socket, message: object, descriptor: int | None 
     sock.sendall(frame(message))
 
 
-def receive_with_file(
-    sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]"
+def receive_with_file[T](
+    sock: socket.socket, decoder: msgspec.msgpack.Decoder[T]
 ) -> tuple[T, int | None]:
     """Return the next message and its descriptor, which the caller must close."""
     _, descriptors, flags, _ = socket.recv_fds(sock, 1, maxfds=1)

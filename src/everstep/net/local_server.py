@@ -10,7 +10,6 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -21,10 +20,8 @@ REQUEST_TIMEOUT_S = 30.0
 BACKLOG = 1024
 _PEER_CREDENTIALS = struct.Struct("iII")
 
-T = TypeVar("T")
 
-
-class LocalServer(Generic[T]):
+class LocalServer[T]:
     """Serves one request per connection, on a thread."""
 
     def __init__(

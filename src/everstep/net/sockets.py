@@ -17,13 +17,10 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import msgspec
 
 from everstep.core.types import Address
-
-_Result = TypeVar("_Result")
 
 # These numbers come from linux/tcp_states.h.
 TCP_CLOSE = 7
@@ -170,9 +167,9 @@ def has_peer_disconnected(opened: OpenSocket) -> bool:
     return state in (TCP_CLOSE, TCP_CLOSE_WAIT)
 
 
-def open_and_identify(
-    open_it: Callable[[], _Result], matches: Callable[[Ends], bool]
-) -> tuple[_Result, OpenSocket]:
+def open_and_identify[ResultT](
+    open_it: Callable[[], ResultT], matches: Callable[[Ends], bool]
+) -> tuple[ResultT, OpenSocket]:
     """Call `open_it`, which opens a socket internally. Return its result and that socket.
 
     The socket is recognised by being new and passing `matches`. A lock keeps calls of this function

@@ -54,8 +54,8 @@ def check_not_replaced(engine: EngineApi, source: Samples, name: str) -> None:
 
 
 def in_steps(
-    engine: EngineApi, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
-) -> Generator[Iterator[Any], None, None]:
+    engine: EngineApi, batches: Generator[Any], wants_more: Callable[[int], bool]
+) -> Generator[Iterator[Any]]:
     """Yield an iterator over the batches of each step.
 
     `wants_more(number)` returns whether a step that has `number` batches takes another.

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import torch
 from torch import Tensor
 
-from everstep.core.types import BoundedDict
 from everstep.errors import ConfigError
 from everstep.state.sharded import is_sharded
 from everstep.torch_private.group_registry import (
@@ -64,9 +63,6 @@ _WITHIN_UPDATE = (
 log = logging.getLogger("everstep")
 
 _group_numbers = itertools.count()
-# When torch 2.6 calls a group from C++, it does not keep the Python side of the Work alive, and its
-# wait would never end. So the latest handles are kept here, until they are waited for.
-_unawaited: "dict[int, Work]" = BoundedDict(16)
 
 
 @dataclasses.dataclass
@@ -91,10 +87,10 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: "EngineApi", backend: str, rank: int = 0, size: int = 1) -> None:
+    def __init__(self, engine: EngineApi, backend: str, rank: int = 0, size: int = 1) -> None:
         # This form of the constructor needs no store. The rank and the size may be placeholders,
         # since the methods of those names are overridden below.
-        super().__init__(rank, size)  # type: ignore[call-arg]
+        super().__init__(rank, size)
         self._engine: EngineApi = (
             engine if isinstance(engine, weakref.ProxyTypes) else weakref.proxy(engine)
         )
@@ -198,7 +194,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     # After a graph break, torch.compile would trace them, and fail at the first use of `self`.
 
     @untraced
-    def allreduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def allreduce(self, tensors: Any, opts: Any = None) -> Work:  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
         if any(tensor.is_sparse for tensor in tensors):
@@ -210,7 +206,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     allreduce_coalesced = allreduce
 
     @untraced
-    def reduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def reduce(self, tensors: Any, opts: Any = None) -> Work:  # type: ignore[override]
         """Run an all-reduce whose result only the root keeps."""
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         _, my_rank = self._begin_step()
@@ -218,7 +214,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return self.allreduce(tensors if is_root else [it.detach().clone() for it in tensors], opts)
 
     @untraced
-    def broadcast(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def broadcast(self, tensors: Any, opts: Any = None) -> Work:  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
@@ -249,7 +245,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return True
 
     @untraced
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # noqa: ARG002
         members, my_rank = self._begin_step()
         works = []
         for parts, source in zip(outputs, inputs, strict=True):
@@ -263,7 +259,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return Work(works, outputs)
 
     @untraced
-    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":  # noqa: ARG002
+    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> Work:  # noqa: ARG002
         """As with NCCL, `output` may have any shape that has the right number of elements."""
         members, _ = self._begin_step()
         _check_room(output, source, "all_gather", len(members))
@@ -275,18 +271,18 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return Work([self._gather(source, copy_results)], [output])
 
     @untraced
-    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         pairs = zip(outputs, inputs, strict=True)
         return Work([self.all_gather_single(*pair, opts) for pair in pairs], outputs)
 
     @untraced
-    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
+    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         """`outputs` has a list for each member here, whereas `allgather` has one for each input."""
         return self.allgather(list(zip(*outputs, strict=True)), inputs, opts)
 
     def _gather(
         self, source: Tensor, copy_results: Callable[[Tensor], None], min_bytes: int = 0
-    ) -> "Work":
+    ) -> Work:
         """Start to gather a table. The wait passes it to `copy_results`."""
         members, my_rank = self._begin_step()
         table = _make_rows(len(members), source, my_rank, min_bytes)
@@ -300,7 +296,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return Work([self._reduce(table, "sum", "all_gather")], [], check_and_copy)
 
     @untraced
-    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
         members, _ = self._begin_step()
         # Only the root passes outputs. The other members gather into these scratch tensors.
@@ -308,14 +304,14 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return self.allgather(outputs if any(map(len, outputs)) else scratch, inputs, opts)
 
     @untraced
-    def gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
+    def gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> Work:
         is_root = self.rank() == (0 if opts is None else opts.rootRank)
         return self.gather(
             [_split_elements(output, self.size()) if is_root else []], [source], opts
         )
 
     @untraced
-    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
         """This is a broadcast of all parts, of which each member keeps its own."""
         members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
@@ -328,7 +324,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return Work([broadcast], outputs, lambda: output.copy_(stack[my_rank]))
 
     @untraced
-    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # noqa: ARG002
         """Every member receives all parts, and keeps its own. The parts may differ in size."""
         members, my_rank = self._begin_step()
         _check_count(len(inputs), members)
@@ -362,7 +358,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         output_sizes: list[int],
         source_sizes: list[int],
         opts: Any = None,
-    ) -> "Work":
+    ) -> Work:
         members, _ = self._begin_step()
         size = len(members)
         outputs = torch.split(output, output_sizes) if output_sizes else _split_evenly(output, size)
@@ -379,7 +375,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     recv = recv_anysource = send  # type: ignore[assignment]
 
     @untraced
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
         members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
         for parts, output in zip(inputs, outputs, strict=True):
@@ -398,13 +394,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         )
 
     @untraced
-    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
+    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> Work:
         return self.reduce_scatter_single_coalesced([output], [source], opts)
 
     @untraced
-    def reduce_scatter_single_coalesced(
-        self, outputs: Any, inputs: Any, opts: Any = None
-    ) -> "Work":
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         parts = [_split_elements(source, self.size()) for source in inputs]
         return self.reduce_scatter(outputs, parts, opts)
 
@@ -415,19 +409,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         )
 
     @untraced
-    def barrier(self, opts: Any = None) -> "Work":  # noqa: ARG002
+    def barrier(self, opts: Any = None) -> Work:  # noqa: ARG002
         token = torch.zeros(1, device="cpu")
         return Work([self._reduce(token, "sum", "barrier")], [token])
 
-    # torch before 2.13 calls them by these names.
-    _allgather_base = all_gather_single  # type: ignore[assignment]
-    _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
-    allgather_into_tensor_coalesced = all_gather_single_coalesced  # type: ignore[assignment]
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # type: ignore[assignment]
-    gather_into_tensor = gather_single
-    alltoall_base = all_to_all_single  # type: ignore[assignment]
-
-    def _reduce(self, tensor: Tensor, op: str, name: str) -> "AllReduce | Work":
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
         """Start the all-reduce behind an operation. `name` is that of torch's function."""
         if objection := self._objection_to(name):
             # An optimizer that only reduces a norm is safe.
@@ -515,7 +501,7 @@ class Work(torch.distributed.Work):
 
     def __init__(
         self,
-        handles: "Sequence[AllReduce | Work]",
+        handles: Sequence[AllReduce | Work],
         outputs: Any,
         copy_results: Callable[[], object] = lambda: None,
     ) -> None:
@@ -523,11 +509,9 @@ class Work(torch.distributed.Work):
         self._handles = handles
         self._outputs = outputs
         self._copy_results: Callable[[], object] | None = copy_results
-        _unawaited[id(self)] = self
 
     @untraced
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:  # noqa: ARG002
-        _unawaited.pop(id(self), None)
         for handle in self._handles:
             handle.wait()
         copy_results, self._copy_results = self._copy_results, None

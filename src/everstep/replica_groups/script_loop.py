@@ -7,14 +7,11 @@ joining group. In a restarted group, they begin at the job's current position.
 import logging
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Generic, TypeVar
 
 from everstep.core.loop.kinds import STEPS, Start
 from everstep.errors import ConfigError
 from everstep.replica_groups.data.own_loader import OwnLoader
 from everstep.replica_groups.engine.api import EngineApi, Unit
-
-T = TypeVar("T")
 
 # An iteration may end without a committed step: it accumulates gradients, or its step aborts. This
 # many such iterations in a row mean a mistake in the script.
@@ -37,7 +34,7 @@ class Steps:
         with self._engine.within(STEPS):
             yield from self._engine.follow_loop(STEPS, f"steps({self._count})", self._steps())
 
-    def _steps(self) -> Generator[int, None, None]:
+    def _steps(self) -> Generator[int]:
         # `begin_work` begins a step. If necessary, it first joins the job and gets its state,
         # including the step count.
         if not self._engine.has_joined:
@@ -97,7 +94,7 @@ class Iterations:
         return self._engine.iterate_range(self._numbers, self._unit, self._name)
 
 
-class Batches(Generic[T]):
+class Batches[T]:
     """A loader's batches with their indices, from the job's current one on."""
 
     def __init__(self, engine: EngineApi, loader: Iterable[T], start: int) -> None:

@@ -20,7 +20,7 @@ import collections
 import logging
 import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -49,8 +49,6 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.positions import check_position
 from everstep.settings.checks import check_count
 
-Shard = TypeVar("Shard")
-
 # The others wait this long for a seek, once. That is about what a step without this group costs.
 SEEK_GRACE_S = 1.0
 # While no group has a batch, each waits this long for its shard before an attempt. The attempts
@@ -61,7 +59,7 @@ _NO_BATCH = "no replica group has a batch: their shards are being opened, or can
 log = logging.getLogger("everstep")
 
 
-class ShardedLoader(Generic[Shard]):
+class ShardedLoader[Shard]:
     """Yields the batches of a list of shards. Each is trained on once, even if groups fail.
 
         loader = es.ShardedLoader(manager, files, open_shard)
@@ -256,11 +254,11 @@ class ShardedLoader(Generic[Shard]):
 
     # ---- drawing
 
-    def _batches(self) -> Generator[Any, None, None]:
+    def _batches(self) -> Generator[Any]:
         with self._engine.within(DRAWS):
             yield from self._draws()
 
-    def _draws(self) -> Generator[Any, None, None]:
+    def _draws(self) -> Generator[Any]:
         check_not_replaced(self._engine, self, self._name)
         positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._queue.has_ended)

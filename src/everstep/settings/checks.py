@@ -6,12 +6,10 @@ raises a ConfigError that has this name, the value, and what is allowed.
 
 import math
 from collections.abc import Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 from everstep.core.types import JOB_ID_CHARS_MAX
 from everstep.errors import ConfigError
-
-T = TypeVar("T")
 
 
 def check_duration(name: str, value: object) -> None:
@@ -45,7 +43,7 @@ def check_name(name: str, value: str, chars_max: int) -> None:
         )
 
 
-def one_or_several(names: Iterable[T]) -> tuple[T, ...]:
+def one_or_several[T](names: Iterable[T]) -> tuple[T, ...]:
     """Return the names as a tuple. One text is one name, and not a name for each letter."""
     if isinstance(names, str) and names:
         return (cast(T, names),)

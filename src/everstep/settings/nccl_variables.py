@@ -39,19 +39,6 @@ def missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
 
 
-def recorder_default(environ: Mapping[str, str], release: tuple[int, int] | None) -> dict[str, str]:
-    """Return what turns the flight recorder on in a torch that has it off, unless the user chose.
-
-    This is for a job without replica groups. Its agents read the recorder to find a hung rank.
-    """
-    is_configured = "TORCH_FR_BUFFER_SIZE" not in missing_nccl_defaults(environ)
-    if is_configured or release is None or release >= (2, 11):
-        return {}
-    name = "TORCH_FR_BUFFER_SIZE" if release >= (2, 8) else "TORCH_NCCL_TRACE_BUFFER_SIZE"
-    # This is the default of later releases.
-    return {name: "2000"}
-
-
 def nvls_default(environ: Mapping[str, str]) -> dict[str, str]:
     """Return what turns NVLink SHARP (NVLS) off, unless the user has configured it.
 

@@ -70,7 +70,7 @@ class RendezvousConf:
     is_join_timeout_given: bool = False
 
     def spec(
-        self, *, node_id: str, nonce: str, nodes: tuple[int, int], placement: "NodePlacement"
+        self, *, node_id: str, nonce: str, nodes: tuple[int, int], placement: NodePlacement
     ) -> NodeSpec:
         """Return the description that this node sends to the lighthouse.
 

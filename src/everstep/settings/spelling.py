@@ -14,13 +14,10 @@ import math
 import os
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from everstep.errors import ConfigError
 from everstep.settings import placeholders
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 # A value before it is parsed. Only a config file can give a list or a table.
 Written = str | tuple[str, ...] | Mapping[str, str]
@@ -56,7 +53,7 @@ class ValueErrorWithHint(ValueError):
 
 
 @dataclasses.dataclass(frozen=True)
-class Kind(Generic[T_co]):
+class Kind[T]:
     """One type of value, such as a count or a duration, with the functions that parse it.
 
     `expected` completes the sentence "it must be ...". The functions raise ValueError for what they
@@ -68,19 +65,19 @@ class Kind(Generic[T_co]):
     """
 
     expected: str
-    read: Callable[[str], T_co]
-    read_list: Callable[[tuple[str, ...]], T_co] | None = None
-    read_table: Callable[[Mapping[str, str]], T_co] | None = None
+    read: Callable[[str], T]
+    read_list: Callable[[tuple[str, ...]], T] | None = None
+    read_table: Callable[[Mapping[str, str]], T] | None = None
     warning_for: Callable[[Any], str] | None = None
 
-    def parse(self, written: Written, where: str) -> T_co:
+    def parse(self, written: Written, where: str) -> T:
         """Parse the value, or raise ConfigError. `where` names its source in the message."""
         value = self._read_any(written, where)
         if self.warning_for is not None and (warning := self.warning_for(value)):
             log.warning("%s: %s", where, warning)
         return value
 
-    def _read_any(self, written: Written, where: str) -> T_co:
+    def _read_any(self, written: Written, where: str) -> T:
         try:
             if isinstance(written, str):
                 return self.read(written)
@@ -329,7 +326,7 @@ def pairs(text: str, separator: str) -> dict[str, str]:
     return found
 
 
-def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
+def listed[T](expected: str, read: Callable[[str], T]) -> Kind[T]:
     """Return a Kind that accepts comma-separated text or, from a config file, a list."""
     return Kind(expected, read, read_list=lambda written: read(",".join(written)))
 

@@ -8,8 +8,7 @@ from everstep.errors import ConfigError
 
 # docs/reference/compatibility.md says which tests have run on which release. pyproject.toml also
 # names the oldest.
-OLDEST = (2, 6)
-OLDEST_WITH_NCCL = (2, 14)
+OLDEST = (2, 15)
 NEWEST_TESTED = (2, 16)
 
 _RELEASE = re.compile(r"(\d+)\.(\d+)")
@@ -46,19 +45,6 @@ def check_torch(torch: ModuleType) -> None:
             "collectives misbehave, use the tested torch release, or a newer Everstep",
             version,
             _dotted(NEWEST_TESTED),
-        )
-
-
-def warn_of_untried_nccl(version: str) -> None:
-    """Warn of a torch whose NCCL backend is older than any that Everstep has run with."""
-    if release_of(version) < OLDEST_WITH_NCCL:
-        _log.warning(
-            "NCCL has not been tested with torch %s, only with %s to %s; if groups hang or die "
-            "when a peer dies, run pip install --upgrade 'torch>=%s'",
-            version,
-            _dotted(OLDEST_WITH_NCCL),
-            _dotted(NEWEST_TESTED),
-            _dotted(OLDEST_WITH_NCCL),
         )
 
 

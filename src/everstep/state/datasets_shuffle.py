@@ -189,7 +189,7 @@ class ResumableShuffle(_LibraryShuffle):  # type: ignore[misc]
 
     # The library makes a new shuffle for each epoch and each worker, which must be resumable too.
 
-    def _like(self, shuffle: Any) -> "ResumableShuffle":
+    def _like(self, shuffle: Any) -> ResumableShuffle:
         return resumable(shuffle)
 
     def shift_rngs(self, *args: Any, **kwargs: Any) -> Any:

@@ -260,7 +260,7 @@ def _encoded_at_once(scalars: list[object] | dict[object, object]) -> msgspec.Ra
     """
     try:
         return msgspec.Raw(encode(scalars))
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return None
 
 

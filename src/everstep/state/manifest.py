@@ -130,11 +130,11 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     def total_bytes(self) -> int:
         return sum(self.region_bytes)
 
-    def is_laid_out_as(self, other: "Manifest") -> bool:
+    def is_laid_out_as(self, other: Manifest) -> bool:
         """Return whether the tensors have the same places in both payloads. Values may differ."""
         return self._layout() == other._layout()
 
-    def _layout(self) -> "Manifest":
+    def _layout(self) -> Manifest:
         return msgspec.structs.replace(self, tree=b"", samples=b"", on_gpu=())
 
 

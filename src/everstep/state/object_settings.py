@@ -48,7 +48,7 @@ class Setting(NamedTuple):
         olds = _items_of(self.key, present) or []
         if len(olds) != len(value):
             olds = [None] * len(value)
-        items = list(map(_written, olds, value))
+        items = list(map(_written, olds, value, strict=True))
         if type(present) is list:
             present[:] = items
         elif isinstance(present, collections.Counter):

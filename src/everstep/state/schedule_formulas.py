@@ -41,7 +41,7 @@ def rates_at(scheduler: Any, count: int) -> list[float] | None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             type(trial).step(trial, count)
-    except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
+    except TypeError, ValueError, LookupError, ArithmeticError, AttributeError:
         return None
     rates = [float(it["lr"]) for it in groups]
     return None if any(map(math.isnan, rates)) else rates

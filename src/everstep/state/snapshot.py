@@ -70,7 +70,7 @@ class Snapshot:
         chunk_bytes: int = CHUNK_BYTES,
         *,
         trained: Collection[int] = (),
-    ) -> "Snapshot":
+    ) -> Snapshot:
         """Return a snapshot of `state`. Call `revoke` before anything in the state changes.
 
         `state` is a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors and

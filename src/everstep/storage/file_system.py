@@ -20,7 +20,7 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 from everstep.errors import ConfigError
 from everstep.net.file_sync import sync_file, sync_folder
@@ -64,7 +64,6 @@ _WRONG_FOLDER_ERRORS = (
 # A file system answers with one of these if it has no such operation, or allows no such path.
 _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EXDEV, errno.EROFS, errno.ENAMETOOLONG)
 
-_Result = TypeVar("_Result")
 
 log = logging.getLogger("everstep")
 
@@ -197,12 +196,12 @@ class Storage:
             self._open()
         return self._file_system
 
-    def with_retries(self, retry_s: float) -> "Storage":
+    def with_retries(self, retry_s: float) -> Storage:
         other = copy.copy(self)
         other.retry_s = retry_s
         return other
 
-    def beside(self, url: str) -> "Storage":
+    def beside(self, url: str) -> Storage:
         """Return another folder on the same storage, with the same settings."""
         return Storage(
             url,
@@ -281,7 +280,7 @@ class Storage:
                     return bucket.size(name)
                 self._fs.invalidate_cache()
                 return int(self._fs.info(self._path(name))["size"])
-            except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            except FileNotFoundError, NotADirectoryError, IsADirectoryError:
                 if is_expected and self._is_listed(name):
                     raise
                 return None
@@ -442,7 +441,7 @@ class Storage:
                 return
             try:
                 self._create(name, [data], len(data))
-            except (FileExistsError, PermissionError):
+            except FileExistsError, PermissionError:
                 # A bucket that forbids overwriting reports the other writer's file as the latter.
                 if not self._is_listed(name) or (data and not self.size(name)):
                     raise
@@ -480,12 +479,12 @@ class Storage:
 
     # ---- writing with renames
 
-    def write(
+    def write[Result](
         self,
         name: str,
-        fill: Callable[[BinaryIO], _Result],
+        fill: Callable[[BinaryIO], Result],
         make_room: Callable[[], bool] = _free_nothing,
-    ) -> _Result:
+    ) -> Result:
         """Write a file by calling `fill(file)`, once for each try, and return `fill`'s result.
 
         `make_room` is called when the disk is full, and returns whether it has deleted anything.
@@ -545,7 +544,7 @@ class Storage:
             file.flush()
             sync_file(file.fileno())
 
-    def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
+    def _write[Result](self, name: str, fill: Callable[[BinaryIO], Result]) -> Result:
         if bucket := self._bucket:
             return bucket.write(name, fill, None)
         self._make_folder_of(name)
@@ -625,13 +624,13 @@ class Storage:
 
     # ---- every call
 
-    def _retry(
+    def _retry[Result](
         self,
         verb: str,
         name: str,
-        call: Callable[[], _Result],
+        call: Callable[[], Result],
         make_room: Callable[[], bool] = _free_nothing,
-    ) -> _Result:
+    ) -> Result:
         # With `retry_s` = 4 the pauses are 1/32, 1/16, ..., 1 and 2 seconds, almost 4 in all.
         pauses_s = [self.retry_s / 2**number for number in range(TRIES_MAX - 1, 0, -1)]
         was_full = False
@@ -639,7 +638,7 @@ class Storage:
         while True:
             try:
                 return call()
-            except (SaveAbandoned, WriteCanceled, ConfigError):
+            except SaveAbandoned, WriteCanceled, ConfigError:
                 raise
             except Exception as error:
                 # Catch everything, since each fsspec backend has its own exception classes.

@@ -101,7 +101,7 @@ def _has_checkpoints(path: str) -> bool:
     """Return whether a local folder, or that of one of its stages, has any checkpoint."""
     try:
         names = os.listdir(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     stages = (os.path.join(path, it) for it in names if it.startswith(STAGE_PREFIX))
     is_checkpoint = "checkpoint.jsonl" in names

@@ -2,16 +2,12 @@
 
 import threading
 from collections.abc import Callable, Iterable, Sized
-from typing import TypeVar
 
 # S3's client has ten connections, and an agent's heartbeats need the other two.
 THREADS = 8
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-def in_parallel(
+def in_parallel[Item, Result](
     function: Callable[[Item], Result], items: Iterable[Item], threads: int = THREADS
 ) -> list[Result]:
     """Return the results in order. Raise the first error, once all running calls have ended.

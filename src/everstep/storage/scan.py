@@ -39,7 +39,7 @@ class Scan:
     stored: Stored
 
     @classmethod
-    def of(cls, directory: Directory) -> "Scan":
+    def of(cls, directory: Directory) -> Scan:
         """Read the directory. Raise ConfigError if a progress record is damaged."""
         listing = directory.listing()
         try:

@@ -2,7 +2,7 @@
 
 So this is the folder to read when a new release of torch breaks Everstep. Each file names the
 private names that it uses, and says why the public ones do not serve. They were checked with
-torch 2.13. No other file imports a private name of torch, but a few spell one out: see the end.
+torch 2.16. No other file imports a private name of torch, but a few spell one out: see the end.
 
 The code that patches torch's modules and classes is here too, apart from the campaign's probe.py.
 What a Manager needs is undone at its end, except for dcp_defaults.py.
@@ -38,14 +38,12 @@ These private names are used outside this folder.
 
 Our classes define them, because torch or a script looks for them there:
 
-    _allgather_base, _reduce_scatter_base   replica_groups/members_group.py
     _device_types, _get_backend             replica_groups/members_group.py
     _set_static_graph                       replica_groups/gradients/ddp_face.py
     _step_supports_amp_scaling              replica_groups/optimizer.py
 
 They are attributes or keys of objects that torch or the script hands over:
 
-    _allgather_base, _reduce_scatter_base   replica_groups/collectives/within_group.py
     _ddp_params_and_buffers_to_ignore       replica_groups/ddp.py
     _ddp_params_and_buffers_to_ignore       replica_groups/engine/ranks/inner_parallelism.py
     _ddp_params_and_buffers_to_ignore       replica_groups/engine/reductions/module_buffers.py

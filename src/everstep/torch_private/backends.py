@@ -63,21 +63,13 @@ class TorchGloo(Protocol):
     def broadcast(self, tensors: list[Tensor], opts: object) -> TorchWork: ...
 
 
-def has_lazy_gloo() -> bool:
-    """Return whether this torch has lazy Gloo devices. torch 2.6 has none."""
-    return "lazy_init" in (torch.distributed.ProcessGroupGloo.create_device.__doc__ or "")
-
-
 def gloo_device(host: str, *, is_lazy: bool = False) -> object:
     """Return a Gloo device that listens on a free port of `host`.
 
     A *lazy* device connects to a peer within the first operation that needs that peer. The caller
     must know when that is, so TORCH_GLOO_LAZY_INIT has no effect here.
     """
-    create = torch.distributed.ProcessGroupGloo.create_device
-    if not has_lazy_gloo():
-        return create(hostname=host)
-    return create(hostname=host, lazy_init=is_lazy)
+    return torch.distributed.ProcessGroupGloo.create_device(hostname=host, lazy_init=is_lazy)
 
 
 class _AllGatherStore(Store):
@@ -130,8 +122,8 @@ def lazy_gloo(
     """Do as `connect_gloo` for a lazy device. The group knows every rank, and connects to none."""
     store = _c10d.HashStore()
     gloo = _new_gloo(me, threads, device, store)
-    # A key is a prefix and the rank. Older releases cannot list keys, but their prefix is known.
-    (own_key,) = store.list_keys() if hasattr(store, "list_keys") else [f"0/{me.rank}"]
+    # A key is a prefix and the rank.
+    (own_key,) = store.list_keys()
     prefix = own_key.removesuffix(str(me.rank))
     for rank, value in enumerate(all_gather(store.get(own_key))):
         store.set(f"{prefix}{rank}", value)  # type: ignore[arg-type]  # bytes are taken as they are
@@ -149,28 +141,28 @@ def _new_gloo(me: Member, threads: int, device: object, store: Store) -> TorchGl
 
 # ---- an NCCL group for one quorum
 #
-# `ProcessGroupNCCL` and `ProcessGroupNCCL2`, their `Options` with `config`, `group_name` and
-# `_timeout`, and the methods `eager_connect_single_device`, `get_error` and `abort`: the reason is
-# the same as for Gloo.
+# `ProcessGroupNCCL2`, its `Options` with `config`, `group_name`, `lazy_init` and `_timeout`, and the
+# methods `eager_connect_single_device`, `get_error` and `abort`: the reason is the same as for Gloo.
 #
-# The store keys of the communicator's id: torch writes the id to the store on rank 0, and reads it
+# The store key of the communicator's id: torch writes the id to the store on rank 0, and reads it
 # from the store on the other ranks. It expects one shared store, but here each rank has a local
 # one. So we copy the id from rank 0's store to the others, and must know its key.
 
 
 class TorchNccl(Protocol):
-    """The methods that we call on torch's ProcessGroupNCCL. Each call releases the GIL."""
+    """The methods that we call on torch's ProcessGroupNCCL2. Each call releases the GIL."""
 
     def allreduce(self, tensors: list[Tensor], opts: object) -> TorchWork: ...
 
     def eager_connect_single_device(self, device: torch.device) -> None: ...
 
+    def get_error(self) -> Any: ...
+
     def abort(self) -> None: ...
 
 
 _NCCL_GROUP = "everstep"
-# ProcessGroupNCCL uses the first key, and ProcessGroupNCCL2 the second.
-_NCCL_ID_KEYS = ("0", f"{_NCCL_GROUP}/nccl_storekey_0")
+_NCCL_ID_KEY = f"{_NCCL_GROUP}/nccl_storekey_0"
 
 
 def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
@@ -182,13 +174,12 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     The store is torch's HashStore, which needs neither a socket nor Python. That matters because
     torch's own threads keep using the store, even while the interpreter shuts down.
     """
-    group_class = _nccl_class()
+    group_class = _c10d.ProcessGroupNCCL2
     options = group_class.Options()
     options.group_name = _NCCL_GROUP  # type: ignore[assignment]  # a name is text
-    # Without `lazy_init`, torch 2.15 and later connect in the constructor. That is too early, since
-    # the members have not exchanged the id yet.
-    if hasattr(options, "lazy_init"):
-        options.lazy_init = True
+    # Without `lazy_init`, torch connects in the constructor. That is too early, since the members
+    # have not exchanged the id yet.
+    options.lazy_init = True
     # A blocking communicator would wait within NCCL for every peer, alive or not. With a
     # non-blocking one, the call that connects returns at once or has a timeout.
     options.config.blocking = 0
@@ -199,38 +190,25 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     return cast(TorchNccl, group_class(store, rank, size, options)), store
 
 
-def _nccl_class() -> "type[_c10d.ProcessGroupNCCL]":
-    """Return the class that "nccl" means in this release of torch.
-
-    Since 2.15 that is ProcessGroupNCCL2. In 2.14 it exists only as a preview.
-    """
-    release = tuple(map(int, torch.__version__.split(".")[:2]))
-    newer: type[_c10d.ProcessGroupNCCL] | None = getattr(_c10d, "ProcessGroupNCCL2", None)
-    return newer if newer is not None and release >= (2, 15) else _c10d.ProcessGroupNCCL
-
-
 def has_nccl_error(nccl: TorchNccl) -> bool:
-    """Return whether torch's watchdog has seen an error of NCCL's. torch 2.6 cannot tell.
+    """Return whether torch's watchdog has seen an error of NCCL's.
 
     An operation's `is_completed` would show that too. But it asks CUDA while it holds the GIL.
     """
-    get_error = getattr(nccl, "get_error", None)
-    return get_error is not None and get_error().name != "SUCCESS"
+    return bool(nccl.get_error().name != "SUCCESS")
 
 
 def wait_for_nccl_id(store: Store, cancelled: threading.Event) -> bytes | None:
     """Wait until rank 0 has made the id, and return it. Return None if `cancelled` is set first."""
     while not cancelled.wait(_POLL_INTERVAL_S):
-        for key in _NCCL_ID_KEYS:
-            if store.check([key]):
-                return bytes(store.get(key))
+        if store.check([_NCCL_ID_KEY]):
+            return bytes(store.get(_NCCL_ID_KEY))
     return None
 
 
 def put_nccl_id(store: Store, nccl_id: bytes) -> None:
-    for key in _NCCL_ID_KEYS:
-        # The stub asks for str, but bytes are taken as they are.
-        store.set(key, nccl_id)  # type: ignore[arg-type]
+    # The stub asks for str, but bytes are taken as they are.
+    store.set(_NCCL_ID_KEY, nccl_id)  # type: ignore[arg-type]
 
 
 # ---- operations of such groups, and their end
@@ -274,9 +252,9 @@ def all_to_all(
     sent_lengths: Sequence[int] = (),
 ) -> TorchWork:
     """Start an all-to-all on torch's Gloo or NCCL group. Without lengths, the parts are equal."""
-    # Older releases of torch have only the second name.
-    start = getattr(group, "all_to_all_single", None) or group.alltoall_base
-    work: TorchWork = start(received, sent, received_lengths, sent_lengths, _c10d.AllToAllOptions())
+    work: TorchWork = group.all_to_all_single(
+        received, sent, received_lengths, sent_lengths, _c10d.AllToAllOptions()
+    )
     return work
 
 

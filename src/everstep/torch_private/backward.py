@@ -32,7 +32,7 @@ def queue_backward_callback(callback: Callable[[], None]) -> None:
 backward_pass_id = torch._C._current_graph_task_id
 
 
-def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
+def enclosing_backward_node() -> torch.autograd.graph.Node | None:
     """Return the node of an outer backward pass that has started the current one, if there is one.
 
     Call this in a callback of `queue_backward_callback`. There is an outer pass when activation

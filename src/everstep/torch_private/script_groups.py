@@ -27,7 +27,7 @@ class _OwnGroup(Protocol):
         """Reject all further results."""
 
 
-_own_groups: "weakref.WeakSet[_OwnGroup]" = weakref.WeakSet()
+_own_groups: weakref.WeakSet[_OwnGroup] = weakref.WeakSet()
 _own_groups_lock = threading.Lock()
 
 
@@ -87,7 +87,7 @@ def has_nccl_failed() -> bool | None:
     """
     try:
         return any(backend.get_error().name != "SUCCESS" for backend in _nccl_backends())
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
 
 

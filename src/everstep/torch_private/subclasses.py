@@ -28,7 +28,7 @@ def dtensor_around(
     from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 
     meta = TensorMeta(torch.Size(shape), tuple(strides), local.dtype)
-    return DTensor(local, DTensorSpec(mesh, tuple(placements), meta), requires_grad=False)  # type: ignore[no-untyped-call]
+    return DTensor(local, DTensorSpec(mesh, tuple(placements), meta), requires_grad=False)
 
 
 def has_own_memory(tensor: Tensor) -> bool:

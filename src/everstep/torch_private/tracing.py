@@ -7,16 +7,12 @@ torch has no public way to detect or suspend a transform.
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import ParamSpec, TypeVar
 
 import torch
 from torch._compile import _disable_dynamo
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def untraced(function: Callable[P, T]) -> Callable[P, T]:
+def untraced[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Keep torch.compile from tracing `function`, which would take a minute and gain nothing.
 
     The public `torch.compiler.disable` imports the compiler as soon as it decorates, which takes a

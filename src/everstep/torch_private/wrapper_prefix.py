@@ -122,7 +122,7 @@ def _rename_if_better(module: Any, state: dict[str, Any], path: str, *, old: str
 def _is_same_memory(own: Any, value: Any) -> bool:
     try:
         return bool(own.data_ptr() == value.data_ptr() != 0)
-    except (AttributeError, RuntimeError, ValueError):
+    except AttributeError, RuntimeError, ValueError:
         # The value is not a tensor, or one of the two has no storage of its own.
         return False
 

@@ -13,11 +13,7 @@ from tests.launcher.config.typed import values
 
 ALL_TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.tool == "torchrun")
 # An older torch lacks these options.
-SINCE = {
-    "log_line_prefix_template": (2, 14),
-    "print_completion": (2, 14),
-    "exit_barrier_timeout": (2, 16),
-}
+SINCE = {"exit_barrier_timeout": (2, 16)}
 TORCHRUN_OPTIONS = tuple(
     option
     for option in ALL_TORCHRUN_OPTIONS

@@ -6,7 +6,6 @@ import signal
 import pytest
 
 from everstep.link.operate import job_status
-from everstep.settings.nccl_variables import recorder_default
 from tests.launcher.observed_job import lighthouse
 from tests.launcher.workers.hung_collective import (
     DEADLINE_S,
@@ -81,13 +80,6 @@ def test_without_a_recorder_a_stall_that_ends_the_workers_counts_against_no_node
     limits = ("--max-restarts=2", "--max-node-failures=1")
     agents = start(RELEASED, *limits, *options, timeout_s=4, TORCH_FR_BUFFER_SIZE="0")
     assert [agent.wait(DEADLINE_S) for agent in agents] == [0, 0]
-
-
-def test_the_recorder_is_turned_on_only_where_torch_and_the_user_have_left_it_off():
-    assert recorder_default({}, (2, 6)) == {"TORCH_NCCL_TRACE_BUFFER_SIZE": "2000"}
-    assert recorder_default({}, (2, 10)) == {"TORCH_FR_BUFFER_SIZE": "2000"}
-    assert recorder_default({}, (2, 11)) == {}
-    assert recorder_default({"TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}, (2, 10)) == {}
 
 
 @pytest.mark.soak

@@ -57,7 +57,7 @@ class Worker:
             reader.start()
         self.process.watch(self.deaths.put, self._note_exit, page)
 
-    def __enter__(self) -> "Worker":
+    def __enter__(self) -> Worker:
         return self
 
     def __exit__(

@@ -191,7 +191,7 @@ def _serve(pipe: Connection) -> None:
         while True:
             try:
                 number, order, args = pipe.recv()
-            except (EOFError, OSError):  # the test is over, one way or the other
+            except EOFError, OSError:  # the test is over, one way or the other
                 os._exit(0)
             if order in AT_ONCE:
                 obey(number, order, args)
@@ -352,8 +352,6 @@ def _stop_before_connecting(
     own_port = msgspec.msgpack.encode(wires.open(host))
     ports = client.gather(f"1.{seq}//members", rank, size, own_port, DEADLINE_S)
     wires.connect({r: msgspec.msgpack.decode(it, type=VotePort) for r, it in enumerate(ports)})
-    if size > 3:
-        wires.exchange("lazy Gloo", [1])
     if not is_introduced:
         # The member before this one has made its Gloo group when it sends its introduction.
         wait(wires.incoming[:1])

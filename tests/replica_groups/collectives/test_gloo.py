@@ -18,7 +18,6 @@ from everstep.replica_groups.collectives.membership import Membership
 from everstep.replica_groups.collectives.process_group import ReduceOp
 from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
 from everstep.replica_groups.collectives.store import HostedStore
-from everstep.torch_private.backends import has_lazy_gloo
 from tests.replica_groups.collectives.members import DEADLINE_S, Member, Outcome, configure, members
 from tests.support.ports import reserved_port
 from tests.support.proc import is_alive
@@ -111,7 +110,6 @@ def test_an_allreduce_stuck_on_a_stopped_peer_raises_when_aborted(store: str) ->
         assert [o.value for o in outcomes(group[:2], "allreduce", [1.0])] == [[2.0]] * 2
 
 
-@pytest.mark.skipif(not has_lazy_gloo(), reason="this torch connects every member to every other")
 def test_a_member_connects_to_its_neighbours_and_to_all_only_for_an_all_to_all(store: str) -> None:
     wires = 2 * 3
     with members(8) as group:

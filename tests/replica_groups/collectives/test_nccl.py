@@ -27,7 +27,6 @@ from everstep.replica_groups.collectives.quorum_group import PENDING_MAX
 from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
 from everstep.replica_groups.collectives.store import HostedStore
 from everstep.settings import nccl_variables
-from everstep.settings.torch_version import warn_of_untried_nccl
 from everstep.torch_private.backends import TorchNccl
 from tests.support.local_group import LocalProcessGroup
 from tests.support.processes import Spawned, Spawner
@@ -75,23 +74,13 @@ def test_torchs_watchdog_never_aborts_a_group_that_the_script_has_made(given, us
     assert nccl_variables.with_nccl_variables({name: given})[name] == used
 
 
-@pytest.mark.parametrize(
-    ("version", "is_untried"), [("2.6.0+cu124", True), ("2.13.1", True), ("2.14.0", False)]
-)
-def test_an_older_torch_with_nccl_gets_a_warning(
-    caplog: pytest.LogCaptureFixture, version: str, is_untried: bool
-) -> None:
-    warn_of_untried_nccl(version)
-    assert (f"NCCL has not been tested with torch {version}" in caplog.text) == is_untried
-
-
 # ---- a stand-in for torch's NCCL
 
 
 class StandInWork:
     """Ends when every member has brought its tensor, or with its communicator."""
 
-    def __init__(self, communicator: "StandIn", brought: dict[int, torch.Tensor]) -> None:
+    def __init__(self, communicator: StandIn, brought: dict[int, torch.Tensor]) -> None:
         self._communicator = communicator
         self._brought = brought
 
@@ -225,7 +214,7 @@ class Party:
         self.after_start()
         return work.has_ended
 
-    def begin(self, member: int, order: Callable[..., Any], *args: Any) -> "Future[Any]":
+    def begin(self, member: int, order: Callable[..., Any], *args: Any) -> Future[Any]:
         """`order(group, *args)` on the member's own thread."""
         return self._threads[member].submit(order, self.groups[member], *args)
 

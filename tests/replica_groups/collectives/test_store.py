@@ -53,7 +53,7 @@ class Gathering(threading.Thread):
         except StepInterrupted as error:
             self.error = error
 
-    def end(self) -> "Gathering":
+    def end(self) -> Gathering:
         self.join(DEADLINE_S)
         assert not self.is_alive()
         return self

@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from everstep import torch_private
-from everstep.torch_private import numa
 
 FILES = sorted(Path(torch_private.__file__).parent.glob("*.py"))
 
@@ -62,10 +61,3 @@ def test_each_call_of_torch_fits_its_signature(file):
 def test_a_renamed_argument_and_a_missing_function_are_found():
     source = "import torch\ntorch.save(1, 'file', place=2)\ntorch.cuda._gone()\ntorch.save(1, 'f')"
     assert [line[:6] for line in misfits(source)] == ["line 2", "line 3"]
-
-
-@pytest.mark.parametrize("mode", ["node", "socket", "exclusive", "core-complex"])
-def test_the_question_for_a_gpus_cpus_fits_torchs_function(mode):
-    pytest.importorskip("torch.numa.binding")
-    question = numa.question_about(3, mode)
-    assert 3 in inspect.signature(question.func).bind(**question.keywords).arguments.values()

@@ -97,7 +97,7 @@ def test_a_download_that_ends_anywhere_is_retried_like_an_outage(name):
     for size in [0, *range(10, len(data), 1 + len(data) // 100)]:
         try:
             read(io.BytesIO(data[:size]))
-        except Exception as error:  # noqa: PERF203
+        except Exception as error:
             errors[size] = error
     assert errors
     assert not {repr(it): size for size, it in errors.items() if not is_transient_error(it, URL)}

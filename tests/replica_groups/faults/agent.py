@@ -34,7 +34,7 @@ class StandInAgent:
         self.killed: list[str] = []
         self._changed = threading.Condition()
 
-    def __enter__(self) -> "StandInAgent":
+    def __enter__(self) -> StandInAgent:
         self.client.start()
         assert self.client.wait_changed(lambda client: client.is_open, OPEN_S)
         return self

@@ -139,7 +139,9 @@ class Blackouts:
         """Wait until all have made some steps together. Keep the holders' state if asked to."""
         until = time.monotonic() + HEAL_S
         seen = [len(member.steps) for member in self._members]
-        while not (all(map(_trains_with_all, self._members, seen)) and self._are_all_served()):
+        while not (
+            all(map(_trains_with_all, self._members, seen, strict=True)) and self._are_all_served()
+        ):
             assert time.monotonic() < until, f"{self._job.status()}\n{self._job.describe()}"
             assert not any(member.has_ended for member in self._members), self._job.describe()
             self._pass(LOOK_S)

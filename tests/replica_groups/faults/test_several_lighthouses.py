@@ -56,7 +56,7 @@ class SharedJob(Job):
         self._state = state
         self._ports = free_ports(2)
 
-    def __enter__(self) -> "SharedJob":
+    def __enter__(self) -> SharedJob:
         super().__enter__()
         self.start_all()
         self.until_steps(self.living(), 5)

@@ -35,7 +35,7 @@ def run_alone(habits, folder, strikes_at=None, fault=None):
             es.Checkpointer(manager, folder, every_steps=5)
             script.train()
             result = script.result()
-    except (es.GroupDrained, Crash):
+    except es.GroupDrained, Crash:
         return None, next(points)
     assert habits.loop != "exact" or script.sampler.is_exact
     return result, next(points)

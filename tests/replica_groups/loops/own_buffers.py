@@ -65,12 +65,7 @@ def a_recurrent_state_for_each_process(strategy):
 def a_recurrent_state_that_only_begins_alike(strategy):
     module = Recurrent()
     module.hidden += 1.0 if strategy.is_first else -1.0
-    # torch before 2.13 lacks this option.
-    if torch.__version__ < "2.13":
-        module.hidden.fill_(1.0)
-        train(strategy, module, broadcast_buffers=False)
-    else:
-        train(strategy, module, forward_sync_buffers=False)
+    train(strategy, module, forward_sync_buffers=False)
 
 
 @loop

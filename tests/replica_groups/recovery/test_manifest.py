@@ -58,7 +58,7 @@ def try_to_use(data: bytes) -> None:
         check_fit(
             build(decoded), {"a": torch.ones(2), "b": {"c": [torch.ones(1)]}}, frozenset({"b"})
         )
-    except (RemoteProtocolError, StateMismatch):
+    except RemoteProtocolError, StateMismatch:
         pass
     try:
         decoded = decode(data, LIMITS)

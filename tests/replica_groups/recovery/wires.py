@@ -116,7 +116,7 @@ class Running:
         self.ended_at = 0.0
         self._thread = threading.Thread(target=self._run, name="a fetch under test")
 
-    def __enter__(self) -> "Running":
+    def __enter__(self) -> Running:
         self._thread.start()
         return self
 
@@ -124,7 +124,7 @@ class Running:
         self.fetch.abort()
         self.wait()
 
-    def wait(self) -> "Running":
+    def wait(self) -> Running:
         self._thread.join(DEADLINE_S)
         assert not self._thread.is_alive(), f"the fetch did not end within {DEADLINE_S:g} s"
         return self
@@ -158,7 +158,7 @@ class Proxy:
         self.asked: list[bytes] = []
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
 
-    def __enter__(self) -> "Proxy":
+    def __enter__(self) -> Proxy:
         self._thread.start()
         return self
 

@@ -108,7 +108,7 @@ def test_whatever_the_store_says_is_a_gathering_or_a_lost_peer(fuzz: Fuzz) -> No
     fuzz(holds)
 
 
-def wires(rank: int, seq: int = 1) -> "contextlib.closing[Wires]":
+def wires(rank: int, seq: int = 1) -> contextlib.closing[Wires]:
     return contextlib.closing(
         Wires(Membership(quorum_id=QuorumId(1, seq), rank=rank, size=2, timeout_s=DEADLINE_S))
     )

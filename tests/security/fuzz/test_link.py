@@ -1,7 +1,6 @@
 """The link's bytes: frames of messages, and of the handshake before them."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -16,7 +15,6 @@ from tests.link.parties import TOKEN, beat, hello
 from tests.security.fuzz.cases import Fuzz, cases
 from tests.security.fuzz.damage import HUGE, NESTS, packed, spoiled
 
-MessageT = TypeVar("MessageT", ToLighthouse, ToMember)
 TO_LIGHTHOUSE = packed(st.from_type(ToLighthouse))  # type: ignore[arg-type]
 TO_MEMBER = packed(st.from_type(ToMember))  # type: ignore[arg-type]
 SEEDS = (
@@ -30,7 +28,9 @@ ANSWERED = auth.make_answer(ASKED, CREDENTIALS)
 HANDSHAKES = tuple(map(auth.encode, (ASKED, ANSWERED, auth.check_answer(TOKEN, ASKED, ANSWERED))))
 
 
-def said_of(decode: Callable[[bytes], MessageT], frame: bytes) -> tuple[str, MessageT | None]:
+def said_of[MessageT: (ToLighthouse, ToMember)](
+    decode: Callable[[bytes], MessageT], frame: bytes
+) -> tuple[str, MessageT | None]:
     try:
         return "", decode(frame)
     except RemoteProtocolError as error:
@@ -113,7 +113,7 @@ def test_no_damaged_reply_gets_past_the_client(fuzz: Fuzz) -> None:
             else:
                 auth.check_reply(reply, ASKED, ANSWERED, CREDENTIALS)
                 assert reply == auth.check_answer(TOKEN, ASKED, ANSWERED)
-        except (RemoteProtocolError, LighthouseRefused):
+        except RemoteProtocolError, LighthouseRefused:
             pass
 
     fuzz(holds)

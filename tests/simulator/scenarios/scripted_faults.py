@@ -11,7 +11,7 @@ from tests.simulator.world import World
 class Story(World):
     """A world without drawn faults. `plot` strikes it, and lets time pass in between."""
 
-    def __init__(self, seed: int, plot: Callable[["Story"], None], groups: int, **types) -> None:
+    def __init__(self, seed: int, plot: Callable[[Story], None], groups: int, **types) -> None:
         super().__init__(seed, groups=groups, steps=6, faults=Faults(), climate=UNHURRIED, **types)
         self._plot = plot
 

@@ -87,7 +87,7 @@ def _in_threads(job):
                 with es.Manager(replica_group_id=group, **place, **job.options) as manager:
                     results[group] = job.script(manager, group, *job.arguments)
                 return
-            except Crash:  # noqa: PERF203
+            except Crash:
                 has_crashed = True
             except BaseException as error:
                 if not (has_crashed and isinstance(error, es.GroupDrained)):
@@ -171,7 +171,7 @@ class _Start:
             try:
                 ending = torch.load(io.BytesIO(rank.pipe.recv_bytes()), weights_only=False)
                 rank.process.join(DEADLINE_S)
-            except (EOFError, ConnectionResetError):
+            except EOFError, ConnectionResetError:
                 rank.process.join(DEADLINE_S)
                 ending = _Ending(traceback=f"a rank has ended with {rank.process.exitcode}")
                 if rank.process.exitcode == -signal.SIGKILL:

@@ -111,7 +111,7 @@ class Job:
         self.all: list[Running] = []
         self.address = ""
 
-    def __enter__(self) -> "Job":
+    def __enter__(self) -> Job:
         # for the children: torch's own warnings
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
         self.address = self.open_lighthouse()
@@ -181,7 +181,7 @@ class Job:
     def _take(self, running: Running) -> None:
         try:
             report = running.pipe.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             running.has_ended = True
             return
         if not running.plan.history:

@@ -171,7 +171,7 @@ def _create(
 ) -> None:
     done_before = progress.done_bytes
 
-    def counted() -> Generator[bytes, None, None]:
+    def counted() -> Generator[bytes]:
         # The storage calls this again for each try.
         progress.done_bytes = done_before
         for block in blocks():

@@ -5,7 +5,6 @@ import os
 import posixpath
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -33,8 +32,6 @@ _CHOSEN = (
     "after `everstep rollback`, the job's next start resumes from it. Only then does the column "
     "`state` change"
 )
-
-_Whole = TypeVar("_Whole")
 
 
 class SkipSummary(msgspec.Struct):
@@ -105,9 +102,9 @@ def existing_location(directory: str) -> str:
     return location
 
 
-def _each(
-    summarize: Callable[[_Whole, Progress | None], Summary],
-    checkpoints: list[_Whole],
+def _each[WholeT](
+    summarize: Callable[[WholeT, Progress | None], Summary],
+    checkpoints: list[WholeT],
     verifying: Progress | None,
 ) -> list[Summary]:
     """A long job keeps hundreds, so look at several at once. But verify them one by one."""

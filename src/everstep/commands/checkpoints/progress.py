@@ -24,7 +24,7 @@ class Progress:
         self._due_at = 0.0
         self._lock = threading.Lock()
 
-    def __enter__(self) -> "Progress":
+    def __enter__(self) -> Progress:
         self._due_at = time.monotonic() + self._interval_s
         return self
 

@@ -22,7 +22,7 @@ class Measurements:
     # The number of steps that this group computed, but that did not commit.
     steps_lost: int = 0
 
-    def of_all_groups(self, manager: es.Manager) -> "Measurements":
+    def of_all_groups(self, manager: es.Manager) -> Measurements:
         """Return each figure's maximum over all groups. All groups call this together."""
         numbers = torch.tensor(dataclasses.astuple(self), dtype=torch.float64)
         manager.allreduce(numbers, op="max").wait()

@@ -41,7 +41,7 @@ class Machines:
         self._environ = environ
         self._files = files
 
-    def __enter__(self) -> "Machines":
+    def __enter__(self) -> Machines:
         self.network.__enter__()
         lines = [f"{self.network.address(name)} {name}\n" for name in self._names]
         (self._folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
@@ -57,7 +57,7 @@ class Machines:
 
     def run(
         self, name: str, command: Sequence[str], *, stdout: BinaryIO, stderr: BinaryIO
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         """Start a process on this machine, beside its program."""
         # The campaign has a /run of its own (sandbox.py). It is in memory, and the path is short
         # enough for a Unix socket.

@@ -27,7 +27,7 @@ class Hosts:
         # Each path is a sender and a receiver.
         self._blocked_paths: list[tuple[str, str]] = []
 
-    def __enter__(self) -> "Hosts":
+    def __enter__(self) -> Hosts:
         try:
             self._make_namespace(self._router)
             _ip("netns", "exec", self._router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")

@@ -45,7 +45,7 @@ class PrivateFiles:
         # These directories stay read-only, each for this reason.
         self.refusals: dict[Path, str] = {}
 
-    def __enter__(self) -> "PrivateFiles":
+    def __enter__(self) -> PrivateFiles:
         self._folder.mkdir()
         mounts = list(filter(_has_real_files, _mount_points()))
         for number, directory in enumerate(self._writable):

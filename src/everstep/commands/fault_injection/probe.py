@@ -61,7 +61,7 @@ from everstep.commands.fault_injection import probe
 probe.install({{folder!r}}, keeps_weights={{keeps_weights}})
 {RUN_HIDDEN_SITECUSTOMIZE}"""
 
-_probe: "Probe | None" = None
+_probe: Probe | None = None
 
 
 def note_batch(indices: Iterable[Any], dataset_size: int) -> None:
@@ -208,11 +208,11 @@ class Probe:
             if vote.counts:
                 self._write(Abort(time.monotonic(), self._node, os.getpid()))
 
-    def _before_step(self, optimizer: "torch.optim.Optimizer") -> None:
+    def _before_step(self, optimizer: torch.optim.Optimizer) -> None:
         if parameters := self._parameters_if_followed(optimizer):
             self._digest_before = _digest(parameters)
 
-    def _after_step(self, optimizer: "torch.optim.Optimizer") -> None:
+    def _after_step(self, optimizer: torch.optim.Optimizer) -> None:
         parameters = self._parameters_if_followed(optimizer)
         # Ignore a step without a backward pass. torch's checkpoint functions make such a step to
         # create an optimizer's state.
@@ -259,7 +259,7 @@ class Probe:
         self._loss = None
         self._suspects.step_ended()
 
-    def _parameters_if_followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
+    def _parameters_if_followed(self, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
         """Return the optimizer's parameters if it is the one to follow, and otherwise none."""
         parameters = snapshots.parameters_of(optimizer)
         shapes = [it.shape for it in parameters]
@@ -267,7 +267,7 @@ class Probe:
         # Only the beginning is compared, so the optimizer still matches after `add_param_group`.
         return parameters if shapes[: len(self._followed_shapes)] == self._followed_shapes else []
 
-    def _save_snapshot(self, optimizer: "torch.optim.Optimizer") -> None:
+    def _save_snapshot(self, optimizer: torch.optim.Optimizer) -> None:
         """Write the weights and the optimizer's state, unless another worker does."""
         file = self._folder / "weights" / self._digest_after
         unfinished = file.with_suffix(".unfinished")
@@ -312,22 +312,22 @@ class Probe:
             file.write(line_of(record))
 
 
-def _local_part(parameter: "torch.Tensor") -> "torch.Tensor":
+def _local_part(parameter: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a DTensor, and any other tensor as it is."""
     return parameter.to_local() if hasattr(parameter, "to_local") else parameter
 
 
-def _coarsest_precision(parameters: "list[torch.Tensor]") -> float:
+def _coarsest_precision(parameters: list[torch.Tensor]) -> float:
     import torch
 
     return max(torch.finfo(it.dtype).eps for it in parameters)
 
 
-def _are_finite(parameters: "list[torch.Tensor]") -> bool:
+def _are_finite(parameters: list[torch.Tensor]) -> bool:
     return all(_local_part(it).isfinite().all() for it in parameters)
 
 
-def _digest(parameters: "list[torch.Tensor]") -> str:
+def _digest(parameters: list[torch.Tensor]) -> str:
     """Return a digest of the weights. It changes if any single bit flips.
 
     Each tensor's bytes are read as integers and summed on the tensor's own device. Only the sums

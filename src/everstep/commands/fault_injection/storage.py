@@ -27,7 +27,7 @@ class Storage:
         self._folder = folder
         self._existed_before = True
 
-    def __enter__(self) -> "Storage":
+    def __enter__(self) -> Storage:
         self._existed_before = self._folder.exists()
         self._folder.mkdir(parents=True, exist_ok=True)
         command = ["mount", "-t", "tmpfs", "-o", USUAL_SIZE, "checkpoints", str(self._folder)]

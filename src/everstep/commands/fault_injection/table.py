@@ -121,4 +121,6 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     # The last column may hold long texts, so it is padded only to the width of its heading.
     widths[-1] = len(head[-1])
     lines = [head, ["-" * width for width in widths], *rows]
-    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+    return "".join(
+        f"| {' | '.join(map(str.ljust, line, widths, strict=True))} |\n" for line in lines
+    )

@@ -7,16 +7,13 @@ its own batch again.
 """
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 # A control may hold a bad sample too. It is unlikely that this many do.
 CONTROLS_MAX = 3
 
-_Batch = TypeVar("_Batch")
 
-
-def is_batch_at_fault(
-    batch: _Batch, controls: Iterable[_Batch], can_read: Callable[[_Batch], bool]
+def is_batch_at_fault[BatchT](
+    batch: BatchT, controls: Iterable[BatchT], can_read: Callable[[BatchT], bool]
 ) -> bool:
     """Return whether a batch whose read has just failed fails again, right after a control passes.
 

@@ -122,7 +122,7 @@ class SuspectBatches(msgspec.Struct):
         self.aborts_in_a_row = 0
         self.sole_failures = 0
 
-    def for_new_history(self) -> "SuspectBatches":
+    def for_new_history(self) -> SuspectBatches:
         """Return what still holds for a job that resumes, perhaps on other machines."""
         return SuspectBatches(cases=self.cases, skips=self.skips, skip_steps=self.skip_steps)
 

@@ -72,7 +72,7 @@ class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
         """A sort key. Of two decisions on one pair of clusters, the greater is the newer."""
         return self.reversals, self.is_accepted
 
-    def reverse(self) -> "YieldDecision":
+    def reverse(self) -> YieldDecision:
         """Return the decision that replaces this one, and gives the other cluster its turn."""
         return YieldDecision(kept=self.yields, yields=self.kept, reversals=self.reversals + 1)
 

@@ -19,7 +19,6 @@ The safety factor is an idea of NVIDIA's resiliency extension.
 """
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 SAFETY_FACTOR = 5.0
 # Learning skips a process's first intervals of each kind. They include compilation, the filling of
@@ -31,8 +30,6 @@ INTERVALS_MIN = 16
 # validation takes 10 s. Its half-life is 1000 s, so 2.5 s of it are still remembered after 2000 s.
 # The limit is then 5 * 2.5 s = 12.5 s, and a validation that recurs by then stays within it.
 HALF_LIFE_FACTOR = 100.0
-
-_Reporter = TypeVar("_Reporter", bound=Hashable)
 
 
 def limit_for(longest_s: float, factor: float, floor_s: float) -> float:
@@ -70,11 +67,11 @@ class Peak:
             self._since = now
 
 
-class LearnedLimit(Generic[_Reporter]):
+class LearnedLimit[Reporter: Hashable]:
     """The time limit for one kind of interval, computed from each process's latest report."""
 
     def __init__(self) -> None:
-        self._reports: dict[_Reporter, float] = {}
+        self._reports: dict[Reporter, float] = {}
         # This is the longest of the reports, or 0 if there are none.
         self._longest_s = 0.0
 
@@ -86,7 +83,7 @@ class LearnedLimit(Generic[_Reporter]):
         """Return the limit. Without reports it is the floor."""
         return limit_for(self._longest_s, factor, floor_s)
 
-    def note(self, reporter: _Reporter, longest_s: float) -> None:
+    def note(self, reporter: Reporter, longest_s: float) -> None:
         """Replace the report of one process. This takes O(1) unless the longest report shrinks."""
         before = self._reports.get(reporter, 0.0)
         self._reports[reporter] = longest_s
@@ -95,11 +92,11 @@ class LearnedLimit(Generic[_Reporter]):
         elif before == self._longest_s:
             self._find_longest()
 
-    def forget(self, reporter: _Reporter) -> None:
+    def forget(self, reporter: Reporter) -> None:
         if self._reports.pop(reporter, None) == self._longest_s:
             self._find_longest()
 
-    def keep_only(self, is_kept: Callable[[_Reporter], bool]) -> None:
+    def keep_only(self, is_kept: Callable[[Reporter], bool]) -> None:
         self._reports = {
             reporter: report for reporter, report in self._reports.items() if is_kept(reporter)
         }

@@ -82,7 +82,7 @@ class Position(msgspec.Struct, rename=_STORED_NAMES):
         """
         return not self.is_live and (self.is_amid_step or self.offset != Offset())
 
-    def after_loop(self) -> "Position":
+    def after_loop(self) -> Position:
         """Return the position of a script that has left its loop for good."""
         if not self.ranges:
             return Position()

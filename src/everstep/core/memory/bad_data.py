@@ -65,7 +65,7 @@ class Suspect(msgspec.Struct, frozen=True, order=True):
     def is_not_finite(self) -> bool:
         return self.data.activity is Activity.NOT_FINITE
 
-    def is_like(self, other: "Suspect") -> bool:
+    def is_like(self, other: Suspect) -> bool:
         """Return whether one step has failed in one way, with any data and on any rank."""
         return (self.data.step, self.signature) == (other.data.step, other.signature)
 
@@ -114,25 +114,25 @@ class BadData(msgspec.Struct, frozen=True, order=True, kw_only=True):
         steps = (it.data.step for it in (*self.proven, *self.suspects))
         return max([self.checked_until, *steps])
 
-    def forgotten(self, generation: int) -> "BadData":
+    def forgotten(self, generation: int) -> BadData:
         """Return the record for a training that takes another course, as after a rollback."""
         return BadData(generation=generation, refunds=self.refunds)
 
     def resumed_at(
         self, step: int, skipped: Collection[tuple[Hole, ...]], generation: int
-    ) -> "BadData":
+    ) -> BadData:
         """Return what holds after a resume from a checkpoint that has the `skipped` holes."""
         # From an older checkpoint, the steps have data again that was skipped since.
         known = self.forgotten(generation) if step < self.saved_step else self
         proven = tuple(it for it in known.proven if it.data.holes not in skipped)
         return replace(known, proven=proven, saved_step=step)
 
-    def after_steps(self, step: int) -> "BadData":
+    def after_steps(self, step: int) -> BadData:
         """Note that an attempt has completed the steps up to this one."""
         suspects = tuple(it for it in self.suspects if it.data.step > step)
         return replace(self, suspects=suspects, succeeded=max(self.succeeded, step))
 
-    def after_nan(self, step: int, generation: int) -> "BadData":
+    def after_nan(self, step: int, generation: int) -> BadData:
         """Note that the weights have stopped being finite at this step, or an earlier one."""
         return replace(
             self,

@@ -34,7 +34,7 @@ class SaveCost(NamedTuple):
     # A save that is due waits for the end of a step, which takes this long.
     step_s: float = 0.0
 
-    def merge(self, other: "SaveCost") -> "SaveCost":
+    def merge(self, other: SaveCost) -> SaveCost:
         return SaveCost(*map(max, zip(self, other, strict=True)))
 
 

@@ -36,7 +36,7 @@ class StageEnd(msgspec.Struct, frozen=True, order=True, kw_only=True):
     # This branch has made the last step.
     branch: Branch = Branch()
 
-    def differs_from(self, former: "StageEnd") -> bool:
+    def differs_from(self, former: StageEnd) -> bool:
         """Return whether the stage has trained further than it formerly did, or has trained anew."""
         if self.branch != former.branch:
             return True

@@ -29,7 +29,7 @@ class Hole(msgspec.Struct, frozen=True, order=True, array_like=True):
         first = self.first - origin
         return range(max(0, first // width), max(0, -(-(first + self.size) // width)))
 
-    def overlaps(self, other: "Hole") -> bool:
+    def overlaps(self, other: Hole) -> bool:
         is_near = self.first < other.first + other.size and other.first < self.first + self.size
         return is_near and self.loader == other.loader
 

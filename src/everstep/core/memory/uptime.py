@@ -13,7 +13,7 @@ class Uptime(msgspec.Struct, frozen=True, array_like=True):
     running_s: float = 0.0
     failures: int = 0
 
-    def merge(self, other: "Uptime") -> "Uptime":
+    def merge(self, other: Uptime) -> Uptime:
         return Uptime(max(self.running_s, other.running_s), max(self.failures, other.failures))
 
     def between_failures_s(self, further_s: float = 0.0) -> float:

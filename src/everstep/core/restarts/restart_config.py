@@ -10,7 +10,7 @@ import msgspec
 from everstep.core.restarts.budget import BudgetPolicy
 
 
-class RestartPolicyName(str, enum.Enum):
+class RestartPolicyName(enum.StrEnum):
     """The policies that say which workers start again when one has failed."""
 
     # All workers of the job start again, as under torchrun. With replica groups, only the groups of

@@ -191,7 +191,7 @@ class Closed(msgspec.Struct, frozen=True):
     may_hold_state: bool = False
 
     @classmethod
-    def with_code(cls, group: str, code: int, why: str) -> "Closed":
+    def with_code(cls, group: str, code: int, why: str) -> Closed:
         """Return the event by which an agent ends one of its own groups with this exit code."""
         return cls(group, closing_reason(code, why), exit_code=code)
 

@@ -3,7 +3,7 @@
 import enum
 
 
-class AlarmCause(str, enum.Enum):
+class AlarmCause(enum.StrEnum):
     """What a notification is about.
 
     An agent of release 0.9 cannot decode any other value, and would then send no notification at

@@ -39,7 +39,7 @@ class Cost(NamedTuple):
     restore: float = 0.0
     repeated: float = 0.0
 
-    def plus(self, other: "Cost") -> "Cost":
+    def plus(self, other: Cost) -> Cost:
         return Cost(*map(sum, zip(self, other, strict=True)))
 
     def as_json(self) -> dict[str, float]:

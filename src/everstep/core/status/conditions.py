@@ -19,7 +19,7 @@ import msgspec
 from everstep.core.status.alarm_causes import AlarmCause
 
 
-class ConditionKind(str, enum.Enum):
+class ConditionKind(enum.StrEnum):
     """What is wrong, the most serious first. Programs rely on the values."""
 
     DIVERGED = "diverged"

@@ -31,7 +31,7 @@ TIMELINE_MAX = 60
 IN_A_ROW_WITHIN_S = 3600.0
 
 
-class GroupState(str, enum.Enum):
+class GroupState(enum.StrEnum):
     """The state of a replica group, in one word."""
 
     TRAINING = "training"
@@ -121,7 +121,7 @@ class GroupRecord(msgspec.Struct):
     failing_since: float = 0.0
     last_reported_at: float = -math.inf
     # The group's timeline: when it entered which state.
-    timeline: "collections.deque[tuple[float, GroupState]]" = msgspec.field(
+    timeline: collections.deque[tuple[float, GroupState]] = msgspec.field(
         default_factory=lambda: collections.deque(maxlen=TIMELINE_MAX)
     )
 

@@ -5,7 +5,7 @@ import enum
 import msgspec
 
 
-class Reason(str, enum.Enum):
+class Reason(enum.StrEnum):
     """Why workers were started again. Programs rely on the values."""
 
     FAILURE = "failure"

@@ -17,7 +17,7 @@ class _Point(NamedTuple):
     loss: Loss
     peak: Loss
 
-    def merged(self, later: "_Point") -> "_Point":
+    def merged(self, later: _Point) -> _Point:
         return _Point(self.at, later.loss, max(self.peak, later.peak, key=lambda it: it.height))
 
 
@@ -43,7 +43,7 @@ class LossCurve:
             points[-1] = points[-1].merged(point)
             return
         if len(points) == POINTS_MAX:
-            points[:] = map(_Point.merged, points[::2], points[1::2])
+            points[:] = map(_Point.merged, points[::2], points[1::2], strict=True)
             self._interval_s *= 2
         points.append(point)
 

@@ -7,7 +7,7 @@ is not listed here. So a reader compares the entry with `==` or `in`, and never 
 import enum
 
 
-class OverallState(str, enum.Enum):
+class OverallState(enum.StrEnum):
     """The state of a job, in a word. Programs rely on the values.
 
     Use `.value` in a text, since Python's versions differ in how they format a member.

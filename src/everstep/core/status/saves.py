@@ -48,7 +48,7 @@ class Saves:
         # The folder of the previous history and why its saves have failed, until this one steps.
         self._inherited: tuple[str, str] | None = None
 
-    def inherit(self, previous: "Saves", now: float) -> None:
+    def inherit(self, previous: Saves, now: float) -> None:
         """Keep the previous history's failure, since a restart of the job repairs no storage."""
         why = previous._failure_of_writer(now)
         self._inherited = previous._inherited or ((previous.folder, why) if why else None)

@@ -95,7 +95,7 @@ class TrainingStats:
         self._usual_speeds: dict[tuple[Hashable, int], UsualSpeed] = BoundedDict(USUAL_SPEEDS_MAX)
         self._usual_speed = self._usual_speeds[self._stage, self._groups] = UsualSpeed()
 
-    def for_next_history(self, history: str, now: float) -> "TrainingStats":
+    def for_next_history(self, history: str, now: float) -> TrainingStats:
         """Return the stats of the history that follows. Only a failure to save carries over."""
         stats = TrainingStats(history)
         stats.saves.inherit(self.saves, now)

@@ -28,7 +28,7 @@ SEARCHED_SLOTS_MIN = 16
 _GPU = Place(Cause.GPU)
 
 
-class FindingKind(str, enum.Enum):
+class FindingKind(enum.StrEnum):
     """What slows the job down. Programs rely on the values."""
 
     # One rank is late in most steps.
@@ -57,7 +57,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     ratio: float | None = None
 
 
-class BlindSpot(str, enum.Enum):
+class BlindSpot(enum.StrEnum):
     """What a comparison cannot see. Programs rely on the values."""
 
     # The ranks differ in their parameters, and so in their work.

@@ -17,7 +17,7 @@ _Slots = Annotated[tuple[Milliseconds, ...], msgspec.Meta(max_length=SLOTS_MAX)]
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 
 
-class Cause(str, enum.Enum):
+class Cause(enum.StrEnum):
     """What a rank spends its time on. Programs rely on the values."""
 
     LINE = "line"

@@ -10,7 +10,7 @@ import contextlib
 import importlib
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from everstep.errors import ConfigError
 from everstep.integrations.overrides import override_methods, wrap_methods
@@ -158,7 +158,7 @@ class _WithoutEnd:
         return sys.maxsize
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.loader)
+        return cast("Iterator[Any]", iter(self.loader))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.loader, name)

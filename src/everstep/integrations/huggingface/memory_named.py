@@ -27,5 +27,5 @@ def named_by(trainer: Any, argument: object) -> Named | None:
 def _step_of(folder: str) -> int | None:
     try:
         return int(json.loads(Path(folder, "trainer_state.json").read_bytes())["global_step"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

@@ -120,20 +120,20 @@ class StreamLoader(ShardedLoader[int]):
 
     # ---- reading
 
-    def _open(self, number: int) -> "_Part":
+    def _open(self, number: int) -> _Part:
         epoch, part = divmod(number, self._parts)
         whole = self.dataset
         if self._is_cut_by_shards:
             return self._part_of(whole.shard(self._parts, part), epoch, part=None)
         return self._part_of(_unread(whole), epoch, part=part)
 
-    def _open_file(self, number: int | None) -> "_Part":
+    def _open_file(self, number: int | None) -> _Part:
         """Return the batches of one of the stream's own shards, or with None of all."""
         whole = self.dataset
         dataset = _unread(whole) if number is None else whole.shard(whole.num_shards, number)
         return self._part_of(dataset, epoch=0, part=None)
 
-    def _part_of(self, dataset: Any, epoch: int, part: int | None) -> "_Part":
+    def _part_of(self, dataset: Any, epoch: int, part: int | None) -> _Part:
         guard = Guard(self._queue.lost_pieces, self._loader.num_workers)
         has_own_shuffle = _is_of_datasets(dataset) and is_shuffled(dataset)
         if _is_of_datasets(dataset):

@@ -19,7 +19,7 @@ class StepSize(msgspec.Struct, frozen=True, kw_only=True):
     accumulation: int
 
     @classmethod
-    def given(cls, batch_size: int, accumulation: int, ranks: int) -> "StepSize":
+    def given(cls, batch_size: int, accumulation: int, ranks: int) -> StepSize:
         return cls(
             batch_size=batch_size,
             given_accumulation=accumulation,
@@ -33,7 +33,7 @@ class StepSize(msgspec.Struct, frozen=True, kw_only=True):
         """The global batch."""
         return self.batch_size * self.accumulation * self.ranks
 
-    def continuing(self, saved: "StepSize | None") -> "StepSize":
+    def continuing(self, saved: StepSize | None) -> StepSize:
         """Return what a resumed job uses, if its script has asked for this.
 
         The accumulation changes only if the script is unchanged, and the global batch comes out

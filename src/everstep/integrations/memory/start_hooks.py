@@ -31,7 +31,7 @@ _NOT_RECORDED = "this checkpoint does not show whether the last job's hook did t
 _MAY_DEPEND_ON_STEP = "the hook has already run in this epoch"
 
 
-class Hook(str, enum.Enum):
+class Hook(enum.StrEnum):
     """When a trainer calls the script's hooks. The values are stored."""
 
     FIT = "fit"

@@ -112,7 +112,7 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
             )
         return xxhash.xxh3_64_intdigest(indices.tobytes())
 
-    def _plan(self, epoch: int, count: int) -> "tuple[array.array[int], array.array[int]]":
+    def _plan(self, epoch: int, count: int) -> tuple[array.array[int], array.array[int]]:
         """Draw the epoch's first `count` batches, from seeds that are the same in every process.
 
         Return all their indices in a row, and the offset of each batch there. One more offset marks
@@ -130,7 +130,7 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
             for batch in itertools.islice(self._batch_sampler, count):
                 try:
                     indices.extend(map(int, batch))
-                except (TypeError, ValueError):
+                except TypeError, ValueError:
                     raise ConfigError(
                         f"the sampler yielded {str(batch)[:60]}: it must yield integer indices"
                     ) from None

@@ -7,8 +7,8 @@ TOML would turn a script's argument `3e-4` into 0.0003.
 import datetime
 import logging
 import re
-import sys
 from typing import Any
+lazy import tomllib
 
 from everstep.errors import ConfigError
 from everstep.launcher.config.option_declaration import Unquoted
@@ -85,11 +85,6 @@ def read_yaml(path: str, where: str) -> object:
 
 def read_toml(path: str, where: str) -> object:
     """Return the file's table. Raises ConfigError, with `where`."""
-    if sys.version_info >= (3, 11):
-        import tomllib
-    else:
-        import tomli as tomllib
-
     content = _read_bytes(path, where)
     try:
         return _as_text(tomllib.loads(content.decode("utf-8-sig"), parse_float=str))

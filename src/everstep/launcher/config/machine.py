@@ -1,6 +1,5 @@
 """Finds out what this machine has: its devices, CPUs, names and addresses. It imports no torch."""
 
-import functools
 import importlib.metadata
 import json
 import logging
@@ -14,7 +13,6 @@ from pathlib import Path
 
 from everstep.net.interfaces import has_local_address
 from everstep.settings.hosts import is_loopback
-from everstep.settings.torch_version import release_of
 
 # The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
 IMPORT_TIMEOUT_S = 600.0
@@ -74,7 +72,7 @@ def cuda_devices(environ: Mapping[str, str], root: Path = Path("/")) -> tuple[st
 def torch_accelerator() -> str:
     """Return what the installed torch was built for: "cuda", "hip" or "cpu".
 
-    This reads its version, such as "2.13.0+cpu", since importing torch would take seconds.
+    This reads its version, such as "2.16.0+cpu", since importing torch would take seconds.
     """
     try:
         built_for = importlib.metadata.version("torch").partition("+")[2]
@@ -85,15 +83,6 @@ def torch_accelerator() -> str:
         return "cpu"
     # A version without a "+" is that of PyPI's build, which is taken to be for CUDA.
     return "hip" if built_for.startswith("rocm") else "cuda"
-
-
-@functools.cache
-def torch_release() -> tuple[int, int] | None:
-    """Return the installed torch's release without importing it, or None if there is no torch."""
-    try:
-        return release_of(importlib.metadata.version("torch"))
-    except importlib.metadata.PackageNotFoundError:
-        return None
 
 
 def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int], ...]:
@@ -133,5 +122,5 @@ def is_this_host(host: str) -> bool:
         return True
     try:
         return has_local_address(host)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False

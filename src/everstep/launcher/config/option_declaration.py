@@ -5,11 +5,9 @@ option_table.py declares every option with `option` or `switch`. An option's *ki
 """
 
 import dataclasses
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from everstep.settings.spelling import FLAG, Kind, Written
-
-T = TypeVar("T")
 
 SHORT_FLAGS = {"module": "-m", "redirects": "-r", "tee": "-t"}
 # NVIDIA's ft_launcher also knows these options by a second name.
@@ -94,9 +92,9 @@ class Option:
 
 
 @overload
-def option(kind: Kind[T], purpose: str, *, default: str, **details: Any) -> T: ...
+def option[T](kind: Kind[T], purpose: str, *, default: str, **details: Any) -> T: ...
 @overload
-def option(kind: Kind[T], purpose: str, *, default: None = None, **details: Any) -> T | None: ...
+def option[T](kind: Kind[T], purpose: str, *, default: None = None, **details: Any) -> T | None: ...
 def option(kind: Kind[Any], purpose: str, *, default: str | None = None, **details: Any) -> Any:
     """Declare an option. `details` are further fields of Option.
 

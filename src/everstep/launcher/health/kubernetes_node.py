@@ -43,7 +43,7 @@ class KubernetesNode:
     port: int
 
     @classmethod
-    def of_this_pod(cls, name: str, environ: Mapping[str, str]) -> "KubernetesNode":
+    def of_this_pod(cls, name: str, environ: Mapping[str, str]) -> KubernetesNode:
         """Find the API server from the pod's standard environment variables.
 
         Raises ConfigError if the pod has no service account.

@@ -297,6 +297,6 @@ def _resolves_to_loopback(host: str) -> bool:
     try:
         *_, socket_address = socket.getaddrinfo(host, None)[0]
         return is_loopback(str(socket_address[0]))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         # An unknown host name is reported later, by the code that connects to the lighthouse.
         return False

@@ -104,7 +104,7 @@ def _local_address_towards(host: str, family: socket.AddressFamily) -> str | Non
     """
     try:
         local_address = route_to((host, PROBE_PORT), family)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     return None if is_loopback(local_address) else local_address
 

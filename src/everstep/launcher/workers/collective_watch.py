@@ -133,13 +133,13 @@ class CollectiveWatch:
     def _poll(self, stall_limit_s: float) -> None:
         now = time.monotonic()
         steps = [probe.steps for probe in self._probes.values()]
-        have_all_stepped = all(map(int.__ne__, steps, self._steps))
+        have_all_stepped = all(map(int.__ne__, steps, self._steps, strict=False))
         self._steps = steps
         # A recent HangNotice means that the lighthouse wants the states of this node's ranks.
         is_asked = now < self._received.at + VALID_S
         if have_all_stepped and not is_asked:
             # The diagnosis must outlast the steps of a rank that NCCL's abort has released.
-            since_notice = map(int.__sub__, steps, self._received.steps)
+            since_notice = map(int.__sub__, steps, self._received.steps, strict=False)
             if all(count > STEPS_AFTER_ABORT_MAX for count in since_notice):
                 self._received = _Received()
             return

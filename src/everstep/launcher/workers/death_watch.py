@@ -250,7 +250,7 @@ def _has_exited(child: int) -> bool:
 def _threads_of(pid: int) -> set[str]:
     try:
         return set(os.listdir(f"/proc/{pid}/task"))
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return set()
 
 
@@ -280,7 +280,7 @@ def _has_processes(group: int) -> bool:
     """Return whether the group has a process that this one could kill."""
     try:
         os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

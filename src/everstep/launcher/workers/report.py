@@ -197,7 +197,7 @@ def read_error(path: str) -> Raised | None:
             stack=str(stack),
             at=at,
         )
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

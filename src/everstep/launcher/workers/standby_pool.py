@@ -217,7 +217,7 @@ class StandbyPool:
         while (missing := self._wait_for_missing()) is not None:
             try:
                 self.load(*missing)
-            except ImportRefused as refusal:  # noqa: PERF203 - each pass starts a process
+            except ImportRefused as refusal:
                 log.info("standbys do not import %s in advance: %s", refusal.module, refusal.why)
                 with self._changed:
                     refused = self._refused_preloads if refusal.is_preload else self._refused

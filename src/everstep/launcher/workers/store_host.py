@@ -140,7 +140,7 @@ class StoreHost:
             target=self._watch, args=(self._process,), name="everstep-store", daemon=True
         ).start()
 
-    def _watch(self, process: "subprocess.Popen[bytes]") -> None:
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
         code = process.wait()
         with self._lock:
             # If `end` has killed the process, there is nothing to report.

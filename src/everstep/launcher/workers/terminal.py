@@ -29,7 +29,7 @@ _MOVEMENT = re.compile(rb"\x1b\[[\d;?]*[A-Za-ln-z]")
 # A large write is not atomic, so the threads take turns at the console.
 _lock = threading.RLock()
 # The writer that has the last row of each terminal, by the terminal's device number.
-_row_owners: dict[int, "TerminalWriter"] = {}
+_row_owners: dict[int, TerminalWriter] = {}
 
 
 class TerminalWriter:

@@ -54,5 +54,5 @@ def _confirms(url: str, history: str, own: LinkTarget) -> bool:
         with contextlib.closing(connect(own, url, ANSWER_TIMEOUT_S)) as connection:
             connection.request("GET", path)
             return connection.getresponse().read(len(TRAINS)) == TRAINS.encode()
-    except (OSError, ValueError, http.client.HTTPException, ConfigError):
+    except OSError, ValueError, http.client.HTTPException, ConfigError:
         return False

@@ -274,7 +274,7 @@ def _retry_after_s(header: str) -> float:
             seconds = float(header)
         else:
             seconds = email.utils.parsedate_to_datetime(header).timestamp() - time.time()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(0.0, seconds), RETRY_AFTER_MAX_S)
 

@@ -90,7 +90,7 @@ class Subscription:
 
     # ---- opening and closing
 
-    def open(self) -> "Subscription":
+    def open(self) -> Subscription:
         self._thread.start()
         return self
 
@@ -109,7 +109,7 @@ class Subscription:
         with contextlib.suppress(queue.Full):
             self._queue.put_nowait(None)
 
-    def __enter__(self) -> "Subscription":
+    def __enter__(self) -> Subscription:
         return self.open()
 
     def __exit__(self, *_: object) -> None:

@@ -76,5 +76,5 @@ def _path(job_id: str, endpoints: tuple[str, ...]) -> Path:
 def _read(path: Path) -> KnownNodes | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=KnownNodes)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -75,7 +75,7 @@ def is_own(token: bytes) -> bool:
     """Return whether this token was made by `own_token`, and not given by the user."""
     try:
         return (_folder() / "token").read_bytes() == token
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return False
 
 
@@ -344,5 +344,5 @@ def _write_temporary(path: Path, content: bytes) -> Path:
 def _read_entry(path: Path) -> LocalLighthouse | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=LocalLighthouse)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -7,7 +7,7 @@ drops the connection that the frame came on, and keeps its other connections.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,7 +20,6 @@ FRAME_BYTES_MAX = 4 << 20
 _REASON_CHARS_MAX = 200
 
 _encoder = msgspec.msgpack.Encoder()
-_MessageT = TypeVar("_MessageT")
 Frame = bytes | bytearray | str
 
 LinkMessage = ToLighthouse | ToMember | FromNode | ToNode
@@ -50,9 +49,9 @@ def _as_utf8(value: Any) -> Any:
     return value.encode(errors="replace").decode() if isinstance(value, str) else value
 
 
-def decode(
-    decoder: "msgspec.msgpack.Decoder[_MessageT]", frame: Frame, bytes_max: int = FRAME_BYTES_MAX
-) -> _MessageT:
+def decode[MessageT](
+    decoder: msgspec.msgpack.Decoder[MessageT], frame: Frame, bytes_max: int = FRAME_BYTES_MAX
+) -> MessageT:
     """Return the message in a frame. Raises RemoteProtocolError if the frame is illegal."""
     if isinstance(frame, str):
         raise RemoteProtocolError(f"a text frame of {len(frame)} characters; messages are binary")

@@ -8,7 +8,7 @@ each link it calls `open`, awaits `serve`, and calls `close`. Any thread may use
 import asyncio
 import collections
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import aiohttp
 
@@ -17,10 +17,8 @@ from everstep.link.websocket.dial import describe_error
 
 QUEUE_MESSAGES_MAX = 1024
 
-MessageT = TypeVar("MessageT")
 
-
-class Traffic(Generic[MessageT]):
+class Traffic[MessageT]:
     """The frames of whichever link is open. `decode` turns a received frame into a message."""
 
     def __init__(self, decode: Callable[[bytes], MessageT]) -> None:

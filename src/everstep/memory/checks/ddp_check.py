@@ -128,7 +128,7 @@ def _differing(merged: DdpChecksums) -> set[int]:
 
 def _find_replicated(objects: Objects) -> dict[int, _Parameter]:
     # The script may have passed the module within the wrapper.
-    candidates = [*find_objects((DistributedDataParallel,), is_thorough=True).values()]
+    candidates = [*find_objects((DistributedDataParallel,)).values()]
     candidates += (layer for module in objects.modules.values() for layer in module.modules())
     ranks_of: dict[int, int] = {}
     for wrapper in candidates:
@@ -148,7 +148,7 @@ def _ranks_by_parameter(wrapper: DistributedDataParallel) -> Iterator[tuple[int,
     """Yield the id of each parameter that DDP replicates, with a hash of its group's ranks."""
     try:
         ranks = dist.get_process_group_ranks(wrapper.process_group)
-    except (AttributeError, KeyError, ValueError):
+    except AttributeError, KeyError, ValueError:
         # The wrapper is left over from a process group that has been destroyed.
         return
     digest = xxhash.xxh3_64_intdigest(str(ranks).encode())

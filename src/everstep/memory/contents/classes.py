@@ -76,9 +76,9 @@ def conversion_of(kind: type) -> Conversion | None:
 def name_of(value: Any) -> str:
     """Return "module:name" of a class or a function, or else of the value's class."""
     named = value if hasattr(value, "__qualname__") else type(value)
-    # multiprocessing imports the script under another name, and Python 3.13 has moved the paths.
-    renamed = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}
-    return f"{renamed.get(named.__module__, named.__module__)}:{named.__qualname__}"
+    # multiprocessing imports the script under another name.
+    module = "__main__" if named.__module__ == "__mp_main__" else named.__module__
+    return f"{module}:{named.__qualname__}"
 
 
 def short_name(name: str) -> str:

@@ -308,7 +308,7 @@ def _constructed(kind: Any, items: object) -> object:
         return None
     try:
         return kind(items)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -23,7 +23,7 @@ OF_THESE_RANKS = ("group_paddings", "partition_count", "param_alignment_paddings
 
 
 # An engine's partitions never change, so they are described only once.
-_described: "weakref.WeakKeyDictionary[Any, tuple[tags.Partitions | None, str]]"
+_described: weakref.WeakKeyDictionary[Any, tuple[tags.Partitions | None, str]]
 _described = weakref.WeakKeyDictionary()
 
 

@@ -70,7 +70,7 @@ class Fingerprints:
                     return sample
                 self._tensors, self._seen = [], {}
             return self._encoder.encode(value)
-        except (TypeError, ValueError, OverflowError, RuntimeError):
+        except TypeError, ValueError, OverflowError, RuntimeError:
             # It contains itself, or has a value that MessagePack lacks, such as a huge integer.
             items = self._kinds.items_of(value) or ()
             return repr([it if type(it) in SCALARS else id(it) for it in items]).encode(

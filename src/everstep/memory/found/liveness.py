@@ -10,9 +10,8 @@ import inspect
 from collections.abc import Iterator
 from types import CodeType
 
-_ENDS = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
-_GOTOS = {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"}
-_JUMPS = {*dis.hasjrel, *dis.hasjabs}
+_ENDS = {"RETURN_VALUE", "RAISE_VARARGS", "RERAISE"}
+_GOTOS = {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
 # These run where they are written. Any other nested function may be called at any time.
 _COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"}
 # A call of these may read any variable.
@@ -93,7 +92,7 @@ class Flow:
             return []
         continues = instruction.opname not in _ENDS | _GOTOS and at + 1 < len(self._offsets)
         successors = [at + 1] if continues else []
-        if instruction.opcode in _JUMPS:
+        if instruction.opcode in dis.hasjump:
             successors.append(self._index(instruction.argval))
         return successors
 

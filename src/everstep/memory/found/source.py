@@ -323,7 +323,7 @@ def assigned_per_sample(kind: Any) -> set[object]:
     """Return the keys and attributes that a stream assigns in the loops in which it yields."""
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(kind.__iter__)))
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return set()
     keys: set[object] = set()
     for loop in (it for it in ast.walk(tree) if isinstance(it, ast.For | ast.While)):

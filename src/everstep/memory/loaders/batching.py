@@ -13,7 +13,7 @@ import copy
 import itertools
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import torch.distributed as dist
@@ -98,7 +98,7 @@ def _samples_left(known: _Samplers, samples: int) -> int:
 
 def _whole_order(sampler: Any) -> Iterator[int]:
     if not isinstance(sampler, DistributedSampler):
-        return iter(sampler)
+        return cast("Iterator[int]", iter(sampler))
     whole: Any = copy.copy(sampler)
     whole.rank = 0
     whole.num_replicas = 1
@@ -171,7 +171,8 @@ def _batch_size_of(loader: Any) -> int:
     """Return 0 if the loader does not show its batch size."""
     if not isinstance(loader, DataLoader):
         return 0
-    for it in (*samplers_of(loader), loader):
+    candidates: list[Any] = [*samplers_of(loader), loader]
+    for it in candidates:
         if type(size := getattr(it, "batch_size", None)) is int:
             is_split = libraries.is_sampler_shard(it) and it.split_batches
             return int(size // it.num_processes) if is_split else size

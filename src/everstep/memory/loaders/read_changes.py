@@ -44,7 +44,7 @@ class ReadChanges:
         self._after: dict[str, Any] = {}
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator["ReadChanges"]:
+    def watching(self) -> Iterator[ReadChanges]:
         before = self._snapshot()
         yield self
         after = self._snapshot()
@@ -70,7 +70,7 @@ class ReadChanges:
         try:
             with self._live.accessing():
                 state = self._encoder.encode(self._live.objects.state(self._without))
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             # The save reports a state that cannot be read.
             return {}
         snapshot: dict[str, Any] = trees.map_leaves(state, _copied)

@@ -129,7 +129,7 @@ def _restore(subsets: list[Subset[Any]], saved: Split) -> bool:
 def _find_splits() -> dict[int, dict[str, Subset[Any]]]:
     """Return the Subsets by their dataset's length and by name, the largest first."""
     splits: dict[int, dict[str, Subset[Any]]] = collections.defaultdict(dict)
-    subsets = find_objects((Subset,), is_thorough=True)
+    subsets = find_objects((Subset,))
     found = {name: it for name, it in subsets.items() if _may_be_drawn(it)}
     for name in sorted(found, key=lambda name: (-len(found[name].indices), name)):
         splits[len(cast(Sized, found[name].dataset))][name] = found[name]
@@ -161,7 +161,7 @@ def _indices_of(subset: Subset[Any], length: int) -> Any:
 def _is_divided_differently(former: list[Any], current: list[Any]) -> bool:
     if list(map(len, former)) != list(map(len, current)):
         return False
-    if all(map(numpy.array_equal, former, current)):
+    if all(map(numpy.array_equal, former, current, strict=True)):
         return False
     before, now = (numpy.unique(numpy.concatenate(it)) for it in (former, current))
     return numpy.array_equal(before, now)

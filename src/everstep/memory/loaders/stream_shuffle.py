@@ -59,7 +59,7 @@ class StreamShuffle(ResumableShuffle):
     # This flag is in shared memory, so that a loader's workers can set it.
     are_rows_random: torch.Tensor
 
-    def _like(self, shuffle: Any) -> "StreamShuffle":
+    def _like(self, shuffle: Any) -> StreamShuffle:
         return stream_shuffle(shuffle, self.are_rows_random)
 
     def _init_state_dict(self) -> dict[str, Any]:

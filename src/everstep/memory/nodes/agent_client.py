@@ -5,7 +5,7 @@ Their descriptors are passed over a Unix socket. `name` is the MemoryCheckpointe
 """
 
 import socket
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -26,8 +26,6 @@ from everstep.memory.nodes.buffers import HeldFile, new_file
 from everstep.net.local_messages import receive_with_file, send_with_file
 from everstep.settings.worker_environment import agent_release
 
-T = TypeVar("T")
-
 
 class AgentClient:
     """Sends the requests of one checkpointer. Any thread may use it. Methods raise OSError."""
@@ -41,7 +39,7 @@ class AgentClient:
         """Whether the agent knows this release's new kinds of messages."""
         return is_own(agent_release())
 
-    def ask(self, query: Query, answer_type: type[T]) -> T:
+    def ask[T](self, query: Query, answer_type: type[T]) -> T:
         answer: T = self._request(query, answer_type)[0]
         return answer
 

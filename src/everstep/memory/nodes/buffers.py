@@ -99,7 +99,7 @@ class HeldFile(NamedTuple):
     descriptor: int
     contents: Contents
 
-    def __enter__(self) -> "HeldFile":
+    def __enter__(self) -> HeldFile:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -13,7 +13,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
@@ -43,8 +43,6 @@ _CHILD = b"child"
 _FETCH = b"fetch"
 _READ = b"read"
 _THREAD = "everstep-memory-peers"
-
-T = TypeVar("T")
 
 
 class Unreachable(Exception):
@@ -147,7 +145,7 @@ class Peers:
         self.ranks_by_node = list(by_node.values())
         self.node = list(by_node).index(self._node.id)
 
-    def all_reduce(self, value: T, combine: Callable[[T, T], T], value_type: Any = None) -> T:
+    def all_reduce[T](self, value: T, combine: Callable[[T, T], T], value_type: Any = None) -> T:
         """Combine the values of all ranks, in any order, and return the result on each."""
         decoder = msgspec.msgpack.Decoder(value_type or type(value))
         for child in self._children:
@@ -162,7 +160,7 @@ class Peers:
     def barrier(self) -> None:
         self.all_reduce(0, max)
 
-    def broadcast(self, value: T, value_type: Any = None) -> T:
+    def broadcast[T](self, value: T, value_type: Any = None) -> T:
         """Return the value of rank 0 on each rank."""
         if self._parent is not None:
             value = _read(self._parent, msgspec.msgpack.Decoder(value_type or type(value)))
@@ -258,5 +256,5 @@ class Peers:
         gate.close()
 
 
-def _read(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> T:
+def _read[T](sock: socket.socket, decoder: msgspec.msgpack.Decoder[T]) -> T:
     return read_message(functools.partial(read_exactly, sock), decoder, MESSAGE_BYTES_MAX)

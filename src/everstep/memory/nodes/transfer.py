@@ -12,7 +12,6 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -31,8 +30,6 @@ TIMEOUT_S = 60
 CHUNKS_MAX = 256
 CHUNK_BYTES_MIN = 256 << 10
 MESSAGE_BYTES_MAX = 1 << 20
-
-T = TypeVar("T")
 
 
 class UnusablePart(OSError):
@@ -161,7 +158,7 @@ def _receive_into(sock: socket.socket, missing: memoryview) -> None:
         missing = missing[received:]
 
 
-def _read(sock: socket.socket, message_type: type[T]) -> T:
+def _read[T](sock: socket.socket, message_type: type[T]) -> T:
     decoder = msgspec.msgpack.Decoder(message_type)
     return read_message(lambda count: read_exactly(sock, count), decoder, MESSAGE_BYTES_MAX)
 

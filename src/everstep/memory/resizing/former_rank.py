@@ -132,7 +132,7 @@ class FormerRanks:
     @contextlib.contextmanager
     def opened(
         cls, peers: Peers, checkpoint: CheckpointId, slices: list[PartId]
-    ) -> Iterator["FormerRanks"]:
+    ) -> Iterator[FormerRanks]:
         """`slices` has the shared state. Keep this brief, or a loader's workers inherit the files."""
         with contextlib.ExitStack() as stack:
             ranks = cls(peers, checkpoint, slices, stack)

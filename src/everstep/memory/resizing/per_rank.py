@@ -45,7 +45,7 @@ class Rules:
         default = Rule.FIRST if self._buffers and unwrapped_name(name) in self._buffers else None
         return next((self.by_name[it] for it in names if it in self.by_name), default)
 
-    def with_variables(self, owners: Collection[str]) -> "Rules":
+    def with_variables(self, owners: Collection[str]) -> Rules:
         """Return these rules, with those for the script's variables under their names in a state."""
         by_name = dict(self.by_name)
         for owner in (it for it in owners if it.startswith(tags.FOUND)):

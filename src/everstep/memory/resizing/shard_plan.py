@@ -32,7 +32,7 @@ def plan(former: tags.DTensorTag, new: tags.DTensorTag) -> list[Block]:
     whole: tuple[Ranges, ...] = tuple((range(size),) for size in former.shape)
     blocks = []
     for coordinate, place in _overlapping(former, wanted, whole, ()):
-        for pairs in itertools.product(*map(_common_slices, place, wanted)):
+        for pairs in itertools.product(*map(_common_slices, place, wanted, strict=True)):
             in_former = tuple(pair[0] for pair in pairs)
             in_new = tuple(pair[1] for pair in pairs)
             blocks.append(Block(coordinate, in_former, in_new))

@@ -38,7 +38,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     weights: dict[int, int] = {}
 
     @classmethod
-    def of_this_job(cls, world_size: int) -> "Experiment":
+    def of_this_job(cls, world_size: int) -> Experiment:
         """Call this before a resume replaces the state of torch's generator."""
         words = [it.encode(errors="replace").decode() for it in redacted_words(sys.argv[1:])]
         seed = torch.initial_seed()
@@ -49,11 +49,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
             is_seed_chosen=is_chosen(seed, sys.argv, copy_of_environment()),
         )
 
-    def with_weights(self, parameters: Sequence[torch.Tensor]) -> "Experiment":
+    def with_weights(self, parameters: Sequence[torch.Tensor]) -> Experiment:
         """Add the initial weights. Call this before they are loaded or trained."""
         return msgspec.structs.replace(self, weights=_drawn_weights(parameters, self.seed))
 
-    def why_other_than(self, saved: "Experiment") -> str:
+    def why_other_than(self, saved: Experiment) -> str:
         """Return the proof that these are two experiments, or ""."""
         if self.arguments == saved.arguments:
             return ""

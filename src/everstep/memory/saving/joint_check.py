@@ -28,7 +28,7 @@ class CheckPoll(msgspec.Struct, frozen=True, array_like=True):
     iterations: int
     left_after: int
 
-    def merge(self, other: "CheckPoll") -> "CheckPoll":
+    def merge(self, other: CheckPoll) -> CheckPoll:
         return CheckPoll(
             self.have_all_reported and other.have_all_reported,
             max(self.iterations, other.iterations),

@@ -26,7 +26,7 @@ class BackgroundSave:
         copy: StateCopy,
         *,
         timeout_s: float,
-        previous: "BackgroundSave | None",
+        previous: BackgroundSave | None,
         is_last: bool,
         on_complete: Callable[[float], None],
         on_failure: Callable[[float, str], None],

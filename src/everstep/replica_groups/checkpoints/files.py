@@ -28,7 +28,6 @@ Three ids say who has written a checkpoint, from the longest-lived to the shorte
 
 import re
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 import xxhash
@@ -159,10 +158,9 @@ class _Versioned(msgspec.Struct):
     version: int
 
 
-_File = TypeVar("_File", Intent, Receipt, Proof, Rollback)
-
-
-def decode(data: bytes, kind: type[_File], url: str) -> _File:
+def decode[FileT: (Intent, Receipt, Proof, Rollback)](
+    data: bytes, kind: type[FileT], url: str
+) -> FileT:
     """Decode one of the files above. Raises Damaged if it is malformed, ConfigError if too new."""
     try:
         version = msgspec.json.decode(data, type=_Versioned).version

@@ -294,7 +294,7 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
         # StorageFailed is a ConfigError. But it says nothing about the checkpoint, so it must not
         # be caught below.
         raise
-    except (Damaged, ConfigError):
+    except Damaged, ConfigError:
         return _Kind.PROTECTED
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
@@ -313,7 +313,7 @@ def _proof_of(checkpoint: Checkpoint) -> Proof | None:
         return checkpoint.proof
     except StorageFailed:
         raise
-    except (Damaged, ConfigError):
+    except Damaged, ConfigError:
         return None
 
 
@@ -325,7 +325,7 @@ def _standing_of(checkpoint: Checkpoint) -> Standing | None:
         return checkpoint.standing
     except StorageFailed:
         raise
-    except (Damaged, ConfigError):
+    except Damaged, ConfigError:
         return None
 
 

@@ -15,7 +15,7 @@ import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, MetadataIndex
 
@@ -29,8 +29,6 @@ from everstep.storage.file_system import SaveAbandoned, Storage, StorageFailed
 _REQUEST_BYTES = 32 << 20
 # Bytes may also be corrupted in transit. So damage counts only after this many bad reads in a row.
 _READ_TRIES = 3
-
-_Result = TypeVar("_Result")
 
 
 class _Index(NamedTuple):
@@ -84,7 +82,7 @@ class Checkpoint:
         self.url = storage.url_of(folder)
 
     @classmethod
-    def at(cls, storage: Storage, subfolder: str, step: int) -> "Checkpoint":
+    def at(cls, storage: Storage, subfolder: str, step: int) -> Checkpoint:
         folder = files.step_folder(subfolder, step)
         return cls(storage, folder, storage.list(folder))
 
@@ -222,7 +220,7 @@ class Checkpoint:
 
     # ---- for a reader in a single process (export.py)
 
-    def listed_again(self) -> "Checkpoint":
+    def listed_again(self) -> Checkpoint:
         return Checkpoint(self._storage, self.folder, self._storage.list(self.folder))
 
     @property
@@ -355,7 +353,7 @@ class Checkpoint:
             is_verified = self.proof is not None
         try:
             yield
-        except (ConfigError, SaveAbandoned, MemoryError):
+        except ConfigError, SaveAbandoned, MemoryError:
             raise
         except Exception as error:
             # A pickle can raise anything.
@@ -374,7 +372,7 @@ def _can_extend_read(first: Any, last: Any, place: Any) -> bool:
     return is_next and place.offset + place.length - first.offset <= _REQUEST_BYTES
 
 
-def _retrying(read: Callable[[], _Result]) -> _Result:
+def _retrying[ResultT](read: Callable[[], ResultT]) -> ResultT:
     for _ in range(_READ_TRIES - 1):
         with contextlib.suppress(Damaged):
             return read()

@@ -57,7 +57,7 @@ class CheckpointFolder:
         self.url = storage.url
 
     @classmethod
-    def open(cls, url: str) -> "CheckpointFolder":
+    def open(cls, url: str) -> CheckpointFolder:
         storage = Storage(url, RETRY_S)
         storage.open()
         try:

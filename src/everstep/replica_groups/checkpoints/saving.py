@@ -16,7 +16,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 
@@ -44,7 +44,6 @@ _SYNC_BYTES = 256 << 20
 _POLL_MIN_S = 0.005
 _POLL_MAX_S = 0.5
 
-_Found = TypeVar("_Found")
 
 log = logging.getLogger("everstep")
 
@@ -361,7 +360,7 @@ class Saving:
             self._subfolder, self._step, self._job, self._progress.record
         )
 
-    def _poll(self, check: Callable[[], _Found | None]) -> _Found:
+    def _poll[Found](self, check: Callable[[], Found | None]) -> Found:
         pause_s = _POLL_MIN_S
         while (found := check()) is None:
             self._progress.pause(pause_s)

@@ -75,15 +75,8 @@ class TimedWork:
         worker = threading.Thread(target=self._run, name="everstep-checkpoint", daemon=True)
         watchdog = threading.Thread(target=self._run_watchdog, name="everstep-checkpoint-clock")
         watchdog.daemon = False
-        try:
-            worker.start()
-        except RuntimeError:
-            # A Manager may end in an `atexit` handler, where some Python versions start no threads.
-            # The work then runs on this thread, without a timeout.
-            self._run()
-            self.is_over.set()
-        else:
-            watchdog.start()
+        worker.start()
+        watchdog.start()
 
     def cancel(self) -> None:
         """Abandon the work, without calling `on_late` or `on_timeout`."""

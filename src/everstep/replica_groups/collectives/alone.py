@@ -11,10 +11,10 @@ from torch import Tensor
 class Alone:
     """Stands in for torch's group when there is one member. Every operation is the identity."""
 
-    def allreduce(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002
+    def allreduce(self, tensors: list[Tensor], opts: object) -> _Ended:  # noqa: ARG002
         return _Ended()
 
-    def broadcast(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002
+    def broadcast(self, tensors: list[Tensor], opts: object) -> _Ended:  # noqa: ARG002
         return _Ended()
 
 

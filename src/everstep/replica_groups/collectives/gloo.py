@@ -343,10 +343,6 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def _connect_gloo(self, wires: Wires, host: str) -> None:
         me = self.membership
         sockets = self._sockets
-        if not self._is_full_mesh:
-            # Either all members are lazy or none is, and their releases of torch may differ.
-            (can_all_be_lazy,), _ = wires.exchange("lazy Gloo", [int(backends.has_lazy_gloo())])
-            self._is_full_mesh = not can_all_be_lazy
         # The group's connections will be among the sockets that are opened from here on.
         before = open_sockets()
         sockets.listen(host, is_lazy=not self._is_full_mesh)

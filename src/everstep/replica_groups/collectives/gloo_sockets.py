@@ -189,10 +189,5 @@ class GlooSockets:
             linger = threading.Timer(LINGER_S, self.close_duplicates)
             linger.daemon = True
             linger.name = thread_name
-            try:
-                linger.start()
-            except RuntimeError:
-                # Some Python versions start no threads in an `atexit` handler.
-                self.close_duplicates()
-            else:
-                self.linger_timer = linger
+            linger.start()
+            self.linger_timer = linger

@@ -21,7 +21,6 @@ from everstep.replica_groups.collectives.nccl_gpu import Gpu, free_cache
 from everstep.replica_groups.collectives.nccl_group import HELPER_NAME, NcclGroup
 from everstep.replica_groups.collectives.process_group import ReconfigurableProcessGroup
 from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
-from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 _TRUE_VALUES = ("1", "true", "t", "y", "yes")
 # With any of these values, torch would end the process or hang when a peer dies (see `check_nccl`).
@@ -130,8 +129,6 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
             "gloo"
         )
     check_environment(environ)
-    warn_of_untried_nccl(torch.__version__)
-    _warn_of_monitor(environ)
 
 
 def check_environment(environ: Mapping[str, str]) -> None:
@@ -142,23 +139,3 @@ def check_environment(environ: Mapping[str, str]) -> None:
                 f"{name}={environ[name]} makes torch terminate this process or hang when a peer "
                 "dies: unset it"
             )
-
-
-def _warn_of_monitor(environ: Mapping[str, str]) -> None:
-    """Warn if the script has made an NCCL group whose monitor is on.
-
-    Up to torch 2.14, an error in any NCCL group triggers the monitor thread of the first NCCL group
-    that the process created. So the monitor of the script's own group would end the process after
-    an error in one of ours. `everstep run` prevents that: it turns the monitor off in the
-    environment of its workers.
-    """
-    is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _TRUE_VALUES
-    has_group = (
-        torch.distributed.is_initialized() and "nccl" in torch.distributed.get_backend_config()
-    )
-    if is_on and has_group and release_of(torch.__version__) < (2, 15):
-        _log.warning(
-            "torch's monitor may terminate this process 8 minutes after another replica group has "
-            "died: set TORCH_NCCL_ENABLE_MONITORING=0 before init_process_group(), as `everstep "
-            "run` does"
-        )

@@ -15,7 +15,7 @@ no more results, `cut` makes the running ones fail, `drain` waits until they no 
 tensors, and `take_down` frees the threads and sockets.
 
 The survivors of a failure build a whole new communicator. torch's two ways to keep the old one do
-not serve (torch 2.14 and 2.16):
+not serve (torch 2.16):
 
 - `shrink_group` is a collective on the old communicator, which every survivor must still have. But
   a member aborts that as soon as it notices a failure, before anybody knows who survives, and
@@ -65,13 +65,8 @@ _log = logging.getLogger("everstep.collectives.nccl")
 def _run_on_helper(work: Callable[[], None], *, wait_s: float) -> None:
     """Run `work` on a thread of its own, and wait at most `wait_s` for it."""
     helper = threading.Thread(target=work, name=HELPER_NAME, daemon=True)
-    try:
-        helper.start()
-    except RuntimeError:
-        # Some Python versions start no threads in an `atexit` handler.
-        work()
-    else:
-        helper.join(wait_s)
+    helper.start()
+    helper.join(wait_s)
 
 
 class NcclWork:
@@ -82,7 +77,7 @@ class NcclWork:
     a step promises that its results are right.
     """
 
-    def __init__(self, group: "NcclGroup", work: TorchWork, has_ended: Callable[[], bool]) -> None:
+    def __init__(self, group: NcclGroup, work: TorchWork, has_ended: Callable[[], bool]) -> None:
         self._group = group
         self._work: TorchWork | None = work  # holds the tensor
         self._has_ended_on_gpu = has_ended
@@ -359,8 +354,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         """Make the communicator, and check it with a first reduction.
 
         This runs on a helper thread. If a member stops answering while NCCL connects, the thread
-        may block in NCCL, where it cannot be interrupted. It then stays blocked for `timeout_s`
-        (before torch 2.15, for TORCH_NCCL_NONBLOCKING_TIMEOUT).
+        may block in NCCL, where it cannot be interrupted. It then stays blocked for `timeout_s`.
         """
         me = self.membership
         gpu = self.gpu
@@ -378,7 +372,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self._share_id(store)
         self._raise_if_condemned()
         nccl.eager_connect_single_device(gpu.device)
-        # From torch 2.15 on, the communicator connects only during its first operation. `_build`
+        # The communicator connects only during its first operation. `_build`
         # must get that error unchanged, so this calls `_issue` and not `allreduce`.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
         self._issue(lambda: nccl.allreduce([present], _OPTIONS[ReduceOp.SUM])).wait()

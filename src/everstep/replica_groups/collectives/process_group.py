@@ -177,7 +177,7 @@ class ReconfigurableProcessGroup(ABC):
     def close(self) -> None:
         """Abort and free everything (idempotent). Later operations raise StepInterrupted."""
 
-    def __enter__(self) -> "ReconfigurableProcessGroup":
+    def __enter__(self) -> ReconfigurableProcessGroup:
         return self
 
     def __exit__(self, *_: object) -> None:

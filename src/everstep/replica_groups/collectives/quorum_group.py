@@ -16,7 +16,7 @@ To *abort* a group is to condemn and cut it.
 
 import threading
 from abc import ABC, abstractmethod
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from torch import Tensor
 
@@ -39,10 +39,7 @@ class Operation(Work, Protocol):
         """Wait without raising. Return False if the operation has not ended by `deadline`."""
 
 
-WorkT = TypeVar("WorkT", bound=Operation)
-
-
-class QuorumGroup(ABC, Generic[WorkT]):
+class QuorumGroup[WorkT: Operation](ABC):
     """The communicator between the members of one quorum.
 
     `build` runs on a helper thread. So does `take_down`, except when the process group is closed.

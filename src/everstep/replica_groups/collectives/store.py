@@ -140,7 +140,7 @@ class HostedStore:
         self._thread.join(CLOSE_TIMEOUT_S)
         self._remove_fork_guard()
 
-    def __enter__(self) -> "HostedStore":
+    def __enter__(self) -> HostedStore:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -426,7 +426,7 @@ class StoreClient:
         """Return the ranks that have sent no value, or [] if the store does not answer."""
         try:
             return self.missing(key, ASK_MISSING_TIMEOUT_S)
-        except (TimeoutError, PeerLost):
+        except TimeoutError, PeerLost:
             return []
 
     def _send(self, request: Request, deadline: float) -> None:

@@ -263,7 +263,7 @@ class Wires:
         # A call of `shut_down` since the last check may have missed some of the sockets.
         self.check()
 
-    def connect_beside(self, other: "Wires") -> None:
+    def connect_beside(self, other: Wires) -> None:
         """Open and connect, between the members that `other` connects already.
 
         The members keep their hosts and secrets, so that one exchange has room for all their ports.
@@ -329,7 +329,7 @@ class Wires:
             contents_missing = self.membership.size - (1 << hop)
             self._send(hop, minima, content[: bytes_per_member * contents_missing])
             peer_minima, peer_content = self._receive(hop, is_patient=is_patient)
-            minima = list(map(min, minima, peer_minima))
+            minima = list(map(min, minima, peer_minima, strict=True))
             content += peer_content
         lowest_stamp, lowest_negated_stamp, *padded_minima = minima
         highest_stamp = -lowest_negated_stamp

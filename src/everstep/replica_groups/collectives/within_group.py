@@ -80,10 +80,12 @@ class WithinGroup:
         """Average `rows` over all ranks. Rank r gets row r. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._nccl_group(rows.device)
-            # torch before 2.13 has only the second name.
-            start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
             own_row = rows[self._membership.rank]
-            return GpuWork(start(own_row.view(-1), rows.view(-1), averaging_scatter_options()))
+            return GpuWork(
+                nccl.reduce_scatter_single(
+                    own_row.view(-1), rows.view(-1), averaging_scatter_options()
+                )
+            )
         if rows.nbytes * len(rows) <= CONTENT_MAX:
             return self.on_cpu.allreduce(rows.mul_(1 / len(rows)), ReduceOp.SUM, what)
         what = f"{what} of {rows.numel()} numbers ({rows.dtype})"
@@ -208,9 +210,7 @@ class WithinGroup:
 
 
 def _start_all_gather(nccl: Any, rows: Tensor, rank: int) -> torch.distributed.Work:
-    # torch before 2.13 has only the second name.
-    start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
-    work: torch.distributed.Work = start(rows.view(-1), rows[rank].view(-1))
+    work: torch.distributed.Work = nccl.all_gather_single(rows.view(-1), rows[rank].view(-1))
     return work
 
 

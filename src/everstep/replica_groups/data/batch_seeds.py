@@ -55,7 +55,7 @@ class BatchSeeds:
 
     # ---- a batch is computed
 
-    def each_seeded(self, batches: Iterator[Any]) -> Generator[Any, None, None]:
+    def each_seeded(self, batches: Iterator[Any]) -> Generator[Any]:
         """Yield the batches of one step, each with the generators seeded for it."""
         self._positions = []
         try:

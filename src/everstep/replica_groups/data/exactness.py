@@ -52,7 +52,7 @@ class Record(msgspec.Struct):
             f"and {self.length} samples"
         )
 
-    def differs_from(self, other: "Record") -> bool:
+    def differs_from(self, other: Record) -> bool:
         return self.settings != other.settings
 
 

@@ -26,7 +26,7 @@ class LoaderState(NamedTuple):
     content: bytes
 
     @classmethod
-    def of(cls, bookmark: Bookmark) -> "LoaderState":
+    def of(cls, bookmark: Bookmark) -> LoaderState:
         return cls(bookmark.position, pack([unpack(bookmark.state), bookmark.next_checksum]))
 
     def bookmark(self) -> Bookmark:

@@ -56,7 +56,7 @@ class SampleOrder:
             indices.append(int(self._orders[epoch][offset]))
         return indices
 
-    def _order_of(self, epoch: int) -> "torch.Tensor | ComputedPermutation":
+    def _order_of(self, epoch: int) -> torch.Tensor | ComputedPermutation:
         if self.is_computed:
             return ComputedPermutation(self._length, key=f"{self._seed} {epoch}")
         generator = torch.Generator(device="cpu").manual_seed(self._seed + epoch)

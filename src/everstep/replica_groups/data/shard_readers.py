@@ -149,7 +149,7 @@ class ShardReaders:
             try:
                 if any(True for _ in self.files.loader(index)):
                     return True
-            except Exception as error:  # noqa: PERF203
+            except Exception as error:
                 # The script's loader may raise anything. Only the failing shard's error is
                 # reported.
                 free_frames(error)

@@ -74,7 +74,7 @@ _SUMS_IN_BFLOAT16 = (
 )
 
 # The newest reducer of each module.
-_reducers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
+_reducers: weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]] = (
     weakref.WeakKeyDictionary()
 )
 
@@ -588,7 +588,7 @@ class BeforeForward:
         if self.prepare_buffers is not None:
             self.prepare_buffers()
 
-    def __deepcopy__(self, _: object) -> "BeforeForward":
+    def __deepcopy__(self, _: object) -> BeforeForward:
         return BeforeForward(self._engine)
 
     def __reduce_ex__(self, protocol: Any) -> Any:

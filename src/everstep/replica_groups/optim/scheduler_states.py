@@ -429,7 +429,7 @@ def are_equal(one: Any, other: Any) -> bool:
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(are_equal, one, other))
+        return len(one) == len(other) and all(map(are_equal, one, other, strict=True))
     if hasattr(one, "shape") and type(one) is type(other):
         return one.shape == other.shape and bool((one == other).all())
     return type(one) is type(other) and bool(one == other)

@@ -370,7 +370,7 @@ def _shut_down_socket(donor: Donor) -> None:
             donor.sock.shutdown(socket.SHUT_RDWR)
 
 
-def _most_severe(errors: "list[EverstepError | RemoteProtocolError]") -> Exception:
+def _most_severe(errors: list[EverstepError | RemoteProtocolError]) -> Exception:
     """Choose the error to raise from the reasons why the donors were lost.
 
     The three kinds below come before RecoveryFailed, which tells the caller that a retry may help.

@@ -83,7 +83,7 @@ class LiveSnapshot(Snapshot):
     """
 
     @classmethod
-    def of(cls, state: Mapping[str, object], roles: Roles) -> "LiveSnapshot":
+    def of(cls, state: Mapping[str, object], roles: Roles) -> LiveSnapshot:
         """Return a snapshot of `state`. Raises ConfigError for a value that cannot be sent.
 
         The small tensors come first. Among the large ones, each weight follows its optimizer state.
@@ -160,7 +160,7 @@ class Pieces(Arrival):
         self,
         local_state: Mapping[str, object],
         roles: Roles,
-        choose: Callable[["Pieces"], Sequence[int]],
+        choose: Callable[[Pieces], Sequence[int]],
         *,
         reusable_regions: Mapping[TensorsOfRegion, torch.Tensor] | None = None,
         must_fit: bool = True,

@@ -88,7 +88,7 @@ class GroupTransport:
             if pair.key == key:
                 pair.abort()
 
-    def fetch(self, transfer: Transfer, arrival: Arrival) -> "GroupFetch":
+    def fetch(self, transfer: Transfer, arrival: Arrival) -> GroupFetch:
         return GroupFetch(_Pair(self._place, transfer, JOINER), transfer.donors[0].name, arrival)
 
     def close(self) -> None:

@@ -38,12 +38,10 @@ class WeightCopy:
             tensor.copy_(state[name])
 
 
-def find_objects_and_copies(
-    trained: Sequence[Tensor], *, is_thorough: bool = False
-) -> dict[str, Any]:
+def find_objects_and_copies(trained: Sequence[Tensor]) -> dict[str, Any]:
     """Return the script's modules, optimizers, scalers and WeightCopies, as `find_objects` does."""
     found: dict[str, Any] = {}
-    for variable, value in find_objects((*STATEFUL, dict, list), is_thorough=is_thorough).items():
+    for variable, value in find_objects((*STATEFUL, dict, list)).items():
         if isinstance(value, STATEFUL):
             found[variable] = value
             continue

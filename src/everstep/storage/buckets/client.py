@@ -11,7 +11,7 @@ import posixpath
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, BinaryIO, Protocol, TypeVar
+from typing import Any, BinaryIO, Protocol
 
 from everstep.storage.buckets import pieces, s3
 from everstep.storage.buckets.errors import WrongSetup, translated
@@ -25,7 +25,6 @@ RENEW_EVERY_S = 0.5
 # adlfs sends the pieces of one `write` at once. Google takes the pieces of an upload only in order.
 AZURE_PIECES_AT_ONCE = 4
 
-_Result = TypeVar("_Result")
 
 # When this process has last made fsspec forget the clients of each class.
 _renewed_at: dict[type, float] = {}
@@ -49,7 +48,9 @@ class Bucket(Protocol):
 
     def read_into(self, name: str, start: int, target: memoryview) -> None: ...
 
-    def write(self, name: str, fill: Callable[[BinaryIO], _Result], size: int | None) -> _Result:
+    def write[Result](
+        self, name: str, fill: Callable[[BinaryIO], Result], size: int | None
+    ) -> Result:
         """Create an object of about this size with `fill(file)`. If that raises, none appears."""
 
     def copy(self, name: str, new_name: str) -> None: ...
@@ -125,7 +126,9 @@ class BucketClient:
             else:
                 target[:] = fs.cat_file(path, start=start, end=start + len(target))
 
-    def write(self, name: str, fill: Callable[[BinaryIO], _Result], size: int | None) -> _Result:
+    def write[Result](
+        self, name: str, fill: Callable[[BinaryIO], Result], size: int | None
+    ) -> Result:
         piece_bytes = pieces.piece_bytes(size)
 
         def put(data: bytes) -> None:

@@ -8,7 +8,7 @@ completes the write, and the end of the connection aborts it. The data of a read
 import enum
 import socket
 import struct
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,8 +24,6 @@ _ERROR_CLASSES: tuple[type[Exception], ...] = (
     *(FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError, IsADirectoryError),
     *(OSError, NotImplementedError, NoCredentials, WrongSetup),
 )
-
-_Message = TypeVar("_Message")
 
 
 class Call(enum.Enum):
@@ -67,7 +65,7 @@ class Failure(msgspec.Struct, frozen=True):
     errno: int | None
 
     @classmethod
-    def of(cls, error: Exception) -> "Failure":
+    def of(cls, error: Exception) -> Failure:
         kind = next((it for it in _ERROR_CLASSES if isinstance(error, it)), ClientFailed)
         text = str(error) if kind is type(error) else f"{type(error).__name__}: {error}"
         number = error.errno if isinstance(error, OSError) else None
@@ -104,7 +102,7 @@ class Connection:
         except OSError as error:
             raise _ended() from error
 
-    def receive(self, message_type: type[_Message]) -> _Message:
+    def receive[Message](self, message_type: type[Message]) -> Message:
         decoder = msgspec.msgpack.Decoder(message_type)
         return read_message(self.receive_data, decoder, MESSAGE_BYTES_MAX)
 

@@ -6,7 +6,7 @@ All pieces but the last have the same size, since Cloudflare R2 accepts no other
 import contextlib
 import io
 from collections.abc import Callable
-from typing import BinaryIO, Protocol, TypeVar, cast
+from typing import BinaryIO, Protocol, cast
 
 # Each piece costs a request, and is held in memory while it is sent. So a file is cut into this many
 # pieces, as far as their size stays within the two limits.
@@ -15,8 +15,6 @@ PIECE_BYTES_MIN = 8 << 20
 PIECE_BYTES_MAX = 64 << 20
 # S3 allows 10,000 pieces, so those of a file above 560 GiB are larger. A file's size is an estimate.
 PIECES_MAX = 9_000
-
-_Result = TypeVar("_Result")
 
 
 class PieceUpload(Protocol):
@@ -39,12 +37,12 @@ def piece_bytes(file_bytes: int | None) -> int:
     return size - size % (1 << 20)
 
 
-def write_in_pieces(
-    fill: Callable[[BinaryIO], _Result],
+def write_in_pieces[ResultT](
+    fill: Callable[[BinaryIO], ResultT],
     size: int,
     put: Callable[[bytes], object],
     begin_upload: Callable[[], PieceUpload],
-) -> _Result:
+) -> ResultT:
     """Upload what `fill` writes, in pieces of this size. A file of one piece goes to `put`."""
     upload: PieceUpload | None = None
     pending = io.BytesIO()

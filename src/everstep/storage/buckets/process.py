@@ -16,7 +16,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from everstep import __version__
 from everstep.net import fork_guard
@@ -38,7 +38,6 @@ _PROGRAM = (
     "from everstep.storage.buckets.server import serve; serve(sys.argv[1])"
 )
 
-_Result = TypeVar("_Result")
 
 log = logging.getLogger("everstep")
 
@@ -79,7 +78,7 @@ class ClientProcess:
             # The process then counts as ended, so `_end` does not kill it.
             self._running[0].returncode = 0
 
-    def _start(self) -> tuple["subprocess.Popen[bytes]", socket.socket]:
+    def _start(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
         control, theirs = _socket_pair(socket.SOCK_SEQPACKET)
         # The process ends when `control` closes, so a loader's workers must not keep that open.
         self._unguard = fork_guard.guard(lambda: [control.fileno()])
@@ -120,7 +119,7 @@ class RemoteBucket:
         self.is_s3 = False
 
     @classmethod
-    def open(cls, process: ClientProcess, url: str) -> "RemoteBucket | None":
+    def open(cls, process: ClientProcess, url: str) -> RemoteBucket | None:
         """Return None unless the URL is a bucket's, and the process can make the same client.
 
         It cannot if the script has registered its own class with fsspec, or has put an object into
@@ -153,7 +152,9 @@ class RemoteBucket:
             _result(connection)
             connection.receive_into(target)
 
-    def write(self, name: str, fill: Callable[[BinaryIO], _Result], size: int | None) -> _Result:
+    def write[Result](
+        self, name: str, fill: Callable[[BinaryIO], Result], size: int | None
+    ) -> Result:
         def send(block: memoryview) -> None:
             try:
                 connection.send_data(BLOCK_LENGTH.pack(len(block)))
@@ -219,7 +220,7 @@ def _configuration() -> str | None:
     entries = {protocol: conf[protocol] for protocol in sorted(PROTOCOLS) if protocol in conf}
     try:
         return json.dumps(entries)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -68,7 +68,7 @@ def put(fs: Any, path: str, data: bytes) -> None:
     _call(fs, "put_object", path, Body=data)
 
 
-def begin_upload(fs: Any, path: str, piece_bytes: int) -> "MultipartUpload":
+def begin_upload(fs: Any, path: str, piece_bytes: int) -> MultipartUpload:
     upload_id = _call(fs, "create_multipart_upload", path)["UploadId"]
     return MultipartUpload(fs, path, upload_id, piece_bytes)
 

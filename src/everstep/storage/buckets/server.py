@@ -91,7 +91,7 @@ class Server:
         """Return the protocols of this process's class, or none unless it is the parent's too."""
         try:
             client_class = fsspec.get_filesystem_class(protocol)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             return []
         is_same = parents_class_name in (self._class_names[protocol], client_class_name(protocol))
         return sorted(protocols_of(client_class)) if is_same else []

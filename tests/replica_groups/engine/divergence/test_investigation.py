@@ -152,7 +152,7 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
         values_in_memory(parameter).copy_(torch.tensor(list(bytes.fromhex(other_cpu.read_line()))))
     models[1][2].data.copy_(models[1][0])  # a moving average is not trained, and is rounded, too
     assert other_cpu.wait() == 0
-    if all(map(torch.equal, *(model.parameters() for model in models))):
+    if all(map(torch.equal, *(model.parameters() for model in models), strict=True)):
         pytest.skip("this CPU has no vector instructions that round differently")
     comparisons = [comparing(model) for model in models]
     for comparison in comparisons:
@@ -169,7 +169,7 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
     assert not compare(comparisons, range(200, 201))
     assert investigated(comparisons, 200).text == ""
     together(2, lambda group: comparisons[group.rank].level(group))
-    assert all(map(torch.equal, *(model.parameters() for model in models)))
+    assert all(map(torch.equal, *(model.parameters() for model in models), strict=True))
 
 
 def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_continues_as_before() -> (

@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from everstep.core.types import QuorumId
 from everstep.replica_groups.collectives.gloo import GlooProcessGroup
@@ -12,10 +11,9 @@ from everstep.replica_groups.collectives.store import HostedStore
 from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 
 DEADLINE_S = 20.0
-T = TypeVar("T")
 
 
-def together(size: int, work: Callable[[ProcessGroupWithVotes], T]) -> list[T]:
+def together[T](size: int, work: Callable[[ProcessGroupWithVotes], T]) -> list[T]:
     """What each returns, by rank."""
     have_ended = threading.Barrier(size)  # nobody leaves the group while another still reads
 

@@ -72,10 +72,7 @@ class Holder:
 
 @pytest.fixture
 def named_in(tmp_path, caplog):
-    """Run a script in one group with a Checkpointer, and return the lines that it is told to write.
-
-    The script is a function of its own, since pytest's asserts call `locals()`.
-    """
+    """Run a script in one group with a Checkpointer, and return the lines that it is told to write."""
 
     def run(script):
         with es.Manager() as manager:

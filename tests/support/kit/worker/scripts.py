@@ -113,7 +113,7 @@ class Plan:
 class FaultyGroup(ProcessGroupWithVotes):
     """Delegates to the real group, and strikes at an operation."""
 
-    def __init__(self, inner: ProcessGroupWithVotes, worker: "Worker") -> None:
+    def __init__(self, inner: ProcessGroupWithVotes, worker: Worker) -> None:
         self._real = inner
         self._worker = worker
         self._configured = 0
@@ -221,7 +221,7 @@ class FaultyGroup(ProcessGroupWithVotes):
 
 
 class StrikingSGD(torch.optim.SGD):
-    worker: "Worker"
+    worker: Worker
 
     def step(self, closure: Any = None) -> Any:
         self.worker.strike("optimizer")
@@ -233,7 +233,7 @@ class StrikingSGD(torch.optim.SGD):
 class StrikingState:
     """Part of the live state: a process that has made no step yet is asked for it when it fetches."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
     def state_dict(self) -> dict[str, object]:
@@ -247,7 +247,7 @@ class StrikingState:
 class BulkState:
     """Live state of any size that every forward pass changes, all of it; tells what was loaded."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self._report = worker.report
         self.content = torch.arange(worker.plan.state_bytes // 8).mul_(2 * worker.plan.group + 1)
 

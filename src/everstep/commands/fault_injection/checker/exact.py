@@ -33,7 +33,7 @@ _NEEDS_RUNS = (
 )
 
 
-def sketch_of(tensors: "Sequence[torch.Tensor]") -> list[float]:
+def sketch_of(tensors: Sequence[torch.Tensor]) -> list[float]:
     import torch
 
     sketch = torch.zeros(SKETCH_LENGTH, dtype=torch.float64, device="cpu")

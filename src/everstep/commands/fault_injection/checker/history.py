@@ -27,8 +27,8 @@ class Commit:
 
     # The record that each of these workers has written of the step, in the order of time.
     steps: list[Step]
-    parent: "Commit | None" = None
-    children: list["Commit"] = dataclasses.field(default_factory=list)
+    parent: Commit | None = None
+    children: list[Commit] = dataclasses.field(default_factory=list)
     # The commit's depth in the tree. In contrast, `Step.number` is the script's own count.
     number: int = 1
     # How many batches the weights have learned from: one for each contributor to this commit and
@@ -69,7 +69,7 @@ class Commit:
         """Whether some samples were waiting for a group to rejoin."""
         return any(step.has_set_aside for step in self.steps)
 
-    def ancestry(self) -> Iterator["Commit"]:
+    def ancestry(self) -> Iterator[Commit]:
         """Yield this commit, its parent, and so on back to the first."""
         commit: Commit | None = self
         while commit is not None:

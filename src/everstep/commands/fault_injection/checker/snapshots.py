@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 STATE_SUFFIX = ".state"
 
 
-def parameters_of(optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [it for group in optimizer.param_groups for it in group["params"]]
 
 
-def state_of(optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
+def state_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the state tensors that have their parameter's shape, such as Adam's two moments."""
     import torch
 
@@ -31,7 +31,7 @@ def state_of(optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
     ]
 
 
-def write(stream: BinaryIO, tensors: "list[torch.Tensor]") -> None:
+def write(stream: BinaryIO, tensors: list[torch.Tensor]) -> None:
     import torch
 
     for tensor in tensors:
@@ -40,7 +40,7 @@ def write(stream: BinaryIO, tensors: "list[torch.Tensor]") -> None:
         stream.write(values)
 
 
-def read(file: Path) -> "torch.Tensor":
+def read(file: Path) -> torch.Tensor:
     """Return all values of the file as one flat tensor."""
     import torch
 

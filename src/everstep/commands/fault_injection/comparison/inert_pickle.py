@@ -36,12 +36,12 @@ class Record:
     name = ""
     parts: dict[str, Any]
 
-    def __new__(cls, *arguments: object, **keywords: object) -> "Record":
+    def __new__(cls, *arguments: object, **keywords: object) -> Record:
         record = super().__new__(cls)
         record.parts = {"class": cls.name, "arguments": arguments, "keywords": keywords}
         return record
 
-    def __call__(self, *arguments: object) -> "Record":
+    def __call__(self, *arguments: object) -> Record:
         return type(self)(self, *arguments)
 
     def __setstate__(self, state: object) -> None:

@@ -73,14 +73,14 @@ class UnregisteredState:
         self._look_s = 0.0
         self._may_look_at = -math.inf
 
-    def find(self, *, is_thorough: bool = False) -> dict[str, Any]:
+    def find(self) -> dict[str, Any]:
         """Return the script's objects that may have state, by their variables."""
         if not self.is_close:
             return find_objects(STATEFUL)
         optimizers = self._live_state.registry.optimizers.values()
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         trained = [it for group in groups for it in group["params"] if it.requires_grad]
-        return find_objects_and_copies(trained, is_thorough=is_thorough)
+        return find_objects_and_copies(trained)
 
     def note_found(self, variable: str, found: object) -> None:
         self.found[variable] = weak_reference(found)

@@ -133,7 +133,7 @@ class UnregisteredObjects(Listener):
         """Load each received state whose variable the script has by now."""
         if len(self._loaded) >= len(self._received):
             return
-        objects = self._watch.find(is_thorough=True)
+        objects = self._watch.find()
         for variable, state in self._received.items():
             if variable in self._loaded or variable not in objects or state is None:
                 continue

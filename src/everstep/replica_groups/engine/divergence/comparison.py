@@ -124,7 +124,7 @@ class Comparison:
         # so a group learns of its own past even if it was restarted.
         self._differing_newcomers: dict[str, int] = {}
 
-    def with_same_settings(self, registry: Registry) -> "Comparison":
+    def with_same_settings(self, registry: Registry) -> Comparison:
         """Return a comparison with the same settings, of the parameters in another registry."""
         return Comparison(
             registry,
@@ -298,7 +298,7 @@ class Comparison:
             gathered.T.tolist()
         )
         were_compared = [at != _NO_STEP for at in last_compared_steps]
-        standings = list(map(Standing, joins, were_compared, map(bool, have_differed)))
+        standings = list(map(Standing, joins, were_compared, map(bool, have_differed), strict=True))
         # `when` is a phrase for messages, such as "since a step between 400 and 500".
         equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
         if len(set(layout_digests)) > 1:

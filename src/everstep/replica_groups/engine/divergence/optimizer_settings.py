@@ -82,6 +82,6 @@ def _as_number(setting: Any) -> float | None:
     """Return the setting as a float, or None if it is not one number, such as None or "auto"."""
     try:
         return float(setting)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         # For a tensor of several elements, torch raises one of the last two.
         return None

@@ -74,7 +74,7 @@ class WatchedParameters:
             return False
         now = self._current_objects()
         return len(now) == len(self._objects_at_layout) and all(
-            map(is_, now, self._objects_at_layout)
+            map(is_, now, self._objects_at_layout, strict=True)
         )
 
     def _current_objects(self) -> list[object]:

@@ -136,7 +136,7 @@ class EvaluationPeers:
             client = self._connect(host)
             stack.callback(client.close)
             client.bring(key, place, size, value, STORE_TIMEOUT_S)
-        except (StepInterrupted, TimeoutError):
+        except StepInterrupted, TimeoutError:
             return lambda *_: []
 
         def finish(awaited: int, deadline: float) -> list[bytes]:

@@ -5,7 +5,6 @@ which it is given. evaluation.py then shares the batches out and adds the result
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from everstep.core.types import MemberId
 from everstep.replica_groups.engine.evaluation.evaluation import Evaluation
@@ -15,8 +14,6 @@ from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.ranks.copies import Copies
 from everstep.replica_groups.engine.reductions.step_result import StepResult
 from everstep.replica_groups.engine.state.registry import Registry
-
-Result = TypeVar("Result")
 
 
 class Evaluator:
@@ -49,7 +46,7 @@ class Evaluator:
         self._calls_since_step += 1
         return f"{step}.{self._calls_since_step}"
 
-    def run(
+    def run[Result](
         self,
         name: str,
         evaluate: Callable[[Evaluation, EvaluationBuffers], Result],

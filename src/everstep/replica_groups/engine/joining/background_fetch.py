@@ -19,7 +19,7 @@ class BackgroundFetch:
         self.state: dict[str, object] | None = None
         self.error: Exception | None = None
 
-    def start(self) -> "BackgroundFetch":
+    def start(self) -> BackgroundFetch:
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             self._gpu = torch.cuda.current_device()
         self._thread.start()

@@ -48,7 +48,7 @@ class Sweep:
     def is_stalled(self) -> bool:
         return self.idle_steps >= IDLE_STEPS_MAX
 
-    def successor(self) -> "Sweep | None":
+    def successor(self) -> Sweep | None:
         """Return the sweep that follows this completed one, or None if another would not pay."""
         fetched = len(self.fetched)
         is_shrinking = 1 < fetched < SWEEP_SHRINK_FACTOR * self.fetched_before

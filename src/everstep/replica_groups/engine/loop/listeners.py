@@ -7,13 +7,11 @@ emergency save thread may also call `state_dict`.
 
 import enum
 from collections.abc import Callable
-from typing import Any, Concatenate, NamedTuple, ParamSpec
+from typing import Any, Concatenate, NamedTuple
 
 from everstep.core.loop.kinds import LoopKind
 from everstep.replica_groups.engine.loop.step_so_far import Complaint
 from everstep.replica_groups.engine.reductions.step_result import EndedAttempt, StepResult
-
-P = ParamSpec("P")
 
 
 class Order(enum.IntEnum):
@@ -131,7 +129,7 @@ class Listeners:
             for name in _EVENTS
         }
 
-    def tell(
+    def tell[**P](
         self, event: Callable[Concatenate[Listener, P], None], *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Call a method of Listener on all, as in `tell(Listener.before_vote, step_kind)`."""

@@ -36,7 +36,7 @@ class Whereabouts:
         """Return the URL of a lighthouse at which the note's job trains. None proves nothing."""
         try:
             other = msgspec.json.decode(note, type=_Note)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
         own = self._target() or LinkTarget(url="", credentials=Credentials(job_id="", token=None))
         return liveness.where_it_trains(other.history, other.lighthouse, own)

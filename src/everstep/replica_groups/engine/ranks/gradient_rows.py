@@ -77,7 +77,7 @@ class Rows:
         scripts_views = users_of_memory(self._flat) - self._own_users
         if not scripts_views:
             return True
-        current = sum(map(has_view, self._parameters, self._views))
+        current = sum(map(has_view, self._parameters, self._views, strict=True))
         return current in (scripts_views, len(self._parameters))
 
     def free_if_unused(self) -> None:

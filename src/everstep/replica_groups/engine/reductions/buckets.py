@@ -92,7 +92,7 @@ class Bucket:
         """Whether a view of a buffer can serve as a `.grad`."""
         return not self.is_sharded and self.dtype == self.parameters[0].dtype
 
-    def take(self, header_numel: int) -> "_Buffer":
+    def take(self, header_numel: int) -> _Buffer:
         """Return a buffer with room for a step header of `header_numel` elements."""
         self.reclaim_shown()
         while self._free:
@@ -104,20 +104,20 @@ class Bucket:
                 return buffer
         return _Buffer(self, header_numel)
 
-    def give_back(self, buffer: "_Buffer") -> None:
+    def give_back(self, buffer: _Buffer) -> None:
         """Keep this buffer for a later pass. No operation may use it any more."""
         if not self.keeps_memory:
             buffer.free()
         self._free.append(buffer)
 
-    def show(self, buffer: "_Buffer") -> "_Buffer":
+    def show(self, buffer: _Buffer) -> _Buffer:
         """Return a buffer for the script, with this one's gradients. No operation may use it.
 
         If the script has kept its `.grad` since the last average, that stays where it is, as under
         torch. Only then are the gradients copied.
         """
         shown = self._shown
-        if shown is not None and any(map(has_view, self.parameters, shown.views)):
+        if shown is not None and any(map(has_view, self.parameters, shown.views, strict=True)):
             shown.gradients.copy_(buffer.gradients)
             return shown
         self._shown = buffer

@@ -64,7 +64,7 @@ class Contribution:
     ended: int = 0
     further: int = 0
 
-    def with_batch_index(self, index: int) -> "Contribution":
+    def with_batch_index(self, index: int) -> Contribution:
         return self if self.slots else dataclasses.replace(self, slot=max(0, index + 1))
 
     @property
@@ -232,7 +232,7 @@ class Contributions(Mapping[MemberId, Contribution]):
             return {}
         return {member: row.slot - 1 for member, row in self.items() if row.slot and not row.slots}
 
-    def with_lost_members(self, earlier: "Contributions") -> "Contributions":
+    def with_lost_members(self, earlier: Contributions) -> Contributions:
         """Return these contributions, and those of members that have died since `earlier`.
 
         `earlier` comes from a previous backward pass of this step, in which the samples of those

@@ -83,7 +83,7 @@ class ModuleBuffers:
     def is_on_gpu(self) -> bool:
         return self._device.type == "cuda"
 
-    def without(self, excluded: Collection[Place]) -> "ModuleBuffers":
+    def without(self, excluded: Collection[Place]) -> ModuleBuffers:
         places = (place for place in self.places if place not in excluded)
         return ModuleBuffers(place for place in places if place.tensor() is not None)
 
@@ -172,7 +172,7 @@ class ModuleBuffers:
                     found[index] = values
         return found
 
-    def _stage(self, tensors: dict[int, torch.Tensor]) -> "_Staging":
+    def _stage(self, tensors: dict[int, torch.Tensor]) -> _Staging:
         """Return the staging area, with the values of these tensors in it."""
         if self._staging is None:
             # A validation may call this in inference mode, but training must write the area too.

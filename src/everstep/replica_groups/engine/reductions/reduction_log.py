@@ -14,7 +14,7 @@ A member may learn only after a failure that a unit is final. It gets the result
 
 import dataclasses
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch
 
@@ -57,7 +57,7 @@ class CopiedReduction(Protocol):
 
 
 # One reduction of a step. Each backward pass makes new ones.
-Reduction: TypeAlias = CopiedReduction | GradientReduction
+type Reduction = CopiedReduction | GradientReduction
 
 
 class TensorReduction:

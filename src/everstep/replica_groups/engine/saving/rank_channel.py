@@ -5,8 +5,6 @@ they need nothing of the training threads, which may hang. All ranks make the sa
 same order. In a group of one rank, each call returns at once.
 """
 
-from typing import TypeVar
-
 import msgspec
 
 from everstep.monitor import saves
@@ -17,8 +15,6 @@ _KEY_PREFIX = "rescue "
 # The store is a thread of the leader's process, which may be paused. If that process ends, the
 # connection closes, so this limit is only a last resort.
 _STORE_TIMEOUT_S = 86400.0
-
-_Value = TypeVar("_Value")
 
 
 class EmergencySaveChannel:
@@ -49,11 +45,11 @@ class EmergencySaveChannel:
         """Return whether another rank waits in the next gathering."""
         return self._client is not None and bool(self._client.missing(self._key, _STORE_TIMEOUT_S))
 
-    def take_leaders(self, value: _Value, kind: type[_Value]) -> _Value:
+    def take_leaders[Value](self, value: Value, kind: type[Value]) -> Value:
         """Wait for all ranks, and return the value that the leader has passed."""
         return self.gather(value, kind)[0]
 
-    def gather(self, value: _Value, kind: type[_Value]) -> list[_Value]:
+    def gather[Value](self, value: Value, kind: type[Value]) -> list[Value]:
         """Wait for all ranks, and return their values."""
         if self._client is None:
             return [value]

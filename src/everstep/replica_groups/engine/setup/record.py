@@ -33,7 +33,7 @@ class Operation(msgspec.Struct, frozen=True):
     shape: tuple[int, ...] = (0,)
 
     @classmethod
-    def on(cls, tensor: torch.Tensor, name: str, op: str) -> "Operation":
+    def on(cls, tensor: torch.Tensor, name: str, op: str) -> Operation:
         return cls(name, op, dtype_name(tensor.dtype), tuple(tensor.shape))
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ class Value(msgspec.Struct, frozen=True):
     content: bytes = b""
 
     @classmethod
-    def of(cls, tensor: torch.Tensor) -> "Value":
+    def of(cls, tensor: torch.Tensor) -> Value:
         whole = as_bytes(tensor.detach().cpu().contiguous()).numpy().tobytes()
         rest = whole.lstrip(b"\0")
         return cls(len(whole) - len(rest), rest.rstrip(b"\0"))

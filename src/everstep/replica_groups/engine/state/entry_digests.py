@@ -31,7 +31,7 @@ class EntryDigest(NamedTuple):
     # If the digest is not whole, this covers the entire value. It is 0 if it was not computed.
     checksum: int = 0
 
-    def differs_from(self, other: "EntryDigest") -> bool:
+    def differs_from(self, other: EntryDigest) -> bool:
         have_checksums = bool(self.checksum and other.checksum)
         return self.value != other.value or (have_checksums and self.checksum != other.checksum)
 

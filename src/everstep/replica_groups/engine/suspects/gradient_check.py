@@ -78,5 +78,5 @@ class OwnVoteCheck(GradientCheck):
 
 
 def _has_grad_scaler() -> bool:
-    scalers = find_objects((torch.amp.GradScaler,), is_thorough=True)
+    scalers = find_objects((torch.amp.GradScaler,))
     return any(scaler.is_enabled() for scaler in scalers.values())
