@@ -1,7 +1,7 @@
 # An image with torch, Everstep and the examples' scripts. See docs/integrations/kubernetes.md.
 # It runs with any user number, and with a read-only root if /tmp can be written.
 # The default is the Python on which all tests run (docs/reference/compatibility.md).
-ARG PYTHON=3.11
+ARG PYTHON=3.15
 
 FROM python:${PYTHON}-slim AS build
 # torch comes first and alone, so that a change of the source does not download it again.

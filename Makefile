@@ -16,15 +16,15 @@ OLDEST_TESTS ?= tests/link tests/lighthouse tests/replica_groups/recovery tests/
 STAMP := $(VENV)/.installed
 PYTEST := -m pytest -n auto --dist worksteal
 SOAK_TESTS ?=
-# `make compat COMPAT_PYTHONS=3.13 COMPAT_TORCH=2.6.0` runs one corner; without COMPAT_TORCH constraints.txt says which.
-COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13 3.14
+# `make compat COMPAT_TORCH=2.15.0` tries that torch; without COMPAT_TORCH constraints.txt says which.
+COMPAT_PYTHONS ?= 3.15
 COMPAT_TORCH ?=
 COMPAT_TESTS ?=
 GPU_PYTHON ?= python3
-# `make dist DIST_PYTHON=python3.14` tries the distributions with another Python.
+# `make dist DIST_PYTHON=/opt/conda/bin/python` tries the distributions with another Python.
 DIST_PYTHON ?= $(PY)
-# `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
-EMULATED_TORCHES ?= 2.14.1 2.16.0
+# `make gpu-emulated EMULATED_TORCHES=2.15.0` runs all GPU tests with that release.
+EMULATED_TORCHES ?= 2.16.0 2.15.0
 
 .PHONY: help venv demo quick quick-tests test test-only test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-other-trainers test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
@@ -124,7 +124,7 @@ extra-programs: build/kubernetes/.installed build/azurite/.installed
 # This is Microsoft's emulator of Azure's storage.
 build/azurite/.installed:
 	@command -v npm >/dev/null || { echo "error: npm is missing: install it, and run make again" >&2; exit 1; }
-	npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts azurite@3.37.0
+	npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts azurite@3.38.0
 	touch $@
 
 # Debian has neither a control plane of Kubernetes nor Helm, and conda-forge has both.
@@ -175,7 +175,7 @@ bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `ma
 # An environment of its own for the rival: it must never become a dependency.
 bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Everstep
 .venv-bench/.installed: constraints.txt bench/rivals/constraints.txt
-	python3.11 -m venv .venv-bench
+	python3 -m venv .venv-bench
 	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
 	  torchft numpy -e .
 	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -c bench/rivals/constraints.txt \

@@ -9,13 +9,13 @@ checkout=$(pwd -P)
 
 find_python() {
   for candidate in python3.15 python3; do
-    if $candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 10))' &>/dev/null; then
+    if $candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 15))' &>/dev/null; then
       echo $candidate
       return
     fi
   done
-  echo "error: Everstep needs Python 3.10 or newer with venv and pip (python3.11 is what it is tested with)." >&2
-  echo "       Install it, e.g. 'apt install python3.11 python3.11-venv', and run make again." >&2
+  echo "error: Everstep needs Python 3.15 or newer with venv and pip." >&2
+  echo "       Install it, e.g. 'pyenv install 3.15', and run make again." >&2
   return 1
 }
 

@@ -95,8 +95,7 @@ def _long_parts(seed: int, is_full: bool) -> list[Part]:
 
 def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[Part]:
     """Return the parts, the quick ones first."""
-    on_newest = (
-        "COMPAT_PYTHONS=3.12",
+    on_oldest = (
         f"COMPAT_TORCH={emulated_torches[-1]}",
         "COMPAT_TESTS=" + " ".join([*PARALLEL, "--cold", *_ignoring(WITHOUT_TORCH)]),
     )
@@ -110,7 +109,7 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
             _python(*PYTEST, *_ignoring(WITHOUT_GROUPS)),
             {"EVERSTEP_JOIN": "run_along"},
         ),
-        Part("newest-torch", _make("compat", *on_newest)),
+        Part("oldest-torch", _make("compat", *on_oldest)),
         Part("oldest", _make("test-oldest")),
         Part(f"gpu-{emulated_torches[0]}", _make(f"gpu-all-{emulated_torches[0]}")),
         *(Part(f"gpu-{it}", _make(f"gpu-nccl-{it}")) for it in emulated_torches[1:]),

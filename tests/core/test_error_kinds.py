@@ -68,7 +68,7 @@ CALLS = {
         "json": lambda: json.loads("nonsense"),
         "text": lambda: b"\xff".decode(),
         "gzip": lambda: gzip.decompress(b"nonsense"),
-        "tar": lambda: tarfile.open(fileobj=io.BytesIO(b"x" * 999), mode="r|"),  # noqa: SIM115
+        "tar": lambda: tarfile.open(fileobj=io.BytesIO(b"1" * 999), mode="r|"),  # noqa: SIM115
         "pickle": lambda: pickle.loads(b"\xff"),
         "an image": raises(OSError("image file is truncated (3 bytes not processed)")),
     },

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import resource
-import select
 import signal
 import struct
 import subprocess
@@ -165,12 +164,6 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def wait_for_exits(pidfds: list[int], within_s: float) -> None:
-    for pidfd in pidfds:
-        assert select.select([pidfd], [], [], within_s)[0], "a process is still there"
-        os.close(pidfd)
-
-
 @pytest.mark.soak
 def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Path) -> None:
     agent = start_agent(
@@ -192,9 +185,9 @@ def test_an_agent_that_is_killed_takes_its_workers_and_their_children_with_it(
         spawn, tmp_path, *PLAIN, "--nproc-per-node", "2", script(tmp_path, WITH_CHILD), "0"
     )
     lines = [agent.expect_line("runs 0") for _ in range(2)]
-    pidfds = [os.pidfd_open(int(pid)) for line in lines for pid in line.split()[2:]]
+    processes = [proc.stat_of(int(pid)) for line in lines for pid in line.split()[2:]]
     agent.kill(signal.SIGKILL)
-    wait_for_exits(pidfds, EXIT_S)
+    wait_until(lambda: not any(map(proc.is_same_alive, processes)), EXIT_S, what="all have ended")
     agent.wait()
 
 

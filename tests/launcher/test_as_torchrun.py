@@ -63,7 +63,8 @@ def test_a_script_has_the_terminal_for_a_debugger(launcher: list[str], tmp_path:
         os.close(ours)
         os.close(theirs)
     assert said.startswith("True\n")
-    assert "(Pdb) 42\n" in said
+    # pdb surrounds its prompt with escape sequences.
+    assert "42\n" in said
     assert said.endswith("continues\n")
 
 

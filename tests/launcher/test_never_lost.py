@@ -44,32 +44,33 @@ def slow_disk(call, path):
 def load_slowly(state):
     pause_while("slow join")
 
-FAULTS.before = slow_disk
-data = torch.randn(100_000, 4)
-net = torch.nn.Linear(4, 4)
-grace = {"drain_grace_s": float(options["grace"])} if "grace" in options else {}
-with es.Manager(min_replicas=int(options.get("min_replicas", 1)), **grace) as manager:
-    model, optimizer = wrap(manager, net)
-    sampler = es.DistributedSampler(manager, data, batch_size=4)
-    loader = DataLoader(data, batch_sampler=sampler, num_workers=int(options.get("workers", 0)))
-    batches = sampler.batches(loader, endless=True)
-    manager.register_state_dict_fn("slow", load_slowly, dict)
-    es.Checkpointer(manager, FAULTS.url(folder / "checkpoints"), every_steps=int(options.get("every", 10**9)))
-    print("begins at step", manager.current_step())
-    for step in manager.steps(1_000_000):
-        with es.section("step"):
-            x = next(batches)
-            if os.environ["RANK"] == str(int(os.environ["WORLD_SIZE"]) - 1):
-                pause_while("hang")
-            if step == int(options.get("long_from", -1)):
-                print("a long step")
-                time.sleep(300)
-            optimizer.zero_grad()
-            model(x).square().mean().backward()
-            result = optimizer.step()
-        if result:
-            print(f"step {result.step} of {result.participants} groups")
-        time.sleep(0.05)
+if __name__ == "__main__":
+    FAULTS.before = slow_disk
+    data = torch.randn(100_000, 4)
+    net = torch.nn.Linear(4, 4)
+    grace = {"drain_grace_s": float(options["grace"])} if "grace" in options else {}
+    with es.Manager(min_replicas=int(options.get("min_replicas", 1)), **grace) as manager:
+        model, optimizer = wrap(manager, net)
+        sampler = es.DistributedSampler(manager, data, batch_size=4)
+        loader = DataLoader(data, batch_sampler=sampler, num_workers=int(options.get("workers", 0)))
+        batches = sampler.batches(loader, endless=True)
+        manager.register_state_dict_fn("slow", load_slowly, dict)
+        es.Checkpointer(manager, FAULTS.url(folder / "checkpoints"), every_steps=int(options.get("every", 10**9)))
+        print("begins at step", manager.current_step())
+        for step in manager.steps(1_000_000):
+            with es.section("step"):
+                x = next(batches)
+                if os.environ["RANK"] == str(int(os.environ["WORLD_SIZE"]) - 1):
+                    pause_while("hang")
+                if step == int(options.get("long_from", -1)):
+                    print("a long step")
+                    time.sleep(300)
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                result = optimizer.step()
+            if result:
+                print(f"step {result.step} of {result.participants} groups")
+            time.sleep(0.05)
 """
 
 

@@ -77,7 +77,7 @@ def work(thing):
 if __name__ == "__main__":
     assert pickle.loads(pickle.dumps(Thing())) == Thing()
     print(pickle.dumps(Thing())[:40])
-    for method in ["spawn", "fork"]:
+    for method in ["forkserver", "spawn", "fork"]:
         with multiprocessing.get_context(method).Pool(1) as pool:
             print(pool.map(work, [Thing()]))
 """
@@ -158,9 +158,11 @@ def test_a_crash_in_c_shows_what_python_shows_with_faulthandler(
     status, out, err = outcome(starter, launch)
     # the interpreter has no such frames
     below = re.compile(r'  File "(<string>|.*/everstep/launcher/script\.py)".*\n')
-    assert (status, out, below.sub("", err)) == _run(
-        [PYTHON, "-X", "faulthandler", launch.target], launch
-    )
+    *expected, expected_err = _run([PYTHON, "-X", "faulthandler", launch.target], launch)
+    assert [status, out] == expected
+    # The stack in C has our frames too.
+    in_c = "C stack trace"
+    assert below.sub("", err).partition(in_c)[:2] == expected_err.partition(in_c)[:2]
 
 
 def _write_package(scripts: Scripts) -> None:

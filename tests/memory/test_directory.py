@@ -221,16 +221,19 @@ def test_a_repeated_crash_sets_checkpoints_aside_only_if_the_script_resumes_by_i
 @pytest.mark.parametrize(
     ("name", "start_method"),
     [
-        ("SIGUSR1", "fork"),
+        ("SIGUSR1", None),
+        *(pytest.param(it, None, marks=SOAK) for it in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2")),
         *(
-            pytest.param(it, "fork", marks=SOAK)
-            for it in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR2")
+            pytest.param(name, start_method, marks=SOAK)
+            for name in ("SIGUSR1", "SIGTERM")
+            for start_method in ("fork", "spawn")
         ),
-        *(pytest.param(it, "spawn", marks=SOAK) for it in ("SIGUSR1", "SIGTERM")),
     ],
 )
 def test_a_signal_to_every_process_lets_ranks_and_loaders_finish_the_step(job, name, start_method):
     source = f"""
+        import multiprocessing
+
         if __name__ == "__main__":
             t = Tiny(directory="kept", every_steps=1000)
             options = dict(num_workers=1, multiprocessing_context={start_method!r})
@@ -238,7 +241,10 @@ def test_a_signal_to_every_process_lets_ranks_and_loaders_finish_the_step(job, n
             for step in t.memory.steps(12):
                 next(batches)
                 t.train()
-                if step == 4: t.halt()
+                if step == 4:
+                    t.halt()
+                    # A loader asks this whenever a batch is late.
+                    assert multiprocessing.active_children(), "the DataLoader worker seems dead"
     """
     options = "--no-standby --signals-to-handle SIGTERM,SIGINT,SIGHUP,SIGUSR2"
     first = job(source, options=options).until_halted()

@@ -10,7 +10,7 @@ from everstep.settings import torch_version
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[2]
-PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
+PYTHONS = ["3.15"]
 LAYERS = [
     "everstep.replica_groups.manager",
     "everstep.replica_groups.collectives.gloo",
@@ -57,8 +57,8 @@ def test_a_torch_that_is_too_old_is_refused_by_every_layer_with_what_to_do(
         assert line.startswith(
             f"{layer} ConfigError torch 1.13.1+cu117 (at {tmp_path}/torch/__init__.py) is too old"
         )
-        assert "needs torch 2.6 or newer and is tested up to" in line
-        assert "pip install --upgrade 'torch>=2.6'" in line
+        assert "needs torch 2.15 or newer and is tested up to" in line
+        assert "pip install --upgrade 'torch>=2.15'" in line
 
 
 def test_a_torch_newer_than_any_tested_is_a_warning_of_one_line(
@@ -125,7 +125,7 @@ def test_the_pythons_are_the_same_in_the_package_the_readme_and_the_makefile(rea
     classified = [c.rpartition(" ")[2] for c in project["classifiers"] if c.startswith(prefix)]
     assert classified == PYTHONS
     assert project["requires-python"] == f">={PYTHONS[0]}"
-    assert f"Python {PYTHONS[0]} to {PYTHONS[-1]}" in readme
+    assert f"Python {PYTHONS[0]} or newer" in readme
     makefile = (ROOT / "Makefile").read_text()
     found = re.search(r"^COMPAT_PYTHONS \?= (.*)$", makefile, flags=re.MULTILINE)
     assert found is not None

@@ -1,6 +1,6 @@
 """What a steady step of a converted script costs on GPUs, in counts, beside torch's DDP.
 
-    .venv-gpu/2.14.1/bin/python -m tests.support.fakegpu bench/replica_groups/gpu_counts [--against REVISION] [--json]
+    .venv-gpu/2.16.0/bin/python -m tests.support.fakegpu bench/replica_groups/gpu_counts [--against REVISION] [--json]
 
 It runs on the emulated GPUs, which `make gpu-emulated` installs. The models have the layers of
 ResNet-50 and of Llama 3.2 1B at a sixteenth of their width, and all sizes of buckets shrink with

@@ -64,8 +64,8 @@ _DECODERS = (
 # Pillow is not listed, since an image is usually one record of a file that has been read correctly.
 _ENDS_EARLY = "|".join(
     (
-        # These are from tarfile and WebDataset.
-        r"empty (file|header)|truncated header|unexpected end of data",
+        # These are from tarfile and WebDataset. A truncated PAX header is "invalid".
+        r"empty (file|header)|(truncated|invalid) header|unexpected end of data",
         r"is not a tar archive, but a .*empty|No samples found in dataset",
         # These are from zlib, bz2, lzma and pyarrow's codecs.
         r"incomplete or truncated stream|before the end-of-stream marker|Truncated compressed",

@@ -38,10 +38,9 @@ def collect_garbage() -> None:
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:
-        tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor)]
-        # The list `tensors` is itself one referrer.
-        has_other_referrers = len(gc.get_referrers(*tensors)) > 1
-        if not has_other_referrers:
+        tensors = tuple(it for it in gc.get_objects() if issubclass(type(it), torch.Tensor))
+        # A list would be copied for the call, and that copy would be a referrer too.
+        if all(referrer is tensors for referrer in gc.get_referrers(*tensors)):
             gc.freeze()
 
 

@@ -55,6 +55,7 @@ from everstep.inprocess.restart_log import (
 from everstep.inprocess.restart_server import ServerConnection, connect_to_server
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
+from everstep.monitor.fork_server import check_main_guard
 from everstep.settings.checks import check_count, check_duration
 from everstep.settings.config import own_group
 from everstep.settings.worker_environment import restored_rank, set_rank
@@ -231,6 +232,7 @@ class _Run:
 
     def run(self) -> object:
         """Make attempts until one succeeds. Return the function's result, or None on a spare."""
+        check_main_guard()
         if dist.is_initialized():
             raise ConfigError(
                 "a restartable function creates its own process groups: call it before "

@@ -56,7 +56,7 @@ CAUSES = [
     "exit code 3, script.py:11",
     "BadRecord: in shard 7 of 12, script.py:6",
     "BadRecord: in shard 7 of 12, script.py:6",
-    "CalledProcessError: Command '['false']' returned non-zero exit status 1., script.py:22",
+    "CalledProcessError: Command ['false'] returned non-zero exit status 1., script.py:22",
     "exit code 4, script.py:27",
     "BadRecord: in donn?es.bin, script.py:28",  # the name of a file that is not UTF-8
     "BadRecord: in shard 7 of 12, script.py:6",
@@ -99,8 +99,8 @@ class Records(torch.utils.data.Dataset):
         return 4
     def __getitem__(self, index):
         raise ValueError(f"bad record {index}")
-for batch in torch.utils.data.DataLoader(Records(), num_workers=1):
-    pass
+if __name__ == "__main__":
+    list(torch.utils.data.DataLoader(Records(), num_workers=1))
 """
 
 

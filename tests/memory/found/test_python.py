@@ -1,20 +1,7 @@
-"""The bytecode and the frames of each Python allow the search, or the job says that they do not."""
+"""The bytecode and the frames of this Python allow the search, or the job says that they do not."""
 
-import os
-import shutil
-import subprocess
-import sys
-
-import pytest
-
-import everstep
-
-# This needs no torch, so it runs on each Python that the PATH has.
 SCRIPT = """
-import contextlib, sys, types, everstep
-# That package imports torch, which frames.py does not need.
-sys.modules["everstep.state"] = types.ModuleType("everstep.state")
-sys.modules["everstep.state"].__path__ = [everstep.__path__[0] + "/state"]
+import contextlib
 from everstep.memory.found.liveness import flow_of
 from everstep.memory.found.self_test import does_search_work
 from everstep.memory.found.source import source_of
@@ -47,17 +34,9 @@ assert (count, main(5)) == (13, (14, 14))
 """
 
 
-@pytest.mark.parametrize("version", ["3.10", "3.11", "3.12", "3.13", "3.14"])
-def test_live_variables_are_found_and_assigned(tmp_path, version):
-    is_own = version == f"{sys.version_info.major}.{sys.version_info.minor}"
-    python = sys.executable if is_own else shutil.which(f"python{version}")
-    if python is None or subprocess.run([python, "-V"], capture_output=True).returncode:
-        pytest.skip(f"python{version} is not on the PATH")
-    source = os.path.dirname(os.path.dirname(everstep.__file__))
-
-    subprocess.run(
-        [python, "-B", "-c", SCRIPT], env=os.environ | {"PYTHONPATH": source}, check=True
-    )
+def test_live_variables_are_found_and_assigned(spawn):
+    child = spawn(["-c", SCRIPT])
+    assert child.wait() == 0, child.output()
 
 
 def test_a_python_with_unknown_bytecode_stops_the_job_until_the_search_is_turned_off(job):

@@ -24,7 +24,9 @@ class Calling(Dataset):
 
 
 def raised_in_worker(call):
-    error = raised_by(lambda: list(DataLoader(Calling(call), num_workers=1)))
+    # The call may be a lambda, which only a fork can pass on.
+    loader = DataLoader(Calling(call), num_workers=1, multiprocessing_context="fork")
+    error = raised_by(lambda: list(loader))
     # torch ends the worker when the loader's iterator is freed.
     traceback.clear_frames(error.__traceback__)
     return error

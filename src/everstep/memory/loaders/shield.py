@@ -25,6 +25,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, get_worker_info
 
+from everstep.monitor.fork_server import set_up_fork_server
 from everstep.monitor.stop_signals import has_default_action, stop_signals
 from everstep.net.memory_file import memory_file
 
@@ -56,6 +57,7 @@ def shield_loader_workers() -> None:
     os.register_at_fork(before=lambda: _flag(os.getpid()), after_in_child=_shield_forked_worker)
     # Each new Process copies this dict, and is pickled with it unless it is forked.
     vars(multiprocessing.current_process())["_config"]["everstep"] = _ShieldForSpawnedWorker()
+    set_up_fork_server()
 
 
 class _ShieldForSpawnedWorker:

@@ -40,7 +40,12 @@ def steps_of(manager, kind, on_read=int, samples=SAMPLES, workers=0):
         sampler = es.DistributedSampler(
             manager, data, batch_size=BATCH, global_batch_size=total, shuffle=False
         )
-        loader = DataLoader(data, batch_sampler=sampler, num_workers=workers)
+        loader = DataLoader(
+            data,
+            batch_sampler=sampler,
+            num_workers=workers,
+            multiprocessing_context="fork" if workers else None,
+        )
         return sampler, sampler.steps(loader) if total else ([it] for it in sampler.batches(loader))
 
     def open_shard(first):

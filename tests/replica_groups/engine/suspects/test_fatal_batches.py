@@ -114,7 +114,11 @@ def test_a_group_that_is_alone_names_its_batch_only_if_its_workers_can_read_othe
     with pytest.raises((OSError, RuntimeError)) as raised, es.Manager() as manager:  # noqa: PT012
         sampler = es.DistributedSampler(manager, data, batch_size=4, shuffle=False)
         loader = DataLoader(
-            data, batch_sampler=sampler, num_workers=1, timeout=10 * (how == "hang")
+            data,
+            batch_sampler=sampler,
+            num_workers=1,
+            timeout=10 * (how == "hang"),
+            multiprocessing_context="fork",
         )
         train(manager, sampler, ([it] for it in sampler.batches(loader)))
     # This ends the worker of the script's own loader.
