@@ -91,6 +91,7 @@ def assert_continues_exactly(make, width=4):
         *(datetime.timedelta(1, 2), argparse.Namespace(a=1), types.SimpleNamespace(a=Point(1, 2))),
         *(collections.UserList([1]), collections.UserDict(a=1), types.MappingProxyType({"a": 1})),
         *(collections.defaultdict(list, a=[1]), collections.Counter(a=2), torch.ones(1).max(0)),
+        frozendict(a=[1]),
     ],
     ids=lambda value: type(value).__name__,
 )

@@ -15,7 +15,7 @@ import xxhash
 from torch.utils.weak import WeakIdKeyDictionary
 
 from everstep.memory.contents import classes
-from everstep.memory.found.kinds import Kind, Kinds
+from everstep.memory.found.kinds import Kind, Kinds, pairs_of
 from everstep.state.inspection.parameter_bytes import is_dense, plain_tensors
 from everstep.state.manifest import SCALARS
 from everstep.state.optimizers import parameters_of
@@ -128,7 +128,7 @@ def description_of(value: Any) -> int:
 def _some_items(container: Any) -> list[object]:
     if isinstance(container, list | tuple):
         return [*container[:: len(container) // SAMPLED_ITEMS], container[-1]]
-    items = dict.items(container) if isinstance(container, dict) else container
+    items: Any = pairs_of(container) or container
     last = () if isinstance(container, set | frozenset) else reversed(items)
     half = SAMPLED_ITEMS // 2
     return [*itertools.islice(items, half), *itertools.islice(last, half)]

@@ -27,7 +27,7 @@ from everstep.state.stateful import has_state_dict
 # Values within values are followed to this depth.
 DEPTH_MAX = 8
 
-_CONTAINERS = (list, tuple, dict, set, frozenset, collections.deque)
+_CONTAINERS = (list, tuple, dict, frozendict, set, frozenset, collections.deque)
 _GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 _CALLABLES = (types.FunctionType, types.MethodType, functools.partial, type)
 _OF_PROCESS = (threading.Thread, io.IOBase, BaseException, logging.Filterer, random.SystemRandom)
@@ -100,7 +100,7 @@ class Kinds:
         items = self.items_of(value)
         if items is None:
             return kind is Kind.CONSTANT
-        if isinstance(value, dict) and not all(
+        if isinstance(value, dict | frozendict) and not all(
             self.of(it) is Kind.CONSTANT or type(it) is tuple for it in value
         ):
             return False
@@ -119,13 +119,27 @@ class Kinds:
         """Return all that a container or a plain object consists of, or None for other values."""
         kind = self.of(value)
         if kind is Kind.CONTAINER:
-            return dict.values(value) if isinstance(value, dict) else value
+            return values_of(value)
         if kind is Kind.LIBRARY and issubclass(type(value), collections.UserDict):
             return list(value.data.values())
         is_plain = kind is Kind.OPEN and not has_state_dict(type(value))
         if is_plain and classes.new_instance(type(value)) is not None:
             return classes.attributes_of(value).values()
         return None
+
+
+def pairs_of(container: Any) -> Collection[tuple[Any, Any]] | None:
+    """Return the keys and values of a dict or a frozendict, or None for another container."""
+    bases: tuple[Any, ...] = (dict, frozendict)
+    return next((it.items(container) for it in bases if issubclass(type(container), it)), None)
+
+
+def values_of(container: Any) -> Collection[Any]:
+    """Return the values of a dict or a frozendict, or another container itself."""
+    bases: tuple[Any, ...] = (dict, frozendict)
+    return next(
+        (it.values(container) for it in bases if issubclass(type(container), it)), container
+    )
 
 
 def is_scheduler(value: object) -> bool:
