@@ -320,7 +320,9 @@ def test_without_room_for_a_third_copy_saves_wait_for_a_slow_write(job, limited_
 
 def test_the_recorded_sample_of_the_format_resumes_and_can_be_read(job, tmp_path):
     sample = Path(__file__).with_name("stored")
-    source = (sample / "train.py.txt").read_text()
+    # The script is from a time when Python forked a loader's workers.
+    source = 'torch.multiprocessing.set_start_method("fork")\n'
+    source += (sample / "train.py.txt").read_text()
     shutil.copytree(sample / "format-1", tmp_path / "kept")
     assert es.MemoryCheckpointer.read(tmp_path / "kept")["model"]["0.weight"].shape == (5, 4)
 

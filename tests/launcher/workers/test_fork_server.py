@@ -1,6 +1,7 @@
 """A DataLoader's workers come from `multiprocessing`'s fork server, unless the script says otherwise."""
 
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +47,24 @@ def test_a_killed_agent_takes_the_server_and_its_workers_with_it(job):
 
     wait_until(lambda: not any(map(proc.is_same_alive, processes)), what="all have ended")
     agent.wait()
+
+
+def test_a_rank_that_the_agent_kills_leaves_no_semaphores(job):
+    source = """
+        import multiprocessing
+
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        lock = multiprocessing.Lock()
+        print("made", lock._semlock.name)
+        time.sleep(600)
+    """
+    run = job(source, "--shutdown-timeout 1")
+    semaphore = Path("/dev/shm", "sem." + run.agent.expect_line("made").split("/")[1].strip())
+    assert semaphore.exists()
+    run.agent.kill(signal.SIGTERM)
+
+    run.agent.wait(DEADLINE_S)
+    wait_until(lambda: not semaphore.exists(), what="the semaphore is gone")
 
 
 @SOAK

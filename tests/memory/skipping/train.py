@@ -24,19 +24,6 @@ from tests.memory.skipping.samples import (
     write_result,
 )
 
-options = read_options(
-    loop="epochs", source="map", accumulation=1, workers=0, steps=20, guard=None, dropout=0.1
-)
-dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(make_model(options.dropout))
-torch.manual_seed(100 + RANK)
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 10))
-dataset = Samples(options)
-sampler = DistributedSampler(dataset, shuffle=False)
-size = WIDTH // WORLD_SIZE
-progress = {"steps": 0, "trained": []}
-
 
 class Stream(IterableDataset):
     def __iter__(self):
@@ -102,28 +89,47 @@ def make_step():
         wait_for_save(memory)
 
 
-loader = make_loader()
-if options.removed is None:
-    objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "progress": progress}
-    # Release 0.9 runs this script too, and does not know the argument.
-    arguments = {name: it for name, it in options.memory.items() if it is not None}
-    memory = es.MemoryCheckpointer(objects, **arguments)
-else:
-    memory = plain_loops()
+if __name__ == "__main__":
+    options = read_options(
+        loop="epochs", source="map", accumulation=1, workers=0, steps=20, guard=None, dropout=0.1
+    )
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(make_model(options.dropout))
+    torch.manual_seed(100 + RANK)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 10))
+    dataset = Samples(options)
+    sampler = DistributedSampler(dataset, shuffle=False)
+    size = WIDTH // WORLD_SIZE
+    progress = {"steps": 0, "trained": []}
 
-if options.loop == "epochs":
-    for epoch in memory.epochs(options.epochs):
-        set_epoch(epoch)
-        for index, batch in memory.enumerate(loader):
-            is_last = (index + 1) % options.accumulation == 0 or index + 1 == BATCHES
-            backward(batch, is_last=is_last)
-            if is_last:
-                make_step()
-else:
-    batches = memory.iter(loader, repeat=True, set_epoch=set_epoch)
-    for _ in memory.steps(options.steps):
-        for micro in range(1, options.accumulation + 1):
-            backward(next(batches), is_last=micro == options.accumulation)
-        make_step()
-write_result(model, progress["trained"], getattr(memory, "skipped", ()))
-dist.barrier()
+    loader = make_loader()
+    if options.removed is None:
+        objects = {
+            "model": model,
+            "optimizer": optimizer,
+            "scheduler": scheduler,
+            "progress": progress,
+        }
+        # Release 0.9 runs this script too, and does not know the argument.
+        arguments = {name: it for name, it in options.memory.items() if it is not None}
+        memory = es.MemoryCheckpointer(objects, **arguments)
+    else:
+        memory = plain_loops()
+
+    if options.loop == "epochs":
+        for epoch in memory.epochs(options.epochs):
+            set_epoch(epoch)
+            for index, batch in memory.enumerate(loader):
+                is_last = (index + 1) % options.accumulation == 0 or index + 1 == BATCHES
+                backward(batch, is_last=is_last)
+                if is_last:
+                    make_step()
+    else:
+        batches = memory.iter(loader, repeat=True, set_epoch=set_epoch)
+        for _ in memory.steps(options.steps):
+            for micro in range(1, options.accumulation + 1):
+                backward(next(batches), is_last=micro == options.accumulation)
+            make_step()
+    write_result(model, progress["trained"], getattr(memory, "skipped", ()))
+    dist.barrier()

@@ -137,13 +137,19 @@ class WatchedProcess:
                     os.kill(self.pid, number)
 
     def signal_group(self, number: int) -> None:
-        """Send a signal to the worker's whole process group, unless the worker has been reaped."""
-        with self._lock:
-            if not self.is_reaped:
-                if number == signal.SIGKILL:
-                    self._is_killed_by_us = True
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self.pid, number)
+        """Send a signal to the worker's whole process group, unless the worker has been reaped.
+
+        A SIGKILL spares the CLEANERS.
+        """
+        with self._lock, contextlib.suppress(ProcessLookupError):
+            if self.is_reaped:
+                return
+            if number == signal.SIGKILL:
+                self._is_killed_by_us = True
+                os.kill(self.pid, number)
+                _kill_leftovers(self.pid)
+            else:
+                os.killpg(self.pid, number)
 
     def state(self) -> str:
         """Return the process's state letter from /proc (R, S, D, ...), or "" if it is gone."""
