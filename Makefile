@@ -21,6 +21,8 @@ COMPAT_PYTHONS ?= 3.15
 COMPAT_TORCH ?=
 COMPAT_TESTS ?=
 GPU_PYTHON ?= python3
+# torchft has wheels only up to Python 3.13.
+TORCHFT_PYTHON ?= python3.11
 # `make dist DIST_PYTHON=/opt/conda/bin/python` tries the distributions with another Python.
 DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` runs all GPU tests with that release.
@@ -68,7 +70,7 @@ test-extra: extra-tests ## the tests that need more than Python: a browser, a te
 	$(MAKE) --no-print-directory test-oldest test-oldest-trainers test-torchtitan test-other-trainers gpu-emulated
 
 # An emulated cluster needs the machine to itself.
-extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
+extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests .venv-torchft/.installed extra-programs
 	$(TRAINERS)/bin/python $(PYTEST) -m extra -o faulthandler_timeout=1800 --ignore tests/clusters
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/clusters
 
@@ -172,22 +174,33 @@ bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `ma
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
 
-# An environment of its own for the rival: it must never become a dependency.
-bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Everstep
-.venv-bench/.installed: constraints.txt bench/rivals/constraints.txt
-	python3 -m venv .venv-bench
-	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
-	  torchft numpy -e .
+# The rivals get environments of their own: they must never become dependencies.
+bench-venv: .venv-bench/.installed .venv-torchft/.with-torch ## create .venv-torchft, and .venv-bench with NVIDIA's resiliency extension
+
+# This package has no wheel for our Python. The benchmarks use none of its compiled code.
+.venv-bench/.installed: $(STAMP) bench/rivals/constraints.txt
+	scripts/venv-on-top.sh $(PY) .venv-bench
+	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check psutil nvidia-ml-py defusedxml packaging
 	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -c bench/rivals/constraints.txt \
-	  nvidia-resiliency-ext psutil nvidia-ml-py defusedxml packaging
+	  --python-version 3.12 --target $$(echo .venv-bench/lib/python*/site-packages) nvidia-resiliency-ext
 	touch $@
 
-bench-rival: bench-venv ## the benchmarks that compare Everstep with torchft, both in the same run
-	@for bench in steady_state node_cost recovery kills live_recovery; do echo "== bench/replica_groups/$$bench.py"; .venv-bench/bin/python bench/replica_groups/$$bench.py --with torchft; done
+# The tests need only torchft's source and its lighthouse.
+.venv-torchft/.installed: bench/rivals/constraints.txt
+	$(TORCHFT_PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -c bench/rivals/constraints.txt torchft
+	touch $@
+
+.venv-torchft/.with-torch: .venv-torchft/.installed constraints.txt
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt torchft numpy
+	touch $@
+
+bench-rival: bench-venv ## compare the cost of a kill with torchft's, both in the same run
+	@for bench in recovery kills; do echo "== bench/replica_groups/$$bench.py"; $(PY) bench/replica_groups/$$bench.py --with torchft; done
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=
-campaign: bench-venv ## fault injection: a language model through injected faults, in turns with torchft and torchrun; results in build/campaign
+campaign: .venv-bench/.installed ## fault injection: a language model through injected faults, in turns with torchrun; results in build/campaign
 	$(if $(findstring gpt2,$(CAMPAIGN)),.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt transformers)
 	rm -rf build/campaign
 	.venv-bench/bin/python bench/replica_groups/language_model $(CAMPAIGN)
@@ -247,4 +260,4 @@ clean: ## remove caches and build output, keep .venv
 	find src tests examples bench docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## clean, and remove the environments
-	rm -rf $(VENV) $(TRAINERS) .venv-bench .venv-site .venv-gpu .compat
+	rm -rf $(VENV) $(TRAINERS) .venv-bench .venv-torchft .venv-site .venv-gpu .compat

@@ -18,5 +18,5 @@ chmod +x "$venv/bin/everstep"
 # These are the clients of Google's and Azure's storages, and an emulator of the first.
 "${install[@]}" gcsfs adlfs gcp-storage-emulator
 # By the dependencies that they declare, these do not go with the others.
-"${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft
+"${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing
 "${install[@]}" --no-deps mosaicml-streaming brotli python-snappy cramjam zstd catalogue timm

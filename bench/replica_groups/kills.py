@@ -26,7 +26,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from rivals.rival import require
+from rivals.rival import python as rivals_python
 from rivals.rival_recovery import rival_training
 from workers.figures import cell, mean_and_margin, spread
 from workers.groups import STEPS_BETWEEN, Group, Groups, training
@@ -147,7 +147,7 @@ def main() -> None:
             parser.error(f"--against: {options.against} has no src/everstep")
         checkouts[str(options.against.resolve())] = options.against
     if options.rival:
-        require()
+        rivals_python()
         checkouts["torchft"] = ROOT
 
     load = OtherLoad()

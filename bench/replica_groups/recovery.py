@@ -33,7 +33,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import devices
-from rivals.rival import require
+from rivals.rival import python as rivals_python
 from workers.figures import cell, spread
 from workers.groups import Groups, training
 from workers.training_worker import POINTS
@@ -112,7 +112,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival:
-        require()
+        rivals_python()
     points = POINTS if "all" in options.points else options.points
     rows = [
         row

@@ -11,21 +11,32 @@ from typing import Any
 
 from workers.job import Job, free_port
 
-HOW = (
-    "torchft is not installed here. `make bench-venv` makes .venv-bench with it; then run this with\n"
-    "    .venv-bench/bin/python {}"
-)
+# torchft has no wheel for Everstep's Python, so `make bench-venv` installs it with an older one.
+OWN_PYTHON = Path(__file__).resolve().parents[2] / ".venv-torchft" / "bin" / "python"
+
+
+def python() -> Path:
+    """Return an interpreter that has torchft, or exit."""
+    if importlib.util.find_spec("torchft") is not None:
+        return Path(sys.executable)
+    if not OWN_PYTHON.with_name("torchrun").exists():
+        sys.exit("torchft is not installed: run `make bench-venv`")
+    return OWN_PYTHON
 
 
 def require() -> None:
+    """Exit unless this interpreter has torchft, for a benchmark that runs it beside Everstep."""
     if importlib.util.find_spec("torchft") is None:
-        sys.exit(HOW.format(" ".join(sys.argv)))
+        sys.exit(
+            "this benchmark imports torchft and Everstep together: build torchft from its source "
+            f"for {sys.executable}, or leave out --with"
+        )
 
 
 def start_lighthouse(job: Job, **options: int) -> str:
     """Start its lighthouse with these options of its command line, and return the URL."""
     port = free_port()
-    command = [Path(sys.executable).with_name("torchft_lighthouse"), "--bind", f"127.0.0.1:{port}"]
+    command = [python().with_name("torchft_lighthouse"), "--bind", f"127.0.0.1:{port}"]
     command += [word for name, value in options.items() for word in (f"--{name}", str(value))]
     job.start("torchft's lighthouse", command)
     job.until(lambda: _listens(port), "torchft's lighthouse listens", every_s=0.05)

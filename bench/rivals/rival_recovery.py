@@ -4,7 +4,6 @@ The join timeout decides its median: after it, survivors are a quorum even befor
 """
 
 import contextlib
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,7 @@ from workers.figures import spread
 from workers.groups import Groups
 from workers.job import Job
 
-from rivals.rival import require, start_lighthouse
+from rivals.rival import python, start_lighthouse
 
 WORKER = Path(__file__).parent / "rival_worker.py"
 HEARTBEAT_TIMEOUT_S = 1.0  # its default is 5 s
@@ -33,7 +32,7 @@ def rival_training(size: int, seed: int) -> Iterator[Groups]:
         address = start_lighthouse(job, min_replicas=1, **timeouts)
 
         def command_of(number: int) -> list[str]:
-            return [sys.executable, str(WORKER), address, str(number), str(COLLECTIVE_TIMEOUT_S)]
+            return [str(python()), str(WORKER), address, str(number), str(COLLECTIVE_TIMEOUT_S)]
 
         groups = Groups(job, size, seed, command_of, address)
         groups.start_all()
@@ -41,7 +40,6 @@ def rival_training(size: int, seed: int) -> Iterator[Groups]:
 
 
 def measure_rival(size: int, kills: int, seed: int) -> dict[str, Any]:
-    require()
     next_commit: list[float] = []
     uncommitted = 0
     with rival_training(size, seed) as groups:

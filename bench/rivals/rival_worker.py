@@ -8,13 +8,15 @@ import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+# This runs on an older Python, which cannot import the package `everstep`.
+sys.path.insert(0, str(Path(__file__).parents[2] / "src/everstep/commands/demo"))
 
 import torch
 import torch.distributed as dist
+from model import BATCH_SIZE, GPT, LEARNING_RATE, Windows
 from torch.nn import functional as F
 from workers.job import report
 
-from everstep.commands.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
 from rivals.rival import manager
 
 

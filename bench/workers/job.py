@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 EVERSTEP = (sys.executable, "-m", "everstep.cli")
 # A launcher has so long to end its workers.
@@ -138,7 +138,7 @@ class Job:
         self._processes: list[Process] = []
         self._stack = contextlib.ExitStack()
 
-    def __enter__(self) -> Job:
+    def __enter__(self) -> Self:
         temporary = tempfile.TemporaryDirectory(prefix="everstep-bench-")
         self.folder = Path(self._stack.enter_context(temporary))
         return self

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 import everstep as es
-from everstep.commands.demo import GPT
+from everstep.commands.demo.model import GPT
 
 # The full one has 86 million parameters. The small one is for CPUs and emulated GPUs.
 SIZES = {

@@ -27,7 +27,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.commands.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from everstep.commands.demo.model import BATCH_SIZE, GPT, LEARNING_RATE, Windows
 from everstep.replica_groups.collectives.process_group import ReduceOp
 from workers.job import report
 

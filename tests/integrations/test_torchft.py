@@ -14,6 +14,7 @@ import torch
 from everstep.compat import torchft
 from everstep.errors import ConfigError
 from everstep.replica_groups.manager import engine_of
+from tests.integrations.real_torchft import torchfts_folder
 from tests.support.kit.agents import ROOT, script, start_agent
 from tests.support.processes import Spawner
 
@@ -251,17 +252,15 @@ def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those
     None
 ):
     """By its source: it may not import beside the packages of others."""
-    spec = importlib.util.find_spec("torchft")
-    if spec is None or spec.origin is None:
-        pytest.skip("torchft is not installed: `make test-extra` sees to it")
+    folder = torchfts_folder()
     page = set(re.findall(r"\w+", (ROOT / "docs/reference/torchft-names.md").read_text()))
     missing = []
-    for file in Path(spec.origin).parent.rglob("[!_]*.py"):
+    for file in folder.rglob("[!_]*.py"):
         if re.search("_test|_bench|/examples/", str(file)):
             continue
         for node in ast.parse(file.read_text()).body:
             if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name[0] != "_":
-                path = ".".join(file.relative_to(Path(spec.origin).parent).with_suffix("").parts)
+                path = ".".join(file.relative_to(folder).with_suffix("").parts)
                 try:
                     getattr(importlib.import_module(f"{torchft.__name__}.{path}"), node.name)
                 except ImportError:

@@ -1,6 +1,5 @@
 """The commands and variables that torchft's users know."""
 
-import importlib.util
 import re
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from everstep.settings.config import (
     name_from_agent,
     warn_of_second_name,
 )
+from tests.integrations.real_torchft import PYTHON, torchfts_folder
 from tests.launcher.config import typed
 from tests.support.etcd import free_ports
 from tests.support.kit.agents import ROOT, script, start_agent
@@ -174,12 +174,22 @@ signal.pause()
 """
 
 
+def start_torchfts_lighthouse(spawn, port):
+    command = [
+        str(PYTHON),
+        "-u",
+        "-c",
+        TORCHFTS_LIGHTHOUSE.replace(":0", f":{port}"),
+        str(torchfts_folder()),
+    ]
+    return spawn(
+        ["-c", "import os, sys; os.execv(sys.argv[1], sys.argv[1:])", *command], until_teardown=True
+    )
+
+
 @pytest.fixture
 def torchfts_address(spawn: Spawner, monkeypatch: pytest.MonkeyPatch) -> str:
-    spec = importlib.util.find_spec("torchft")
-    if spec is None or spec.origin is None:
-        pytest.skip("torchft is not installed: `make test-extra` installs it")
-    server = spawn(["-c", TORCHFTS_LIGHTHOUSE, str(Path(spec.origin).parent)], until_teardown=True)
+    server = start_torchfts_lighthouse(spawn, 0)
     address = f"http://127.0.0.1:{server.expect_line('port').split()[1]}"
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", address)
     monkeypatch.setenv("REPLICA_GROUP_ID", "0")
@@ -226,6 +236,5 @@ def test_the_launcher_waits_for_a_torchft_lighthouse_that_starts_after_it(spawn,
     env = {"REPLICA_GROUP_ID": "0", "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
     agent = start_agent(spawn, tmp_path, script(tmp_path, "pass"), as_typed=True, **env)
     wait_until(lambda: "waiting for the lighthouse" in agent.stderr_path.read_text(), DEADLINE_S)
-    package = Path(importlib.util.find_spec("torchft").origin).parent
-    spawn(["-c", TORCHFTS_LIGHTHOUSE.replace(":0", f":{port}"), str(package)], until_teardown=True)
+    start_torchfts_lighthouse(spawn, port)
     assert agent.wait(DEADLINE_S) == 0, agent.output()

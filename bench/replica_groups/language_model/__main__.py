@@ -65,7 +65,7 @@ def parse() -> argparse.Namespace:
     add("--kinds", type=lambda text: tuple(text.split(",")), default=(), help="such as node,hang")
     add("--model", default="small", help="small, tiny, or a name such as openai-community/gpt2")
     add("--nproc-per-node", type=int, default=1, help="the ranks of each of the three groups")
-    add("--rivals", nargs="*", choices=list(RIVALS), default=list(RIVALS), help="none if empty")
+    add("--rivals", nargs="*", choices=list(RIVALS), default=["torchrun"], help="none if empty")
     add("--rival-failures", type=int, default=10, help="of each system in a round")
     add("--rival-timeout", type=float, default=10.0, help="seconds; more than a step takes")
     add("--results", type=Path, default=Path("build/campaign"))
@@ -78,7 +78,7 @@ def parse() -> argparse.Namespace:
 def main() -> int:
     said = parse()
     if "torchft" in said.rivals and importlib.util.find_spec("torchft") is None:
-        sys.exit("torchft is not installed: run `make campaign`, or give --rivals torchrun")
+        sys.exit("build torchft from its source for this Python, or give --rivals torchrun")
     if not said.rivals:
         return run(said, said.results, said.failures, said.seed, first=0)
     if said.round is None:

@@ -16,7 +16,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 import everstep as es
-from everstep.commands.demo import GPT, LEARNING_RATE, Windows, print_line
+from everstep.commands.demo import print_line
+from everstep.commands.demo.model import GPT, LEARNING_RATE, Windows
 
 STEPS = 160
 # The pause after each step stands for a larger model, and leaves the CPU to the agent.
