@@ -74,7 +74,7 @@ def test_a_sharded_group_rejoins_while_the_other_trains_and_deletes_checkpoints(
 
 def test_fsdp1_is_refused_with_the_remedy(spawn: Spawner, tmp_path: Path) -> None:
     log = run_groups(
-        spawn, tmp_path, gpus=1, groups=1, code=1, fsdp=True, fsdp_config={"version": 1}
+        spawn, tmp_path, gpus=1, groups=1, code=90, fsdp=True, fsdp_config={"version": 1}
     )
     assert "does not work with FSDP1: use FSDP2 instead" in log
 

@@ -302,18 +302,9 @@ def test_failures_times_a_notice(run: Run) -> None:
 def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(
     spawn: Spawner,
 ) -> None:
-    process = start(
-        spawn,
-        "bench/replica_groups/recovery.py",
-        "--kills",
-        "0",
-        "--groups",
-        "3",
-        "--with",
-        "torchft",
-    )
+    process = start(spawn, "bench/replica_groups/steady_state.py", "--with", "torchft")
     assert process.wait(DEADLINE_S) != 0
-    assert "make bench-venv" in process.stderr_path.read_text()
+    assert "build torchft from its source" in process.stderr_path.read_text()
 
 
 @pytest.mark.soak
