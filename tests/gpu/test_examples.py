@@ -85,10 +85,10 @@ def test_the_hugging_face_example_trains_on_gpus(
     agent.expect_line("'loss'", DEADLINE_S)
     kill_a_worker(agent)
     assert_ends_well_after_one_death(agent)
-    # The longer one group trains alone, the more steps and checkpoints the epoch has.
     checkpoint = max(tuned.glob("checkpoint-*"), key=lambda it: int(it.name.split("-")[1]))
     state = json.loads((checkpoint / "trainer_state.json").read_text())
     losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
-    assert state["epoch"] >= 1.0
+    # The training ends with its schedule, although the absent group has left samples over.
+    assert state["global_step"] == 60
     assert losses[-1] < losses[0]
     assert (tuned / "final/model.safetensors").exists()
