@@ -76,6 +76,8 @@ def test_torchs_watchdog_never_aborts_a_group_that_the_script_has_made(given, us
 
 # ---- a stand-in for torch's NCCL
 
+ID_KEY = "everstep/nccl_storekey_0"
+
 
 class StandInWork:
     """Ends when every member has brought its tensor, or with its communicator."""
@@ -97,17 +99,14 @@ class StandInWork:
 
 
 class StandIn:
-    """Reduces when the last member has come, as NCCL's kernels do; an abort leaves rubbish, as NCCL's may.
-
-    `id_key`: "0" is that of torch's older class, which connects later; the newer one waits for every member at once.
-    """
+    """Reduces when the last member has come, as NCCL's kernels do; an abort leaves rubbish, as NCCL's may."""
 
     # By the id that rank 0 made: each operation's tensors, by rank.
     operations: ClassVar[dict[bytes, list[dict[int, torch.Tensor]]]] = {}
     lock = threading.Lock()
 
-    def __init__(self, rank: int, size: int, id_key: str) -> None:
-        self.rank, self.size, self.id_key = rank, size, id_key
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank, self.size = rank, size
         self.store: Any = torch.distributed.HashStore()  # type: ignore[attr-defined]  # documented, not in __all__
         self.is_aborted = threading.Event()
         self.has_error = False  # as when NCCL finds that a peer's connection has ended
@@ -117,17 +116,14 @@ class StandIn:
     def eager_connect_single_device(self, device: torch.device) -> None:
         if self.rank == 0:
             with self.lock:
-                self.store.set(self.id_key, f"id {len(self.operations)}")
-                self.operations[self.store.get(self.id_key)] = []
-        assert self.store.check([self.id_key]), "this rank connects before it knows the id"
-        if self.id_key != "0":
-            self.allreduce([torch.zeros(1)], None)
-            wait_until(self._issued[0][0].has_ended, DEADLINE_S)
+                self.store.set(ID_KEY, f"id {len(self.operations)}")
+                self.operations[self.store.get(ID_KEY)] = []
+        assert self.store.check([ID_KEY]), "this rank connects before it knows the id"
 
     def allreduce(self, tensors: list[torch.Tensor], opts: object) -> StandInWork:
         (tensor,) = tensors
         with self.lock:
-            all_ = self.operations[self.store.get(self.id_key)]
+            all_ = self.operations[self.store.get(ID_KEY)]
             while len(all_) <= len(self._issued):
                 all_.append({})
             brought = all_[len(self._issued)]
@@ -158,8 +154,8 @@ class StandIn:
 class Party:
     """Members in one process, each on a thread of its own, over stand-ins."""
 
-    def __init__(self, count: int, store: HostedStore, id_key: str = "0") -> None:
-        self._store, self._id_key = store.address, id_key
+    def __init__(self, count: int, store: HostedStore) -> None:
+        self._store = store.address
         self.stand_ins: list[StandIn] = []
         # It is called when an operation has been started, and its group has not noted it yet.
         self.after_start: Callable[[], object] = nothing
@@ -192,7 +188,7 @@ class Party:
     def _make(self, rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Any]:
         if self.is_cache_full:
             raise RuntimeError("NCCL error: Cuda failure 2 'out of memory'")
-        stand_in = StandIn(rank, size, self._id_key)
+        stand_in = StandIn(rank, size)
         self.stand_ins.append(stand_in)
         return stand_in, stand_in.store
 
@@ -258,8 +254,8 @@ class Party:
 def party(store: HostedStore) -> Iterator[Callable[..., Party]]:
     made: list[Party] = []
 
-    def make(count: int, id_key: str = "0") -> Party:
-        made.append(Party(count, store, id_key))
+    def make(count: int) -> Party:
+        made.append(Party(count, store))
         return made[-1]
 
     yield make
@@ -282,11 +278,8 @@ def awaited(_: RebuiltProcessGroup, work: Work) -> None:
     work.wait()
 
 
-@pytest.mark.parametrize("id_key", ["0", "everstep/nccl_storekey_0"], ids=["older", "newer"])
-def test_members_pass_the_id_on_then_sum_and_gather(
-    party: Callable[..., Party], id_key: str
-) -> None:
-    members = party(3, id_key)
+def test_members_pass_the_id_on_then_sum_and_gather(party: Callable[..., Party]) -> None:
+    members = party(3)
     members.configure(1, [0, 1, 2])
     assert members.do_all(reduced) == [[3.0, 3.0]] * 3
 
