@@ -35,6 +35,7 @@ from tests.memory.loader_kinds import (
     torchdata,
 )
 from tests.memory.scripts import PlainLoops, end_attempt, wait_for_save
+from tests.support.proc import kill_own_group
 
 EPOCHS = 3
 # This shows where an attempt has begun, so it must not be restored.
@@ -72,7 +73,7 @@ class Run:
         self._kill_at = kill_at
 
     def die(self):
-        os.killpg(0, signal.SIGKILL)
+        kill_own_group()
 
     def loops(self, **more):
         objects = {"model": self.model, "optimizer": self.optimizer, "log": {"seen": self.seen}}
@@ -348,7 +349,7 @@ def attempt(recipe, make_loops, kill_at=None):
         except BaseException:
             os.write(writing, json.dumps({"end": traceback.format_exc()}).encode())
         finally:
-            os.killpg(0, signal.SIGKILL)
+            kill_own_group()
     os.close(writing)
     with open(reading) as pipe:
         text = pipe.read()

@@ -1,6 +1,8 @@
 """What /proc says about processes and sockets: read-only, and tolerant of processes that end meanwhile."""
 
+import contextlib
 import os
+import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,6 +72,16 @@ def descendants(pid: int) -> list[Stat]:
         found += below
         parents += [stat.pid for stat in below]
     return found
+
+
+def kill_own_group() -> None:
+    """Kill this process and its group, but let multiprocessing's tracker remove their semaphores."""
+    for stat in of_session(os.getsid(0)):
+        with contextlib.suppress(ProcessLookupError):
+            is_other = stat.pid != os.getpid() and os.getpgid(stat.pid) == os.getpgrp()
+            if is_other and "resource_tracker" not in command_line(stat.pid):
+                os.kill(stat.pid, signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def with_environment(entry: str) -> list[Stat]:

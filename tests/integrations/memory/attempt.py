@@ -12,6 +12,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from everstep.memory.memory_session import MemorySession
+from tests.support.proc import kill_own_group
 
 
 class Attempt:
@@ -58,7 +59,7 @@ class Attempt:
             MemorySession._latest().objects.trained_parameters()[0].detach().fill_(float("nan"))
         if done in self.get("kills", ()):
             marker.touch()
-            os.killpg(0, signal.SIGKILL)
+            kill_own_group()
         if done == self.get("stop"):
             marker.touch()
             # A scheduler signals the agent and the workers.

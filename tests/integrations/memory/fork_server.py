@@ -16,6 +16,8 @@ import sys
 import threading
 import traceback
 
+from tests.support.proc import kill_own_group
+
 
 def work(address, plan):
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
@@ -63,13 +65,13 @@ def run_for(worker, train):
     sys.stdout.flush()
     with contextlib.suppress(BrokenPipeError):
         worker.send(bytes([code]))
-    os.killpg(0, signal.SIGKILL)
+    kill_own_group()
 
 
 def end_with(worker):
     with contextlib.suppress(ConnectionResetError):
         worker.recv(1)
-    os.killpg(0, signal.SIGKILL)
+    kill_own_group()
 
 
 if __name__ == "__main__":

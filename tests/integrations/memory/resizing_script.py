@@ -23,6 +23,7 @@ from everstep.integrations.huggingface import checkpoint_in_memory
 from everstep.integrations.lightning import MemoryCheckpointCallback
 from tests.integrations.memory.attempt import zero_config
 from tests.integrations.memory.cpu_sharding import allow_sharding_on_cpus
+from tests.support.proc import kill_own_group
 
 SAMPLES = 72
 EPOCHS = 2
@@ -90,7 +91,7 @@ class Training:
         self.attempt.within_step(step - 1)
         if step == self.get("loses_node") and self.attempt.rank == 2:
             os.kill(int(Path(self.get("agent_file")).read_text()), signal.SIGKILL)
-            os.killpg(0, signal.SIGKILL)
+            kill_own_group()
         # No rank may begin a save while another waits for the agreement on a stop.
         dist.barrier()
 
