@@ -134,7 +134,7 @@ def pairs_of(container: Any) -> Collection[tuple[Any, Any]] | None:
     return next((it.items(container) for it in bases if issubclass(type(container), it)), None)
 
 
-def values_of(container: Any) -> Collection[Any]:
+def values_of(container: Collection[Any]) -> Collection[Any]:
     """Return the values of a dict or a frozendict, or another container itself."""
     bases: tuple[Any, ...] = (dict, frozendict)
     return next(
