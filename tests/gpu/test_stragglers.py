@@ -18,6 +18,8 @@ import torch
 import torch.distributed as dist
 
 is_slow = os.environ["NODE"] == "birch"
+# torch chooses the GPU by this, and both nodes are on one machine.
+os.environ["LOCAL_RANK"] = str(int(is_slow))
 torch.cuda.set_device(int(is_slow))
 dist.init_process_group("nccl")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).cuda())

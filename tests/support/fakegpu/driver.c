@@ -67,7 +67,6 @@ REFUSE(cuTensorMapEncodeTiled, CUDA_NOT_SUPPORTED)
 
 // Without these the real NCCL would be handed an emulated communicator, and crash.
 REFUSE(ncclCommShrink, NCCL_INVALID_USAGE)
-REFUSE(ncclCommSplit, NCCL_INVALID_USAGE)
 REFUSE(ncclGather, NCCL_INVALID_USAGE)
 REFUSE(ncclRecv, NCCL_INVALID_USAGE)
 REFUSE(ncclRedOpCreatePreMulSum, NCCL_INVALID_USAGE)

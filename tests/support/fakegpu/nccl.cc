@@ -313,6 +313,7 @@ struct ncclComm {
   // The numbers of the kernels that a peer has aborted. Only the running kernel uses these two.
   std::set<long> signalled;
   bool is_out_of_step = false;
+  int splits = 0;
   void* buffers = nullptr;
   void* buffers_of[kAlgorithms]{};
   std::atomic<ncclResult_t> state{ncclInProgress};
@@ -393,6 +394,29 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* made, int size, ncclUniqueId id,
 }
 
 ncclResult_t ncclCommInitRank(ncclComm_t* made, int size, ncclUniqueId id, int rank) {
+  return ncclCommInitRankConfig(made, size, id, rank, nullptr);
+}
+
+// This always blocks until all ranks of the parent have called it.
+ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* made, ncclConfig_t*) {
+  *made = nullptr;
+  while (parent->running > 0) pause_us(50);
+  int own[] = {color, key};
+  parent->running++;
+  std::vector<Bytes> all = parent->exchange(own, sizeof own);
+  parent->running--;
+  int number = parent->splits++;
+  if (all.empty()) return ncclInternalError;
+  if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
+  int size = 0, rank = 0;
+  for (int peer = 0; peer < parent->size; ++peer) {
+    const int* theirs = reinterpret_cast<const int*>(all[peer].data());
+    if (theirs[0] != color) continue;
+    size++;
+    rank += std::pair(theirs[1], peer) < std::pair(key, parent->rank);
+  }
+  ncclUniqueId id{};
+  snprintf(id.internal, sizeof id.internal, "%s-%d-%d", parent->id.c_str(), number, color);
   return ncclCommInitRankConfig(made, size, id, rank, nullptr);
 }
 
