@@ -26,7 +26,8 @@ TRAINING = """
                 return len(file.read())
 
     t = Tiny(9_000_000, directory={url!r}, keep_every=2)
-    loader = torch.utils.data.DataLoader(Samples(), num_workers=1, prefetch_factor=1, timeout=120)
+    options = dict(num_workers=1, prefetch_factor=1, timeout=120, multiprocessing_context="fork")
+    loader = torch.utils.data.DataLoader(Samples(), **options)
     for _ in t.memory.epochs(0, 1):
         for step, _ in t.memory.enumerate(loader):
             t.train()

@@ -82,13 +82,14 @@ def test_a_rank_can_end_a_stuck_worker_while_it_trains_and_when_it_exits(job):
             Path("stuck").unlink()
             return batches
 
-        t = Tiny(directory="kept")
-        loop = t.memory.steps(3)
-        for step in loop:
-            t.train()
-            stuck_batches()
-            until(lambda: not multiprocessing.active_children())
-            batches = stuck_batches()
-            break
+        if __name__ == "__main__":
+            t = Tiny(directory="kept")
+            loop = t.memory.steps(3)
+            for step in loop:
+                t.train()
+                stuck_batches()
+                until(lambda: not multiprocessing.active_children())
+                batches = stuck_batches()
+                break
     """
     job(source, options="--no-standby").wait()

@@ -141,16 +141,17 @@ TRAINER = """
                 die()
             return {"loss": super().forward(x[:, None]).mean()}
 
-    shards = list(range(200))
-    stream = datasets.IterableDataset.from_generator(numbers, gen_kwargs={"shards": shards})
-    arguments = transformers.TrainingArguments(
-        "out", max_steps=195, save_strategy="no", report_to=[], use_cpu=True, disable_tqdm=True,
-        per_device_train_batch_size=20, dataloader_num_workers=2,
-    )
-    data = stream.shuffle(seed=1, buffer_size=20)
-    trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=data)
-    checkpoint_in_memory(trainer, every_steps=20)
-    trainer.train()
+    if __name__ == "__main__":
+        shards = list(range(200))
+        stream = datasets.IterableDataset.from_generator(numbers, gen_kwargs={"shards": shards})
+        arguments = transformers.TrainingArguments(
+            "out", max_steps=195, save_strategy="no", report_to=[], use_cpu=True, disable_tqdm=True,
+            per_device_train_batch_size=20, dataloader_num_workers=2,
+        )
+        data = stream.shuffle(seed=1, buffer_size=20)
+        trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=data)
+        checkpoint_in_memory(trainer, every_steps=20)
+        trainer.train()
 """
 
 

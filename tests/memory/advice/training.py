@@ -21,6 +21,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 from everstep.memory.memory_session import MemorySession
 from everstep.settings.worker_environment import memory_server_address
 
+# The scripts are a few lines at module level, which a loader's workers must not run again.
+torch.multiprocessing.set_start_method("fork", force=True)
+
 RANK = int(os.environ.get("RANK", "0"))
 RANKS = int(os.environ.get("WORLD_SIZE", "1"))
 SAMPLES = 48

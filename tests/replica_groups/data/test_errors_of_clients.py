@@ -4,7 +4,6 @@ Each client reads from a server of this test's own, directly and in a DataLoader
 """
 
 import http.server
-import multiprocessing
 import os
 import threading
 import traceback
@@ -128,7 +127,8 @@ CLIENTS = [
 def classify_read_error(raised, read, url, folder, pipe):
     """Run in a process of its own, since the clients leave threads behind."""
     os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "*", "no_proxy": "*"}
-    multiprocessing.set_start_method("fork", force=True)
+    # The server is ours, so the machine's own timeout for the hub does not apply.
+    os.environ.pop("HF_HUB_ETAG_TIMEOUT", None)
     error = raised(lambda: read(url, folder))
     pipe.send((classify_error(error), "".join(traceback.format_exception(error))))
 

@@ -393,7 +393,7 @@ class Worker:
             sampler = RecordingSampler(
                 manager, dataset, batch_size=self.plan.batch_size, report=self.report
             )
-            # Forked, as a script's are on Linux: a child of a forkserver would start a forkserver of its own for them.
+            # This process is a child of a fork server, and would start another for its workers.
             context = "fork" if self.plan.workers else None
             loader = DataLoader(
                 dataset,
