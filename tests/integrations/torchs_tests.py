@@ -9,6 +9,7 @@ three backends; here they run once, with ours.
 import contextlib
 import gc
 import importlib
+import multiprocessing
 import sys
 import unittest
 from collections.abc import Callable
@@ -82,4 +83,6 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    # These tests are from a torch for which that was the default.
+    multiprocessing.set_start_method("fork")
     sys.exit(main())

@@ -1,5 +1,6 @@
 """A restarted rank gets the samples that its first process would have got, also with augmentation."""
 
+import functools
 import random
 import time
 
@@ -91,13 +92,15 @@ class WorkersStream(ShuffledStream, torch.utils.data.IterableDataset):
             yield {"n": number + (worker.id * SAMPLES if worker else 0)}
 
 
+def first_number(rows, *, is_augmented):
+    return torch.tensor(augment(rows[0]["n"]) if is_augmented else rows[0]["n"])
+
+
 def real_loader(kind, workers, *, is_augmented):
     import datasets
     from torchdata.stateful_dataloader import StatefulDataLoader
 
-    def collate(rows):
-        return torch.tensor(augment(rows[0]["n"]) if is_augmented else rows[0]["n"])
-
+    collate = functools.partial(first_number, is_augmented=is_augmented)
     data = datasets.Dataset.from_dict({"n": range(SAMPLES)})
     if kind == "stream":
         data = data.to_iterable_dataset(num_shards=2)
