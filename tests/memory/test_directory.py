@@ -311,7 +311,7 @@ def test_without_room_for_a_third_copy_saves_wait_for_a_slow_write(job, limited_
     (tmp_path / "slow").touch()
     setup = 't.progress["ballast"] = torch.ones(280 << 20, dtype=torch.uint8)'
     source = script(stop=6, setup=setup, write_every_s=0.001)
-    run = job(source, options="--no-standby", prefix=limited_memory(1400))
+    run = job(source, options="--no-standby", prefix=limited_memory(1650))
     run.until_logged("no room for a third copy")
     (tmp_path / "slow").unlink()
 

@@ -292,7 +292,7 @@ def test_a_script_that_needs_the_checkpoints_host_memory_gets_it(
             if step == 6 and {place == "setup"} and once("kill"): raise OSError
         t.finish()
     """
-    run = job(source, options="--max-restarts 2 --no-standby", prefix=limited_memory(1400)).wait()
+    run = job(source, options="--max-restarts 2 --no-standby", prefix=limited_memory(1650)).wait()
 
     assert run.said("weight") == ["12.0"]
     assert re.search("without in-memory checkpoints.*: workers were killed repeatedly", run.log)

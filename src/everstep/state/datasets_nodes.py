@@ -35,6 +35,11 @@ def is_shuffled(stream: object) -> bool:
     return any(isinstance(node, shuffle) for node in nodes_of(stream))
 
 
+def forget_loaded_state(stream: Any) -> None:
+    """Make the stream's next pass begin at its start."""
+    stream._starting_state_dict = None
+
+
 def replace_nodes(stream: Any, change: Callable[[Any], Any]) -> None:
     """Give the stream what `change` makes of a copy of each node. Other streams share the originals."""
 

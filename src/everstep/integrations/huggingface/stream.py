@@ -369,7 +369,12 @@ class _ResumablePart(_Part):
         # OpenShard notices that, and reads from the beginning.
         if state.get("has_own_shuffle", False) == self._has_own_shuffle:
             self._count = state["count"]
-            self._state_holder.load_state_dict(state["stream"])
+            holder = self._state_holder
+            epoch = holder.epoch if _is_of_datasets(holder) else None
+            holder.load_state_dict(state["stream"])
+            if epoch is not None:
+                # A state from before the first read names epoch 0, and datasets 5.3 goes back there.
+                holder.set_epoch(epoch)
 
 
 def _is_of_datasets(dataset: object) -> bool:

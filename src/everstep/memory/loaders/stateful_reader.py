@@ -22,7 +22,7 @@ from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.memory.loaders.stream_buffers import stream_of, why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
-from everstep.state.datasets_nodes import is_shuffled
+from everstep.state.datasets_nodes import forget_loaded_state, is_shuffled
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
@@ -92,7 +92,7 @@ class StatefulReader(LoaderReader):
             if stream is self._owner:
                 self._loaded = leftovers.state
         if self._stream is not None:
-            self._stream.load_state_dict({})
+            forget_loaded_state(self._stream)
 
     def _lasting_stream(self) -> Any:
         """Return the object whose state may outlast a pass, or None."""
@@ -106,8 +106,8 @@ class StatefulReader(LoaderReader):
     def _next(self) -> Any:
         batch = super()._next()
         if self._loaded and self._stream is not None:
-            # The stream would apply the state to every later pass with the same epoch.
-            self._stream.load_state_dict({})
+            # Before datasets 5.3, the stream would apply the state to every later pass with the same epoch.
+            forget_loaded_state(self._stream)
         if self._loaded and batch is END and not self.index:
             # The state was taken before the loader had begun its pass, and ends the previous one.
             self._batches = self._iterate_again()
