@@ -101,7 +101,7 @@ class Training:
         engine, *_ = deepspeed.initialize(model=self.net, optimizer=self.optimizer(), config=config)
         sampler = DistributedSampler(self.data)
         loader = DataLoader(self.data, self.size, sampler=sampler)
-        memory = es.MemoryCheckpointer({"engine": engine}, **self.options)
+        memory = es.MemoryCheckpointer({"engine": engine}, ignore=["self.attempt"], **self.options)
         for epoch in memory.epochs(EPOCHS):
             sampler.set_epoch(epoch)
             for _, batch in memory.enumerate(loader):
