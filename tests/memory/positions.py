@@ -189,4 +189,6 @@ def main():
 
 
 if __name__ == "__main__":
+    # The checks start hundreds of workers, and count their loads in memory that only a fork shares.
+    torch.multiprocessing.set_start_method("fork")
     main()

@@ -310,7 +310,8 @@ def accelerate_with_next(run):
 PERSISTENT = {"num_workers": 2, "persistent_workers": True}
 RECIPES = {
     "no_workers": lambda run: through(run, shuffled()),
-    "workers": lambda run: through(run, shuffled(num_workers=3)),
+    # Only forked workers count their loads.
+    "workers": lambda run: through(run, shuffled(num_workers=3, multiprocessing_context="fork")),
     "own_generator": lambda run: through(run, shuffled(generator=torch.Generator(), num_workers=1)),
     "persistent": lambda run: through(run, shuffled(**PERSISTENT)),
     "persistent_with_break": lambda run: through(run, shuffled(**PERSISTENT), leaves_at=5),

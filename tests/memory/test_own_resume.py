@@ -283,7 +283,7 @@ def test_a_script_that_needs_the_checkpoints_host_memory_gets_it(
 ):
     source = f"""
         def use(mib): torch.ones(mib << 20, dtype=torch.uint8)
-        if {place == "setup"}: use(950)
+        if {place == "setup"}: use(1050)
         t = Tiny(directory={directory!r})
         t.progress["ballast"] = torch.ones(300 << 20, dtype=torch.uint8)
         for step in t.memory.steps(12):
