@@ -40,6 +40,27 @@ def forget_loaded_state(stream: Any) -> None:
     stream._starting_state_dict = None
 
 
+def without_stale_workers(state: Any, epoch: int = 0) -> Any:
+    """Return a state of torchdata's loader without its workers' streams from an earlier epoch.
+
+    A worker reports such a stream until its first batch. From datasets 5.3 on, loading that would
+    take all workers back to that epoch. The pass is in `epoch`, unless a worker names a later one.
+    Any other state is returned as it is.
+    """
+    snapshot = state.get("_snapshot") if isinstance(state, dict) else None
+    if not isinstance(snapshot, dict) or "_worker_snapshots" not in snapshot:
+        return state
+    workers = snapshot["_worker_snapshots"]
+    epochs = {
+        name: stream["epoch"]
+        for name, worker in workers.items()
+        if isinstance(stream := worker.get("dataset_state"), dict) and "examples_iterable" in stream
+    }
+    stale = (name for name, own in epochs.items() if own < max(epoch, *epochs.values()))
+    begun_anew = {name: workers[name] | {"dataset_state": None} for name in stale}
+    return state | {"_snapshot": snapshot | {"_worker_snapshots": workers | begun_anew}}
+
+
 def replace_nodes(stream: Any, change: Callable[[Any], Any]) -> None:
     """Give the stream what `change` makes of a copy of each node. Other streams share the originals."""
 

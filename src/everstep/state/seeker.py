@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from everstep.state.batch_checksum import UNKNOWN, checksum_of
+from everstep.state.datasets_nodes import without_stale_workers
 from everstep.state.loader_batches import loader_like
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
@@ -252,7 +253,7 @@ class Seeker:
     def _load(self, bookmark: Bookmark) -> bool:
         """Load the state, and return whether the loader then yields the expected batches."""
         self._batches = None
-        self.loader.load_state_dict(unpack(bookmark.state))
+        self.loader.load_state_dict(without_stale_workers(unpack(bookmark.state)))
         batches = iter(self.loader)
         ahead = list(itertools.islice(batches, self._batches_per_read))
         self._batches = itertools.chain(ahead, batches)

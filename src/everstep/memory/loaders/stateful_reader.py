@@ -22,7 +22,7 @@ from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
 from everstep.memory.loaders.stream_buffers import stream_of, why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
-from everstep.state.datasets_nodes import forget_loaded_state, is_shuffled
+from everstep.state.datasets_nodes import forget_loaded_state, is_shuffled, without_stale_workers
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
@@ -184,18 +184,21 @@ class StatefulReader(LoaderReader):
         """Open the loader with this state, and return whether it is at the bookmark's batch."""
         self._close()
         self.parts.set(bookmark.opening)
-        self._owner.load_state_dict(unpack(state))
-        self._loaded = state
+        self._load_state(state, bookmark)
         self._batches = self._iterate()
         self.index = bookmark.index
         self.parts.set(bookmark.current)
         return self._is_at(bookmark)
 
+    def _load_state(self, state: bytes, bookmark: ReaderBookmark) -> None:
+        epoch = bookmark.opening.epochs.get("dataset", 0)
+        self._owner.load_state_dict(without_stale_workers(unpack(state), epoch))
+        self._loaded = state
+
     def _rewind(self, bookmark: ReaderBookmark) -> bool:
         """Go to the start of the pass, and return whether the loader begins as it did before."""
         self._close()
-        self._owner.load_state_dict(unpack(self._at_start))
-        self._loaded = self._at_start
+        self._load_state(self._at_start, bookmark)
         self._reopen(bookmark)
         if self._agree(self._begins_as_before(bookmark)):
             return True
