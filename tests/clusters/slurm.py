@@ -1,7 +1,7 @@
 """A real Slurm cluster of five nodes on this machine: Debian's `slurm-wlm` and `munge`, and Linux namespaces.
 
-Each node has a network and a host name of its own, and nothing outside can be reached from it. Jobs run as root. Two
-GPUs a node are pretended. All daemons stay children of this process.
+Each node has its own network, host name and /dev/shm, and nothing outside can be reached from it. Jobs run as root.
+Two GPUs a node are pretended. All daemons stay children of this process.
 """
 
 import contextlib
@@ -160,7 +160,7 @@ class Slurm:
         script = f"mount --bind {self._freezer(host)} {FREEZER} && " if FREEZER.is_dir() else ""
         script += (
             f"hostname {host} && mount --bind {self._folder}/hosts /etc/hosts "
-            f"&& ip link set lo up && touch {ready}"
+            f"&& mount -t tmpfs tmpfs /dev/shm && ip link set lo up && touch {ready}"
         )
         command = [
             "unshare",
