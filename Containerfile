@@ -1,6 +1,6 @@
 # An image with torch, Everstep and the examples' scripts. See docs/integrations/kubernetes.md.
 # It runs with any user number, and with a read-only root if /tmp can be written.
-# The default is the Python on which all tests run (docs/reference/compatibility.md).
+# torchtitan 0.4 and 0.5 need PYTHON=3.14.
 ARG PYTHON=3.15
 
 FROM python:${PYTHON}-slim AS build

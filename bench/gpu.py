@@ -26,7 +26,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 WHEELS = ROOT / "wheels"
-PYTHON = "3.15"
+PYTHONS = ("3.14", "3.15")
 TAIL_LINES = 40
 CLEAN_UP_S = 10.0
 TOTAL_S = 15 * 60.0
@@ -248,9 +248,10 @@ def fetch_wheels() -> None:
         "--disable-pip-version-check",
         "--only-binary=:all:",
     ]
-    subprocess.run(
-        [*pip, "--python-version", PYTHON, "-d", str(WHEELS), "-r", str(listed)], check=True
-    )
+    for python in PYTHONS:
+        subprocess.run(
+            [*pip, "--python-version", python, "-d", str(WHEELS), "-r", str(listed)], check=True
+        )
     size = sum(wheel.stat().st_size for wheel in WHEELS.iterdir()) / 2**20
     print(
         f"{WHEELS} is ready ({size:.0f} MiB): copy the checkout with it to the machine with the GPU"

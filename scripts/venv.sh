@@ -8,14 +8,14 @@ stamp=$2
 checkout=$(pwd -P)
 
 find_python() {
-  for candidate in python3.15 python3; do
-    if $candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 15))' &>/dev/null; then
+  for candidate in python3.14 python3.15 python3; do
+    if $candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' &>/dev/null; then
       echo $candidate
       return
     fi
   done
-  echo "error: Everstep needs Python 3.15 or newer with venv and pip." >&2
-  echo "       Install it, e.g. 'pyenv install 3.15', and run make again." >&2
+  echo "error: Everstep needs Python 3.14 or newer with venv and pip." >&2
+  echo "       Install it, e.g. 'pyenv install 3.14', and run make again." >&2
   return 1
 }
 

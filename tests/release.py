@@ -96,13 +96,14 @@ def _long_parts(seed: int, is_full: bool) -> list[Part]:
 def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[Part]:
     """Return the parts, the quick ones first."""
     on_oldest = (
+        "COMPAT_PYTHONS=3.15",
         f"COMPAT_TORCH={emulated_torches[-1]}",
         "COMPAT_TESTS=" + " ".join([*PARALLEL, "--cold", *_ignoring(WITHOUT_TORCH)]),
     )
     return [
         Part("lint", _make("lint")),
-        # Three passes of `make test` meet both join modes, users' defaults, and two releases of torch.
-        # The third starts new interpreters, for the bugs that forked ones would hide.
+        # Three passes of `make test` meet both join modes, users' defaults, and two releases each of
+        # Python and torch. The third starts new interpreters, for the bugs that forked ones would hide.
         Part("join-wait", _python(*PYTEST), {"EVERSTEP_JOIN": "wait"}),
         Part(
             "join-catch-up",

@@ -1,12 +1,14 @@
 """Each kind of object gets its state back, and a checkpoint of other objects is refused by name."""
 
 import argparse
+import builtins
 import collections
 import dataclasses
 import datetime
 import enum
 import pathlib
 import random
+import sys
 import threading
 import types
 
@@ -91,7 +93,7 @@ def assert_continues_exactly(make, width=4):
         *(datetime.timedelta(1, 2), argparse.Namespace(a=1), types.SimpleNamespace(a=Point(1, 2))),
         *(collections.UserList([1]), collections.UserDict(a=1), types.MappingProxyType({"a": 1})),
         *(collections.defaultdict(list, a=[1]), collections.Counter(a=2), torch.ones(1).max(0)),
-        frozendict(a=[1]),
+        *([builtins.frozendict(a=[1])] if sys.version_info >= (3, 15) else []),
     ],
     ids=lambda value: type(value).__name__,
 )

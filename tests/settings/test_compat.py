@@ -10,7 +10,7 @@ from everstep.settings import torch_version
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[2]
-PYTHONS = ["3.15"]
+PYTHONS = ["3.14", "3.15"]
 LAYERS = [
     "everstep.replica_groups.manager",
     "everstep.replica_groups.collectives.gloo",

@@ -16,8 +16,13 @@ Nothing here imports torch. The names below are loaded when they are first used,
 worker imports this package before its script begins.
 """
 
-lazy from everstep.monitor.client import RankMonitorClient, RankMonitorClientError
-lazy from everstep.monitor.events import WorkloadAction, WorkloadControlRequest
+from typing import TYPE_CHECKING
+
+from everstep.lazy_names import lazy_getattr
+
+if TYPE_CHECKING:
+    from everstep.monitor.client import RankMonitorClient, RankMonitorClientError
+    from everstep.monitor.events import WorkloadAction, WorkloadControlRequest
 
 __all__ = [
     "RankMonitorClient",
@@ -25,3 +30,13 @@ __all__ = [
     "WorkloadAction",
     "WorkloadControlRequest",
 ]
+
+__getattr__ = lazy_getattr(
+    __name__,
+    {
+        "RankMonitorClient": "client",
+        "RankMonitorClientError": "client",
+        "WorkloadAction": "events",
+        "WorkloadControlRequest": "events",
+    },
+)

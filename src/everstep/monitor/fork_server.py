@@ -9,7 +9,6 @@ import sys
 from types import ModuleType
 
 from everstep.import_hooks import after_import
-lazy from everstep.errors import ConfigError
 
 _SETUP = "everstep.monitor.fork_server_setup"
 
@@ -27,9 +26,7 @@ def _add_setup(module: ModuleType) -> None:
 
     def ensure_running_with_setup() -> None:
         if _SETUP not in server._preload_modules:
-            server.set_forkserver_preload(
-                [*server._preload_modules, _SETUP], on_error=server._preload_on_error
-            )
+            server._preload_modules = [*server._preload_modules, _SETUP]
         ensure_running()
 
     server.ensure_running = ensure_running_with_setup
@@ -42,6 +39,9 @@ def check_main_guard() -> None:
     """
     process = sys.modules.get("multiprocessing.process")
     if process is not None and getattr(process.current_process(), "_inheriting", False):
+        # Every worker imports this file before its script begins, and few need this class.
+        from everstep.errors import ConfigError
+
         raise ConfigError(
             "a child process, such as a DataLoader's worker, has imported the script and would "
             'train too. Put the training code under `if __name__ == "__main__":`'

@@ -7,10 +7,12 @@ from typing import Any
 
 import torch
 
+from everstep.state.frozen_dict import FrozenDict
+
 
 def items_of(value: object) -> dict[Any, Any]:
     """Return a container's items by their keys or indices. Any other value has none."""
-    if isinstance(value, dict | frozendict):
+    if isinstance(value, dict | FrozenDict):
         return dict(value)
     return dict(enumerate(value)) if isinstance(value, list | tuple | collections.deque) else {}
 
@@ -26,8 +28,8 @@ def with_items(container: Any, items: Mapping[Any, Any]) -> Any:
     """Return a copy of the container with these items, which have the keys of `items_of`."""
     if isinstance(container, tuple):
         return make_tuple(type(container), items.values())
-    if isinstance(container, frozendict):
-        return frozendict.__new__(type(container), {**container, **items})
+    if isinstance(container, FrozenDict):
+        return FrozenDict.__new__(type(container), {**container, **items})
     changed = copy.copy(container)
     for key, item in items.items():
         changed[key] = item

@@ -6,7 +6,14 @@
 Each is imported when it is first used, so that neither brings in the code of the other.
 """
 
-lazy from everstep.integrations.huggingface.memory import checkpoint_in_memory
-lazy from everstep.integrations.huggingface.replica_group import prepare
+from typing import TYPE_CHECKING
+
+from everstep.lazy_names import lazy_getattr
+
+if TYPE_CHECKING:
+    from everstep.integrations.huggingface.memory import checkpoint_in_memory
+    from everstep.integrations.huggingface.replica_group import prepare
 
 __all__ = ["checkpoint_in_memory", "prepare"]
+
+__getattr__ = lazy_getattr(__name__, {"checkpoint_in_memory": "memory", "prepare": "replica_group"})

@@ -7,8 +7,22 @@
 Each is imported when it is first used, so that none brings in the code of the others.
 """
 
-lazy from everstep.integrations.lightning.callback import FaultToleranceCallback
-lazy from everstep.integrations.lightning.memory import MemoryCheckpointCallback
-lazy from everstep.integrations.lightning.strategy import EverstepStrategy
+from typing import TYPE_CHECKING
+
+from everstep.lazy_names import lazy_getattr
+
+if TYPE_CHECKING:
+    from everstep.integrations.lightning.callback import FaultToleranceCallback
+    from everstep.integrations.lightning.memory import MemoryCheckpointCallback
+    from everstep.integrations.lightning.strategy import EverstepStrategy
 
 __all__ = ["EverstepStrategy", "FaultToleranceCallback", "MemoryCheckpointCallback"]
+
+__getattr__ = lazy_getattr(
+    __name__,
+    {
+        "FaultToleranceCallback": "callback",
+        "MemoryCheckpointCallback": "memory",
+        "EverstepStrategy": "strategy",
+    },
+)

@@ -8,7 +8,6 @@ import datetime
 import logging
 import re
 from typing import Any
-lazy import tomllib
 
 from everstep.errors import ConfigError
 from everstep.launcher.config.option_declaration import Unquoted
@@ -85,6 +84,8 @@ def read_yaml(path: str, where: str) -> object:
 
 def read_toml(path: str, where: str) -> object:
     """Return the file's table. Raises ConfigError, with `where`."""
+    import tomllib
+
     content = _read_bytes(path, where)
     try:
         return _as_text(tomllib.loads(content.decode("utf-8-sig"), parse_float=str))

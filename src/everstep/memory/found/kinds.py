@@ -21,13 +21,14 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from everstep.memory.contents import classes
 from everstep.memory.found.script import PROCESS_LIBRARIES, Script
+from everstep.state.frozen_dict import FrozenDict
 from everstep.state.manifest import SCALARS
 from everstep.state.stateful import has_state_dict
 
 # Values within values are followed to this depth.
 DEPTH_MAX = 8
 
-_CONTAINERS = (list, tuple, dict, frozendict, set, frozenset, collections.deque)
+_CONTAINERS = (list, tuple, dict, FrozenDict, set, frozenset, collections.deque)
 _GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 _CALLABLES = (types.FunctionType, types.MethodType, functools.partial, type)
 _OF_PROCESS = (threading.Thread, io.IOBase, BaseException, logging.Filterer, random.SystemRandom)
@@ -100,7 +101,7 @@ class Kinds:
         items = self.items_of(value)
         if items is None:
             return kind is Kind.CONSTANT
-        if isinstance(value, dict | frozendict) and not all(
+        if isinstance(value, dict | FrozenDict) and not all(
             self.of(it) is Kind.CONSTANT or type(it) is tuple for it in value
         ):
             return False
@@ -130,13 +131,13 @@ class Kinds:
 
 def pairs_of(container: Any) -> Collection[tuple[Any, Any]] | None:
     """Return the keys and values of a dict or a frozendict, or None for another container."""
-    bases: tuple[Any, ...] = (dict, frozendict)
+    bases: tuple[Any, ...] = (dict, FrozenDict)
     return next((it.items(container) for it in bases if issubclass(type(container), it)), None)
 
 
 def values_of(container: Collection[Any]) -> Collection[Any]:
     """Return the values of a dict or a frozendict, or another container itself."""
-    bases: tuple[Any, ...] = (dict, frozendict)
+    bases: tuple[Any, ...] = (dict, FrozenDict)
     return next(
         (it.values(container) for it in bases if issubclass(type(container), it)), container
     )
