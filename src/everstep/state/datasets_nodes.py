@@ -13,6 +13,16 @@ SHUFFLE = "BufferShuffledExamplesIterable"
 LIBRARY = "datasets.iterable_dataset"
 
 
+def is_hugging_face_stream(dataset: object) -> bool:
+    # `isinstance` would ask the object for its class, and accelerate's loaders name another.
+    return issubclass(type(dataset), getattr(sys.modules.get(LIBRARY), "IterableDataset", ()))
+
+
+def stream_of(loader: object) -> Any:
+    """Return the stream that the loader is or reads from, or else None."""
+    return next(filter(is_hugging_face_stream, (loader, getattr(loader, "dataset", None))), None)
+
+
 def nodes_of(stream: object) -> list[Any]:
     """Return all nodes of a stream. Any other object has none."""
     nodes = [stream._ex_iterable] if hasattr(stream, "_ex_iterable") else []
@@ -35,30 +45,40 @@ def is_shuffled(stream: object) -> bool:
     return any(isinstance(node, shuffle) for node in nodes_of(stream))
 
 
+def has_librarys_shuffle(stream: object) -> bool:
+    """Return whether the stream has a shuffle that Everstep has not replaced by a resumable one."""
+    return any(is_node_of(it, SHUFFLE) for it in nodes_of(stream))
+
+
 def forget_loaded_state(stream: Any) -> None:
     """Make the stream's next pass begin at its start."""
     stream._starting_state_dict = None
 
 
-def without_stale_workers(state: Any, epoch: int = 0) -> Any:
-    """Return a state of torchdata's loader without its workers' streams from an earlier epoch.
+def without_stale_streams(state: Any, epoch: int = 0) -> Any:
+    """Return a loader's state in which no stream is in an earlier epoch than the pass.
 
-    A worker reports such a stream until its first batch. From datasets 5.3 on, loading that would
-    take all workers back to that epoch. The pass is in `epoch`, unless a worker names a later one.
-    Any other state is returned as it is.
+    Until its first row, a stream reports the state of its previous pass. So does each worker's copy
+    in torchdata's loader. From datasets 5.3 on, loading that takes the stream and all its copies
+    back to that epoch. This replaces such a state, in place, by the start of the pass's epoch. That
+    is `epoch`, unless a stream names a later one.
     """
-    snapshot = state.get("_snapshot") if isinstance(state, dict) else None
-    if not isinstance(snapshot, dict) or "_worker_snapshots" not in snapshot:
-        return state
-    workers = snapshot["_worker_snapshots"]
-    epochs = {
-        name: stream["epoch"]
-        for name, worker in workers.items()
-        if isinstance(stream := worker.get("dataset_state"), dict) and "examples_iterable" in stream
-    }
-    stale = (name for name, own in epochs.items() if own < max(epoch, *epochs.values()))
-    begun_anew = {name: workers[name] | {"dataset_state": None} for name in stale}
-    return state | {"_snapshot": snapshot | {"_worker_snapshots": workers | begun_anew}}
+    streams = _states_of_streams(state)
+    epoch = max([epoch, *(it["epoch"] for it in streams)])
+    for stream in streams:
+        if stream["epoch"] < epoch:
+            stream.update(examples_iterable={}, epoch=epoch)
+    return state
+
+
+def _states_of_streams(state: Any) -> list[dict[str, Any]]:
+    """Return the state itself if it is a stream's, or the streams' states in torchdata's."""
+    if not isinstance(state, dict):
+        return []
+    snapshot = state.get("_snapshot")
+    workers = snapshot.get("_worker_snapshots", {}) if isinstance(snapshot, dict) else {}
+    candidates = [state, *(it.get("dataset_state") for it in (state, *workers.values()))]
+    return [it for it in candidates if isinstance(it, dict) and "examples_iterable" in it]
 
 
 def replace_nodes(stream: Any, change: Callable[[Any], Any]) -> None:

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from everstep.state.batch_checksum import UNKNOWN, checksum_of
-from everstep.state.datasets_nodes import without_stale_workers
+from everstep.state.datasets_nodes import has_librarys_shuffle, stream_of, without_stale_streams
 from everstep.state.loader_batches import loader_like
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
@@ -74,6 +74,8 @@ class Seeker:
         self.bookmark: Bookmark | None = None
         self._first_checksum = UNKNOWN
         self._first_state = b""
+        # The epoch of a Hugging Face stream when that state was taken. The state may not show it.
+        self._first_epoch = 0
         # The checksum of the loader's state after the read that `begin` makes.
         self._after_first_read = UNKNOWN
         # `has_complete_state` has found that the same state gives different batches.
@@ -105,6 +107,7 @@ class Seeker:
         if not has_state_dict(self.loader):
             return self.read()
         self._first_state = pack(self.loader.state_dict())
+        self._first_epoch = getattr(stream_of(self.loader), "epoch", 0)
         batches = self.read()
         self._after_first_read = self._state_checksum()
         return batches
@@ -144,7 +147,7 @@ class Seeker:
         # Without a match it returns READ_FORWARD for a repeatable loader, which the caller then
         # reads up to the position. Any other loader gets the state anyway, as UNVERIFIED.
         outcome = try_state(
-            checksum=bookmark.next_checksum,
+            checksum=UNKNOWN if self._lacks_buffer else bookmark.next_checksum,
             batches_read=bookmark.position * self._batches_per_read,
             workers=self._workers,
             load=load,
@@ -216,14 +219,14 @@ class Seeker:
         bookmark = self.bookmark
         assert bookmark is not None
         if self._load(bookmark):
-            return True
+            return not self._lacks_buffer
         # Another batch came, so the state is incomplete or the batches are random. If a second load
         # gives yet another batch, they are random.
         again = bookmark._replace(next_checksum=checksum_of(self.read()))
         self.skip_to(end)
         has_advanced_alike = self._state_checksum() == after != before
         self.is_random = not self._load(again)
-        return self.may_be_random and has_advanced_alike
+        return self.may_be_random and has_advanced_alike and not self._lacks_buffer
 
     def rewind(self) -> bool:
         """Go back to the beginning. Return False if the loader does not begin as it has before."""
@@ -247,13 +250,19 @@ class Seeker:
     def _workers(self) -> int:
         return workers_of(self.loader)
 
+    @property
+    def _lacks_buffer(self) -> bool:
+        """Whether the state is known to be incomplete. The next batch may match all the same."""
+        return has_librarys_shuffle(stream_of(self.loader))
+
     def _state_checksum(self) -> int:
         return checksum_of([self.loader.state_dict()])
 
     def _load(self, bookmark: Bookmark) -> bool:
         """Load the state, and return whether the loader then yields the expected batches."""
         self._batches = None
-        self.loader.load_state_dict(without_stale_workers(unpack(bookmark.state)))
+        epoch = 0 if bookmark.position else self._first_epoch
+        self.loader.load_state_dict(without_stale_streams(unpack(bookmark.state), epoch))
         batches = iter(self.loader)
         ahead = list(itertools.islice(batches, self._batches_per_read))
         self._batches = itertools.chain(ahead, batches)

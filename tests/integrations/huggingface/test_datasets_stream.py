@@ -221,6 +221,35 @@ def test_a_resume_reads_a_few_buffers_of_a_shuffled_stream_however_far_it_has_co
     assert reads.total() < 10 * ROWS + 400 + 16 * es.ShardedLoader.STATE_EVERY
 
 
+@pytest.mark.parametrize("workers", [0, 3])
+def test_a_resume_early_in_a_later_epoch_keeps_that_epochs_order(tmp_path, caplog, workers):
+    """The stored state is from after the epoch's first batch, when only one worker has read."""
+    saved = es.ShardedLoader.STATE_EVERY + 2
+    # An epoch has 96 steps.
+    files, rows = 6, 64
+    settings = {"max_steps": 150, "save_strategy": "steps", "save_steps": saved}
+    if workers:
+        settings |= {
+            "dataloader_num_workers": workers,
+            "dataloader_multiprocessing_context": "fork",
+        }
+
+    def train(**arguments):
+        stream = generated(files, rows=rows)
+        stream = stream.shuffle(seed=0, buffer_size=10, max_buffer_input_shards=1)
+        # The rate falls, so a sample's weight shows in which steps it was trained on.
+        trainer = trainer_of(tmp_path, stream, files * rows, lr_scheduler_type="linear", **settings)
+        trainer.train(**arguments)
+        return trainer.model.weight.tolist()
+
+    whole = train()
+    checkpoint = tmp_path / f"out/checkpoint-{saved}"
+    position = json.loads((checkpoint / "trainer_state.json").read_text())["stateful_callbacks"]
+    assert [state[:2] for state in position["everstep"]["states"]] == [[1, 1]]
+    assert train(resume_from_checkpoint=str(checkpoint)) == whole
+    assert "read again" not in caplog.text
+
+
 def test_the_position_of_0_4_0_in_a_shuffled_stream_opens(tmp_path):
     stream = generated().shuffle(seed=0, buffer_size=10)
     trainer_of(tmp_path, stream, max_steps=30, save_strategy="steps", save_steps=30).train()

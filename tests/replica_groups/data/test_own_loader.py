@@ -120,3 +120,50 @@ def test_torchdatas_loader_continues_with_its_samples(kind, workers, is_augmente
     expected, got = remaining_samples(*loaders[:2], prepares=prepares, batch=batch)
     assert got == expected
     assert OwnLoader(loaders[2]).jumps() == (kind != "shuffled stream")
+
+
+def hugging_face_loader(*, epoch, workers=0, is_shuffled=True, is_augmented=False):
+    import datasets
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    stream = datasets.Dataset.from_dict({"n": range(SAMPLES)}).to_iterable_dataset(num_shards=6)
+    if is_shuffled:
+        stream = stream.shuffle(seed=0, buffer_size=10, max_buffer_input_shards=1)
+    stream.set_epoch(epoch)
+    return StatefulDataLoader(
+        stream,
+        num_workers=workers,
+        collate_fn=functools.partial(first_number, is_augmented=is_augmented),
+        multiprocessing_context="fork" if workers else None,
+    )
+
+
+@pytest.mark.extra
+@both_ways
+@pytest.mark.parametrize(("workers", "is_augmented"), [(0, False), (0, True), (2, False)])
+def test_a_rewound_hugging_face_stream_stays_in_its_epoch(workers, is_augmented, prepares):
+    """Before its first read, such a stream reports the state of an earlier epoch."""
+    loaders = [
+        hugging_face_loader(epoch=1, workers=workers, is_augmented=is_augmented) for _ in "12"
+    ]
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+    assert got == expected
+    assert loaders[1].dataset.epoch == 1
+
+
+@pytest.mark.extra
+def test_a_worker_that_has_not_read_yet_takes_no_stream_back_to_an_earlier_epoch():
+    """The bookmark is from after the first batch. Random batches leave no way but to load it."""
+    options = {"epoch": 1, "workers": 2, "is_shuffled": False, "is_augmented": True}
+    loaders = [hugging_face_loader(**options) for _ in "12"]
+    expected, got = remaining_samples(*loaders, prepares=False, batch=5)
+    assert got == expected
+
+
+@pytest.mark.extra
+@both_ways
+def test_a_shuffled_hugging_face_stream_loses_no_sample_if_its_next_batch_matches(prepares):
+    """In this epoch, the refilled buffer happens to begin with the same sample as the lost one."""
+    loaders = [hugging_face_loader(epoch=2) for _ in "12"]
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+    assert got == expected

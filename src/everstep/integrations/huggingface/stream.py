@@ -18,7 +18,6 @@ import importlib.util
 import itertools
 import logging
 import math
-import sys
 from collections.abc import Iterator, Sized
 from typing import Any, NamedTuple
 
@@ -34,7 +33,7 @@ from everstep.replica_groups.engine.reductions.step_result import StepResult
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.sharded_loader import ShardedLoader
 from everstep.state.batch_checksum import checksum_of
-from everstep.state.datasets_nodes import is_shuffled
+from everstep.state.datasets_nodes import is_hugging_face_stream, is_shuffled
 from everstep.state.packing import pack
 from everstep.state.stateful import has_state_dict
 
@@ -61,7 +60,7 @@ class StreamLoader(ShardedLoader[int]):
     """Replaces the trainer's DataLoader over a stream, as ReplicaGroupLoader does for a list."""
 
     def __init__(self, manager: Manager, loader: Any, args: Any, *, seed: int) -> None:
-        if _is_of_datasets(loader.dataset):
+        if is_hugging_face_stream(loader.dataset):
             check_version("datasets")
         self.dataset = loader.dataset
         self.batch_size: int = loader.batch_size or 1
@@ -86,17 +85,17 @@ class StreamLoader(ShardedLoader[int]):
         self._queue.shards_in_epoch = self._parts
         # The base class reads filler batches, and tests the storage, from `files`. After a read
         # error it must not skip the rest of a shard, which here is a group's whole part.
-        files = self.dataset.num_shards if _is_of_datasets(self.dataset) else 0
+        files = self.dataset.num_shards if is_hugging_face_stream(self.dataset) else 0
         self._shard_readers.files = Shelf([*range(files), None], self._open_file)
         self._shard_readers.may_skip_rest = False
 
     @property
     def _has_enough_shards(self) -> bool:
-        return _is_of_datasets(self.dataset) and 1 < self._parts <= self.dataset.num_shards
+        return is_hugging_face_stream(self.dataset) and 1 < self._parts <= self.dataset.num_shards
 
     def check_stream(self) -> None:
         """Check a stream of `datasets`, and note its first sample to compare it with the job's."""
-        if not _is_of_datasets(self.dataset) or self._groups * self._ranks == 1:
+        if not is_hugging_face_stream(self.dataset) or self._groups * self._ranks == 1:
             return
         if getattr(self.dataset, "_distributed", None) is not None:
             raise ConfigError(
@@ -135,8 +134,8 @@ class StreamLoader(ShardedLoader[int]):
 
     def _part_of(self, dataset: Any, epoch: int, part: int | None) -> _Part:
         guard = Guard(self._queue.lost_pieces, self._loader.num_workers)
-        has_own_shuffle = _is_of_datasets(dataset) and is_shuffled(dataset)
-        if _is_of_datasets(dataset):
+        has_own_shuffle = is_hugging_face_stream(dataset) and is_shuffled(dataset)
+        if is_hugging_face_stream(dataset):
             dataset = guarded(dataset, guard)
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
@@ -350,6 +349,8 @@ class _ResumablePart(_Part):
         super().__init__(loader, cut, guard)
         self._state_holder = state_holder
         self._has_own_shuffle = has_own_shuffle
+        # A state can be verified only once each worker has delivered a batch (state_rule.py).
+        self.num_workers = loader.num_workers
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return the position, or None if it cannot be sent."""
@@ -369,22 +370,12 @@ class _ResumablePart(_Part):
         # OpenShard notices that, and reads from the beginning.
         if state.get("has_own_shuffle", False) == self._has_own_shuffle:
             self._count = state["count"]
-            holder = self._state_holder
-            epoch = holder.epoch if _is_of_datasets(holder) else None
-            holder.load_state_dict(state["stream"])
-            if epoch is not None:
-                # A state from before the first read names epoch 0, and datasets 5.3 goes back there.
-                holder.set_epoch(epoch)
-
-
-def _is_of_datasets(dataset: object) -> bool:
-    """Return whether this is a stream of Hugging Face's library `datasets`."""
-    return isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
+            self._state_holder.load_state_dict(state["stream"])
 
 
 def _unread(dataset: Any) -> Any:
     """Return the dataset at its beginning. One that keeps its own position is copied for that."""
-    if _is_of_datasets(dataset):
+    if is_hugging_face_stream(dataset):
         return dataset.shard(1, 0)
     if not has_state_dict(dataset):
         return dataset

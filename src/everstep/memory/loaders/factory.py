@@ -12,18 +12,19 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.memory.loaders.context import Context, Seek
-from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_loader, is_prepared
+from everstep.memory.loaders.libraries import is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
 from everstep.memory.loaders.map_reader import MapReader
 from everstep.memory.loaders.parts import Parts
 from everstep.memory.loaders.prepared_reader import PreparedReader
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
-from everstep.memory.loaders.stream_buffers import are_buffers_followed, follow_buffers, stream_of
+from everstep.memory.loaders.stream_buffers import are_buffers_followed, follow_buffers
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
 from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
+from everstep.state.datasets_nodes import is_hugging_face_stream, stream_of
 from everstep.state.stateful import has_state_dict
 from everstep.torch_private.loaders import is_plain_map_loader, why_not_plain
 from everstep.torch_private.stateful_loader import (

@@ -50,10 +50,6 @@ def is_mosaic_loader(loader: Any) -> bool:
     return is_loader and is_mosaic_dataset(loader.dataset)
 
 
-def is_hugging_face_stream(dataset: object) -> bool:
-    return _is_a(dataset, "datasets.iterable_dataset", "IterableDataset")
-
-
 def _is_exactly(value: object, module: str, name: str) -> bool:
     return type(value) is getattr(sys.modules.get(module), name, None)
 

@@ -11,10 +11,11 @@ from typing import Any
 
 import msgspec
 
-from everstep.memory.loaders.libraries import is_hugging_face_stream, is_mosaic_dataset
+from everstep.memory.loaders.libraries import is_mosaic_dataset
 from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import generators_in, get_states, set_states
+from everstep.state.datasets_nodes import is_hugging_face_stream
 from everstep.state.packing import pack, unpack
 from everstep.state.stateful import has_state_dict
 

@@ -20,9 +20,14 @@ from everstep.errors import ConfigError
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
-from everstep.memory.loaders.stream_buffers import stream_of, why_incomplete
+from everstep.memory.loaders.stream_buffers import why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
-from everstep.state.datasets_nodes import forget_loaded_state, is_shuffled, without_stale_workers
+from everstep.state.datasets_nodes import (
+    forget_loaded_state,
+    is_shuffled,
+    stream_of,
+    without_stale_streams,
+)
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
@@ -192,7 +197,7 @@ class StatefulReader(LoaderReader):
 
     def _load_state(self, state: bytes, bookmark: ReaderBookmark) -> None:
         epoch = bookmark.opening.epochs.get("dataset", 0)
-        self._owner.load_state_dict(without_stale_workers(unpack(state), epoch))
+        self._owner.load_state_dict(without_stale_streams(unpack(state), epoch))
         self._loaded = state
 
     def _rewind(self, bookmark: ReaderBookmark) -> bool:

@@ -10,8 +10,14 @@ from typing import Any
 
 import torch
 
-from everstep.memory.loaders.libraries import is_hugging_face_stream
-from everstep.state.datasets_nodes import SHUFFLE, is_node_of, is_shuffled, nodes_of, replace_nodes
+from everstep.state.datasets_nodes import (
+    SHUFFLE,
+    has_librarys_shuffle,
+    is_node_of,
+    is_shuffled,
+    nodes_of,
+    replace_nodes,
+)
 
 # The states of these nodes are known to be complete.
 _KNOWN_NODES = (
@@ -39,15 +45,9 @@ _LOSE_BUFFER = 'Pass seek="state" to resume at once, which loses the samples in 
 _ACCEPT_OTHERS = 'Pass seek="state" to resume at once with other random numbers'
 
 
-def stream_of(loader: object) -> Any:
-    """Return the Hugging Face stream that the loader is or reads from, or else None."""
-    return next(filter(is_hugging_face_stream, (loader, getattr(loader, "dataset", None))), None)
-
-
 def follow_buffers(stream: Any) -> bool:
     """Make the stream's shuffles resumable, if its structure is known. Return whether it changed."""
-    nodes = nodes_of(stream)
-    if not any(is_node_of(it, SHUFFLE) for it in nodes) or not _is_known(stream):
+    if not has_librarys_shuffle(stream) or not _is_known(stream):
         return False
     shuffles = importlib.import_module("everstep.memory.loaders.stream_shuffle")
     flag = torch.zeros((), dtype=torch.bool, device="cpu").share_memory_()  # type: ignore[no-untyped-call]
@@ -59,7 +59,7 @@ def follow_buffers(stream: Any) -> bool:
 
 def are_buffers_followed(stream: Any) -> bool:
     """Return whether the stream is shuffled, and `follow_buffers` has replaced all its shuffles."""
-    return is_shuffled(stream) and not any(is_node_of(it, SHUFFLE) for it in nodes_of(stream))
+    return is_shuffled(stream) and not has_librarys_shuffle(stream)
 
 
 def why_incomplete(stream: Any) -> tuple[str, str] | None:
