@@ -7,7 +7,6 @@ A full dump has up to 2,000 entries, and may take a quarter of a second with the
 normally asks only for the counters, and the entries are read again only when those have changed.
 """
 
-import contextlib
 import json
 import math
 import sys
@@ -20,9 +19,9 @@ from everstep.core.hangs.stacks import own_line
 
 _C10D = "torch.distributed.distributed_c10d"
 _BINDINGS = "torch._C._distributed_c10d"
-# Each backend has a recorder of its own. Up to torch 2.14, each recorder has its own function.
+# Each backend has a recorder of its own. These two have a function each.
 _DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace_json", "nccl": "_dump_nccl_trace_json"}
-# In later releases, Gloo's function takes the name of a backend, and "nccl" stands for "nccl2".
+# Gloo's function dumps these too, if given their name. A script's "nccl" stands for "nccl2".
 _NAMED_BACKENDS = ("nccl2", "nccl-lazy")
 TENSORS_MAX = 3
 
@@ -118,9 +117,7 @@ def _dumps(*, with_entries: bool) -> Iterator[tuple[str, _Json]]:
     for backend, name in _DUMP_FUNCTIONS.items():
         if (dump := getattr(bindings, name, None)) is not None:
             yield backend, json.loads(dump(includeCollectives=with_entries))
-    # An older torch lacks this function, or its argument.
-    with contextlib.suppress(AttributeError, TypeError):
-        dump = getattr(bindings, _DUMP_FUNCTIONS["gloo"])
+    if (dump := getattr(bindings, _DUMP_FUNCTIONS["gloo"], None)) is not None:
         for backend in _NAMED_BACKENDS:
             yield backend, json.loads(dump(includeCollectives=with_entries, backend=backend))
 

@@ -79,7 +79,7 @@ class Flow:
         return bisect.bisect_right(self._offsets, offset) - 1
 
     def _running(self, offset: int) -> int:
-        """Return the running instruction. Python 3.10 may report one that leads up to it."""
+        """Return the instruction at this offset, or the one that it leads up to."""
         at = self._index(offset)
         while self._instructions[at].opname in ("EXTENDED_ARG", "GET_ITER"):
             at += 1
