@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -56,7 +57,7 @@ CAUSES = [
     "exit code 3, script.py:11",
     "BadRecord: in shard 7 of 12, script.py:6",
     "BadRecord: in shard 7 of 12, script.py:6",
-    "CalledProcessError: Command ['false'] returned non-zero exit status 1., script.py:22",
+    f"CalledProcessError: {subprocess.CalledProcessError(1, ['false'])}, script.py:22",
     "exit code 4, script.py:27",
     "BadRecord: in donn?es.bin, script.py:28",  # the name of a file that is not UTF-8
     "BadRecord: in shard 7 of 12, script.py:6",
