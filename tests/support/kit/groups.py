@@ -125,7 +125,10 @@ class _Start:
 
     def __init__(self, job, on, group, stack):
         self._store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        environment = on.environment | {
+        # A forked rank would have the variables with which its fork server was started.
+        environment = {
+            **os.environ,
+            **on.environment,
             "WORLD_SIZE": str(on.ranks),
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(self._store.port),
@@ -203,6 +206,7 @@ def _in_processes(job, on):
 
 
 def _run_rank(job, on, group, environment, pipe):
+    os.environ.clear()
     os.environ.update(environment)
     torch.set_num_threads(1)
     ending = _Ending()
