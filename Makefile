@@ -85,14 +85,14 @@ test-oldest: $(STAMP) ## the tests that use our dependencies, with the oldest re
 	$(OLDEST)/bin/python $(PYTEST) $(OLDEST_TESTS)
 
 # src/everstep/integrations/versions.py names these minimums. All else comes from $(TRAINERS),
-# except rich and torchao: Lightning 2.5.0's progress bar and peft 0.17 fail with newer ones.
+# except rich and torchao: Lightning 2.5.1's progress bar and peft 0.17 fail with newer ones.
 test-oldest-trainers: $(TRAINERS)/.installed ## the trainers' tests, with the oldest release of each that is supported
 	rm -rf $(OLDEST)-trainers
 	$(PY) -m venv $(OLDEST)-trainers
 	$(TRAINERS)/bin/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
 	  >"$$($(OLDEST)-trainers/bin/python -c 'import site; print(site.getsitepackages()[0])')/rest.pth"
 	$(OLDEST)-trainers/bin/python -m pip install --quiet --disable-pip-version-check \
-	  transformers==4.57.1 accelerate==1.10.1 datasets==3.6.0 peft==0.17.1 lightning==2.5.0 pytorch-lightning==2.5.0 \
+	  transformers==4.57.1 accelerate==1.10.1 datasets==4.4.0 peft==0.17.1 lightning==2.5.1 pytorch-lightning==2.5.1 \
 	  rich==14.0.0 torchao==0.13.0
 	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
 	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer}

@@ -12,7 +12,7 @@ from everstep.errors import ConfigError
 
 OLDEST = {
     "accelerate": "1.10",
-    "datasets": "3.6",
+    "datasets": "4.4",
     "lightning": "2.5",
     "pytorch_lightning": "2.5",
     "torchtitan": "0.3",
