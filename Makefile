@@ -108,10 +108,12 @@ test-torchtitan-%: FORCE
 	scripts/venv-torchtitan.sh .compat/torchtitan $*
 	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/{test_torchtitan_engine.py,memory/test_torchtitan.py}
 
-# Megatron needs a GPU, and OLMo-core an older torch than the emulated GPUs have.
+# Megatron needs a GPU. OLMo-core asks for a torch before 2.14, so its other dependencies are named here.
 test-other-trainers: $(STAMP) .venv-gpu/$(firstword $(EMULATED_TORCHES))/.installed ## the recipes for OLMo-core, and for Megatron-Core on emulated GPUs
 	scripts/venv-on-top.sh $(PY) .compat/olmo-core
-	.compat/olmo-core/bin/python -m pip install --quiet --disable-pip-version-check ai2-olmo-core==3.0.0
+	.compat/olmo-core/bin/python -m pip install --quiet --disable-pip-version-check \
+	  cached-path 'filelock<4' dataclass-extensions rich safetensors importlib_resources bettermap pandas
+	.compat/olmo-core/bin/python -m pip install --quiet --disable-pip-version-check --no-deps ai2-olmo-core==3.0.0
 	.compat/olmo-core/bin/python -m pytest -m extra -o faulthandler_timeout=900 tests/integrations/other_trainers
 	scripts/venv-on-top.sh .venv-gpu/$(firstword $(EMULATED_TORCHES))/bin/python .compat/megatron
 	.compat/megatron/bin/python -m pip install --quiet --disable-pip-version-check megatron-core==0.16.1
