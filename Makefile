@@ -116,7 +116,7 @@ test-other-trainers: $(STAMP) .venv-gpu/$(firstword $(EMULATED_TORCHES))/.instal
 	.compat/olmo-core/bin/python -m pip install --quiet --disable-pip-version-check --no-deps ai2-olmo-core==3.0.0
 	.compat/olmo-core/bin/python -m pytest -m extra -o faulthandler_timeout=900 tests/integrations/other_trainers
 	scripts/venv-on-top.sh .venv-gpu/$(firstword $(EMULATED_TORCHES))/bin/python .compat/megatron
-	.compat/megatron/bin/python -m pip install --quiet --disable-pip-version-check megatron-core==0.16.1
+	.compat/megatron/bin/python -m pip install --quiet --disable-pip-version-check megatron-core==0.21.0
 	.compat/megatron/bin/python -m tests.support.fakegpu -m pytest -m gpu -o faulthandler_timeout=900 tests/integrations/other_trainers
 
 test-clusters: $(STAMP) extra-programs ## the tests on Slurm, Kubernetes and the Containerfile; needs root
