@@ -37,6 +37,7 @@ from everstep.core.messages import (
     Welcome,
 )
 from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, initial_lineage
+from everstep.link.discovery.local_lighthouses import token_for
 from everstep.link.websocket import codec
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget, dial
@@ -148,7 +149,8 @@ class Bench:
         self, address: str, server: int, failures: int, quiet_s: float, dashboards: int = 0
     ) -> dict[str, Any]:
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
-        target = LinkTarget(url=f"http://{address}", credentials=Credentials(job_id="bench"))
+        url = f"http://{address}"
+        target = LinkTarget(url=url, credentials=Credentials(job_id="bench", token=token_for(url)))
         before = memory_of(server)
         async with aiohttp.ClientSession(
             connector=connector, timeout=aiohttp.ClientTimeout(total=None)
@@ -210,6 +212,7 @@ class Bench:
     async def _watch(self, session: aiohttp.ClientSession, address: str) -> None:
         """As an open dashboard does."""
         async with session.get(f"http://{address}/api/v1/watch?job=bench") as response:
+            response.raise_for_status()
             async for _ in response.content.iter_any():
                 pass
 

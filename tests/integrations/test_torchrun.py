@@ -3,6 +3,7 @@
 import datetime
 import json
 import resource
+import signal
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing.connection import Connection
@@ -32,6 +33,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.link.rendezvous_status import nodes_in_next_round
 from tests.support.kit.forks import Forked
+from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
@@ -94,6 +96,20 @@ def test_torch_knows_the_backend_by_what_the_entry_point_gives_it(agents: Agents
         True,
     )
     assert callable(get_rendezvous_handler)
+
+
+def test_the_users_own_lighthouse_needs_no_token_even_if_it_starts_later(spawn) -> None:
+    """These are the two commands of docs/migrate/from-torchrun.md."""
+    with reserved_port() as port:
+        agents = Agents(f"localhost:{port}")
+        joined = agents.join(agents.start(1, 1))
+        lighthouse = spawn(["-m", "everstep", "lighthouse", "--port", str(port)])
+        try:
+            assert joined.result(DEADLINE_S).rank == 0
+        finally:
+            agents.end()
+            lighthouse.kill(signal.SIGTERM)
+            assert lighthouse.wait() == 0
 
 
 def test_a_round_has_torchs_values_and_a_store_that_rank_0_hosts(agents: Agents) -> None:

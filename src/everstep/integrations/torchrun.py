@@ -9,6 +9,7 @@ differs from torch's c10d backend.
 In this file, a round is a rendezvous round, and an *agent* is torchrun's process on a node.
 """
 
+import dataclasses
 import datetime
 import itertools
 import json
@@ -22,6 +23,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import torch
 from torch.distributed import DistError, DistStoreError, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import (
@@ -46,6 +48,7 @@ from everstep.errors import (
     RendezvousEnded,
     RendezvousTimedOut,
 )
+from everstep.link.discovery.local_lighthouses import token_for, wait_for_start
 from everstep.link.node import NodeClient
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
@@ -125,6 +128,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
+        # A lighthouse on this machine has not started in time, so there is no rendezvous to close.
+        self._has_waited_in_vain = False
         # What `shutdown` has returned, or None before its first call.
         self._shutdown_result: bool | None = None
         # Whether the job ended while this node was still waiting as a spare.
@@ -145,6 +150,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
 
     def next_rendezvous(self) -> RendezvousInfo:
         """Leave the round this node is in, if any, and wait for the next. Blocks."""
+        if not self._is_started and self.target.credentials.token is None:
+            self._wait_for_local_lighthouse()
         self._start()
         # Drop the store of the previous round. Its workers have been stopped.
         self._server = None
@@ -219,6 +226,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
     def _shut_down_once(self) -> bool:
         if self._shutdown_result is not None:
             return self._shutdown_result
+        if self._has_waited_in_vain and not self._is_started:
+            return False
         try:
             self.set_closed()
             self._shutdown_result = True
@@ -244,8 +253,25 @@ class EverstepRendezvousHandler(RendezvousHandler):
             )
         return self._client.is_open
 
+    def _wait_for_local_lighthouse(self) -> None:
+        """Only once a lighthouse on this machine runs is it known whether it is this user's own."""
+        try:
+            wait_for_start(self.target.url, self.conf.connect_timeout, self.target.named_by)
+        except LighthouseUnreachable as error:
+            self._has_waited_in_vain = True
+            raise _as_torch_error(error) from error
+
+    def _use_users_token(self) -> None:
+        """Take the default token, if this user runs the lighthouse on this machine without another."""
+        token = token_for(self.target.url)
+        credentials = msgspec.structs.replace(self.target.credentials, token=token)
+        self.target = dataclasses.replace(self.target, credentials=credentials)
+        self._client = NodeClient(self.target, self.conf.group, self.spec)
+
     def _start(self) -> None:
         if not self._is_started:
+            if self.target.credentials.token is None:
+                self._use_users_token()
             self._client.start()
             # A handler that is dropped without `shutdown` leaves the rendezvous all the same.
             finalizer = weakref.finalize(self, self._client.shutdown, "its handler is gone")
