@@ -11,6 +11,7 @@ from typing import Any
 
 SHUFFLE = "BufferShuffledExamplesIterable"
 LIBRARY = "datasets.iterable_dataset"
+_KEYS_OF_STATE = {"examples_iterable", "epoch"}
 
 
 def is_hugging_face_stream(dataset: object) -> bool:
@@ -78,7 +79,7 @@ def _states_of_streams(state: Any) -> list[dict[str, Any]]:
     snapshot = state.get("_snapshot")
     workers = snapshot.get("_worker_snapshots", {}) if isinstance(snapshot, dict) else {}
     candidates = [state, *(it.get("dataset_state") for it in (state, *workers.values()))]
-    return [it for it in candidates if isinstance(it, dict) and "examples_iterable" in it]
+    return [it for it in candidates if isinstance(it, dict) and it.keys() >= _KEYS_OF_STATE]
 
 
 def replace_nodes(stream: Any, change: Callable[[Any], Any]) -> None:
