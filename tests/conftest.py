@@ -174,7 +174,8 @@ def fork_server(leak_watch: LeakWatch) -> Iterator[ForkServer]:
 def _starts_cold(node: pytest.Item | pytest.Module) -> bool:
     # The fork server has not been tried with a real driver.
     markers = ("cold",) if IS_EMULATED else ("cold", "gpu")
-    return node.config.getoption("--cold") or any(map(node.get_closest_marker, markers))
+    is_asked_for = node.config.getoption("--cold") and not node.get_closest_marker("forked")
+    return is_asked_for or any(map(node.get_closest_marker, markers))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -183,10 +184,9 @@ def _fork_in_module(request: pytest.FixtureRequest, fork_server: ForkServer) -> 
 
 
 @pytest.fixture(autouse=True)
-def _fork_in_test(request: pytest.FixtureRequest) -> Iterator[None]:
+def _fork_in_test(request: pytest.FixtureRequest, fork_server: ForkServer) -> Iterator[None]:
     of_module = ForkingPopen.server
-    if _starts_cold(request.node):
-        ForkingPopen.server = None
+    ForkingPopen.server = None if _starts_cold(request.node) else fork_server
     yield
     ForkingPopen.server = of_module
 

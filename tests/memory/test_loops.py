@@ -1,5 +1,6 @@
 """Loops and loaders of many shapes end as they would have without the kills (recipes.py)."""
 
+import itertools
 import json
 
 import pytest
@@ -34,14 +35,19 @@ def results_of(spawn, folder, kills, *names):
     return {result["name"]: result for result in results}
 
 
-def test_two_kills_change_no_batch_no_random_number_and_no_weight(spawn, tmp_path):
-    results = results_of(spawn, tmp_path, [5, 13], *recipes.RECIPES)
-
-    # These loaders load nothing that comes before the checkpoint.
-    for name, per_batch in {"no_workers": 2, "only_enumerate": 1, "stateful": 1}.items():
-        assert results[name]["loads"] == per_batch * len(results[name]["bodies"])
-    # Each of the workers but one may load one batch again.
-    assert results["workers"]["loads"] <= 2 * (len(results["workers"]["bodies"]) + 2)
+# One job for all recipes would come close to its deadline.
+@pytest.mark.parametrize(
+    "names", [*itertools.batched(recipes.RECIPES, 8, strict=False)], ids=lambda it: it[0]
+)
+def test_two_kills_change_no_batch_no_random_number_and_no_weight(spawn, tmp_path, names):
+    for name, result in results_of(spawn, tmp_path, [5, 13], *names).items():
+        batches = len(result["bodies"])
+        # These loaders load nothing that comes before the checkpoint.
+        if per_batch := {"no_workers": 2, "only_enumerate": 1, "stateful": 1}.get(name):
+            assert result["loads"] == per_batch * batches
+        # Each of the workers but one may load one batch again.
+        if name == "workers":
+            assert result["loads"] <= 2 * (batches + 2)
 
 
 @pytest.mark.soak

@@ -20,6 +20,7 @@ SOAK = pytest.mark.soak
 STORED = {"directory": "stored"}
 
 
+@pytest.mark.forked
 def test_one_restart_is_enough_for_bad_batches_of_each_kind(training):
     # The checkpoint of step 8 is saved after batch 8 was read. Batch 29 comes after the last save.
     bad = {8: "spike", 13: "raises", 15: "too long", 18: "nan gradient", 23: "crashes", 29: "nan"}
