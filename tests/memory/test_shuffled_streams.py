@@ -5,7 +5,8 @@ import json
 
 import pytest
 
-from everstep.memory.loaders.stream_buffers import follow_buffers, why_incomplete
+from everstep.memory.loaders.stream_advice import why_incomplete
+from everstep.state.stream_buffers import are_buffers_followed, follow_buffers
 
 pytestmark = pytest.mark.extra
 datasets = pytest.importorskip("datasets")
@@ -48,7 +49,8 @@ STREAMS = {
 
 
 def followed(stream):
-    assert follow_buffers(stream)
+    follow_buffers(stream)
+    assert are_buffers_followed(stream)
     return stream
 
 
@@ -119,7 +121,7 @@ def test_a_stream_with_an_unknown_part_is_left_alone():
     node = stream._ex_iterable.ex_iterable
     node.__class__ = type("Unknown", (type(node),), {})
 
-    assert not follow_buffers(stream)
+    follow_buffers(stream)
     assert "lacks its shuffle buffer" in why_incomplete(stream)[0]
 
 

@@ -14,6 +14,7 @@ random number generators. inspection/ finds the state that a script has not regi
 chosen_seed.py tells whether the user has chosen a seed.
 compared_int.py has an integer that reports the bound of a `while` loop.
 datasets_shuffle.py resumes a shuffled Hugging Face stream, whose parts datasets_nodes.py finds.
+stream_buffers.py puts that shuffle into the script's own stream, in the form of stream_shuffle.py.
 whole_state.py has what both modes need to read the state of all ranks in one process.
 """
 

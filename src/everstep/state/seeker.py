@@ -23,11 +23,12 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from everstep.state.batch_checksum import UNKNOWN, checksum_of
-from everstep.state.datasets_nodes import has_librarys_shuffle, stream_of, without_stale_streams
+from everstep.state.datasets_nodes import is_shuffled, stream_of, without_stale_streams
 from everstep.state.loader_batches import loader_like
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
+from everstep.state.stream_buffers import are_buffers_followed, has_buffers, without_buffers
 
 _READS_AGAIN = (
     "a loader did not continue at the saved position after load_state_dict(), so it is read again "
@@ -147,7 +148,7 @@ class Seeker:
         # Without a match it returns READ_FORWARD for a repeatable loader, which the caller then
         # reads up to the position. Any other loader gets the state anyway, as UNVERIFIED.
         outcome = try_state(
-            checksum=UNKNOWN if self._lacks_buffer else bookmark.next_checksum,
+            checksum=UNKNOWN if self.lacks_buffer(bookmark) else bookmark.next_checksum,
             batches_read=bookmark.position * self._batches_per_read,
             workers=self._workers,
             load=load,
@@ -185,7 +186,8 @@ class Seeker:
         """
         if self._reopen is None and not self._workers and self.position <= bookmark.position:
             self.skip_to(bookmark.position)
-            if self._state_checksum() != checksum_of([unpack(bookmark.state)]):
+            own, stored = map(without_buffers, (self.loader.state_dict(), unpack(bookmark.state)))
+            if checksum_of([own]) != checksum_of([stored]):
                 self.go_to_unverified(bookmark)
 
     def go_to_unverified(self, bookmark: Bookmark) -> None:
@@ -219,14 +221,14 @@ class Seeker:
         bookmark = self.bookmark
         assert bookmark is not None
         if self._load(bookmark):
-            return not self._lacks_buffer
+            return not self.lacks_buffer(bookmark)
         # Another batch came, so the state is incomplete or the batches are random. If a second load
         # gives yet another batch, they are random.
         again = bookmark._replace(next_checksum=checksum_of(self.read()))
         self.skip_to(end)
         has_advanced_alike = self._state_checksum() == after != before
         self.is_random = not self._load(again)
-        return self.may_be_random and has_advanced_alike and not self._lacks_buffer
+        return self.may_be_random and has_advanced_alike and not self.lacks_buffer(bookmark)
 
     def rewind(self) -> bool:
         """Go back to the beginning. Return False if the loader does not begin as it has before."""
@@ -246,14 +248,16 @@ class Seeker:
             self.begin()
         return first_checksum in (UNKNOWN, self._first_checksum)
 
+    def lacks_buffer(self, bookmark: Bookmark) -> bool:
+        """Return whether the state is known to be incomplete. The next batch may match even so."""
+        stream = stream_of(self.loader)
+        if not is_shuffled(stream):
+            return False
+        return not (are_buffers_followed(stream) and has_buffers(unpack(bookmark.state)))
+
     @property
     def _workers(self) -> int:
         return workers_of(self.loader)
-
-    @property
-    def _lacks_buffer(self) -> bool:
-        """Whether the state is known to be incomplete. The next batch may match all the same."""
-        return has_librarys_shuffle(stream_of(self.loader))
 
     def _state_checksum(self) -> int:
         return checksum_of([self.loader.state_dict()])

@@ -24,6 +24,12 @@ def has_waiting_iterator(loader: Any) -> bool:
     return bool(loader._initial_iter_for_state_dict)
 
 
+def has_workers_at_start(loader: Any) -> bool:
+    """Return whether `state_dict()` has started workers, and no state has been loaded into them."""
+    has_workers = loader.num_workers > 0 and has_waiting_iterator(loader)
+    return has_workers and not loader._iterator._num_yielded
+
+
 def has_begun_a_pass(loader: Any) -> bool:
     """Return whether the loader keeps an earlier pass's iterator, as torch's own may too."""
     is_waiting = is_torchdata_loader(loader) and has_waiting_iterator(loader)

@@ -1,6 +1,8 @@
 """A restarted rank gets the samples that its first process would have got, also with augmentation."""
 
+import copy
 import functools
+import itertools
 import random
 import time
 
@@ -122,13 +124,16 @@ def test_torchdatas_loader_continues_with_its_samples(kind, workers, is_augmente
     assert OwnLoader(loaders[2]).jumps() == (kind != "shuffled stream")
 
 
-def hugging_face_loader(*, epoch, workers=0, is_shuffled=True, is_augmented=False):
+def hugging_face_loader(*, epoch, workers=0, is_shuffled=True, is_augmented=False, is_known=True):
     import datasets
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     stream = datasets.Dataset.from_dict({"n": range(SAMPLES)}).to_iterable_dataset(num_shards=6)
     if is_shuffled:
         stream = stream.shuffle(seed=0, buffer_size=10, max_buffer_input_shards=1)
+    if not is_known:
+        node = stream._ex_iterable.ex_iterable
+        node.__class__ = type("Unknown", (type(node),), {})
     stream.set_epoch(epoch)
     return StatefulDataLoader(
         stream,
@@ -143,9 +148,8 @@ def hugging_face_loader(*, epoch, workers=0, is_shuffled=True, is_augmented=Fals
 @pytest.mark.parametrize(("workers", "is_augmented"), [(0, False), (0, True), (2, False)])
 def test_a_rewound_hugging_face_stream_stays_in_its_epoch(workers, is_augmented, prepares):
     """Before its first read, such a stream reports the state of an earlier epoch."""
-    loaders = [
-        hugging_face_loader(epoch=1, workers=workers, is_augmented=is_augmented) for _ in "12"
-    ]
+    options = {"epoch": 1, "workers": workers, "is_augmented": is_augmented, "is_known": False}
+    loaders = [hugging_face_loader(**options) for _ in "12"]
     expected, got = remaining_samples(*loaders, prepares=prepares)
     assert got == expected
     assert loaders[1].dataset.epoch == 1
@@ -162,8 +166,62 @@ def test_a_worker_that_has_not_read_yet_takes_no_stream_back_to_an_earlier_epoch
 
 @pytest.mark.extra
 @both_ways
-def test_a_shuffled_hugging_face_stream_loses_no_sample_if_its_next_batch_matches(prepares):
+@pytest.mark.parametrize("is_augmented", [False, True], ids=["plain", "augmented"])
+@pytest.mark.parametrize("is_known", [False, True], ids=["unknown part", "state of 0.9"])
+def test_a_state_without_the_shuffle_buffer_loses_no_sample(is_known, is_augmented, prepares):
     """In this epoch, the refilled buffer happens to begin with the same sample as the lost one."""
-    loaders = [hugging_face_loader(epoch=2) for _ in "12"]
+    options = {"epoch": 2, "is_augmented": is_augmented}
+    loaders = [hugging_face_loader(**options, is_known=it) for it in (False, is_known)]
     expected, got = remaining_samples(*loaders, prepares=prepares)
     assert got == expected
+
+
+def numbers_of(loader):
+    return [int(it) for it in loader]
+
+
+@pytest.mark.extra
+@both_ways
+@pytest.mark.parametrize("has_saved", [False, True], ids=["unread", "saved by the script"])
+@pytest.mark.parametrize(("workers", "is_augmented"), [(0, False), (0, True), (2, False)])
+def test_a_shuffled_hugging_face_stream_is_not_read_again_from_its_start(
+    workers, is_augmented, has_saved, prepares
+):
+    options = {"epoch": 1, "workers": workers, "is_augmented": is_augmented}
+    plain, *loaders = (hugging_face_loader(**options) for _ in "123")
+    reads = torch.zeros(SAMPLES).share_memory_()
+
+    def counted(rows, collate=loaders[1].collate_fn):
+        reads[rows[0]["n"]] += 1
+        return collate(rows)
+
+    loaders[1].collate_fn = counted
+    if has_saved:
+        # This starts the loader's workers.
+        for loader in loaders:
+            loader.state_dict()
+    expected, got = remaining_samples(*loaders, prepares=prepares)
+
+    order = numbers_of(plain)
+    assert got == expected == order[LATE:]
+    # The trial of the state reads the first few batches.
+    assert not reads[order[20:STATE_EVERY_BATCHES]].any()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_stream_that_the_script_has_loaded_and_saved_keeps_its_position_and_seed(workers):
+    earlier = hugging_face_loader(epoch=1, workers=workers)
+    numbers_of(itertools.islice(earlier, 30))
+    results = []
+    for batches_of in (
+        iter,
+        lambda it: itertools.chain.from_iterable(iter(OwnLoader(it).read, [])),
+    ):
+        torch.manual_seed(0)
+        loader = hugging_face_loader(epoch=1, workers=workers)
+        loader.load_state_dict(copy.deepcopy(earlier.state_dict()))
+        loader.state_dict()
+        results.append((numbers_of(batches_of(loader)), torch.rand(1)))
+    assert results[0] == results[1]
+    assert 0 < len(results[0][0]) <= SAMPLES - 30

@@ -26,8 +26,7 @@ These serve them:
     conversion.py        converts a bookmark to another batch size or number of ranks
     torchdata_rest.py    gives those batches to a StatefulDataLoader
     unseeded_shuffle.py  keeps accelerate's order if a job goes to or from a single rank
-    stream_buffers.py    makes the state of a shuffled Hugging Face stream complete
-    stream_shuffle.py    the shuffle that it puts into the stream
+    stream_advice.py     explains why a shuffled Hugging Face stream is read again
     context.py           what the readers of one checkpointer share
     range_reader.py      the reader for `memory.steps()`
     parts.py             the generators and epoch counters of a loader's sampler and dataset

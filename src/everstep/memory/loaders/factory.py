@@ -15,23 +15,17 @@ from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.libraries import is_mosaic_loader, is_prepared
 from everstep.memory.loaders.loader_copy import LoaderCopy
 from everstep.memory.loaders.map_reader import MapReader
-from everstep.memory.loaders.parts import Parts
 from everstep.memory.loaders.prepared_reader import PreparedReader
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
-from everstep.memory.loaders.stream_buffers import are_buffers_followed, follow_buffers
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
 from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
 from everstep.state.datasets_nodes import is_hugging_face_stream, stream_of
 from everstep.state.stateful import has_state_dict
+from everstep.state.stream_buffers import are_buffers_followed, follow_buffers
 from everstep.torch_private.loaders import is_plain_map_loader, why_not_plain
-from everstep.torch_private.stateful_loader import (
-    has_begun_a_pass,
-    has_waiting_iterator,
-    is_torchdata_loader,
-)
 
 
 class Readers:
@@ -60,8 +54,10 @@ class Readers:
         # With `seek="none"` the script positions the loader itself, so no state is loaded.
         if mode is Seek.NONE:
             return LoaderReader(loader, context, mode)
-        if mode is not Seek.COUNT and self._follow_buffers(loader) and _has_plain_workers(loader):
-            return WorkerStreamReader(loader, context, mode, self._reporting)
+        if mode is not Seek.COUNT:
+            follow_buffers(loader)
+            if are_buffers_followed(stream_of(loader)) and _has_plain_workers(loader):
+                return WorkerStreamReader(loader, context, mode, self._reporting)
         if only_counts(loader):
             # This is a StatefulDataLoader whose state is only a count of batches.
             return TorchdataReader(loader, context, mode)
@@ -76,19 +72,6 @@ class Readers:
             if is_passed or mode is Seek.STATE or is_hugging_face_stream(loader.dataset):
                 return StatefulReader(loader, context, mode, loader.dataset)
         return LoaderReader(loader, context, mode)
-
-    def _follow_buffers(self, loader: Any) -> bool:
-        """Complete the state of a shuffled Hugging Face stream. Return whether the loader has one."""
-        stream = stream_of(loader)
-        # Workers that persist from the script's own pass keep their copies of the stream.
-        has_own_workers = getattr(loader, "persistent_workers", False) and has_begun_a_pass(loader)
-        is_changed = stream is not None and not has_own_workers and follow_buffers(stream)
-        if is_changed and is_torchdata_loader(loader) and has_waiting_iterator(loader):
-            # `state_dict()` has started the workers. Its result starts them again, with their seeds.
-            with Parts(loader, self.context.objects).preserved():
-                loader.load_state_dict(loader.state_dict())
-                loader.state_dict()
-        return are_buffers_followed(stream)
 
     def close(self) -> None:
         """Let the persistent workers end."""

@@ -20,7 +20,7 @@ from everstep.errors import ConfigError
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
-from everstep.memory.loaders.stream_buffers import why_incomplete
+from everstep.memory.loaders.stream_advice import why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
 from everstep.state.datasets_nodes import (
     forget_loaded_state,
@@ -31,6 +31,7 @@ from everstep.state.datasets_nodes import (
 from everstep.state.packing import pack, unpack
 from everstep.state.state_rule import Outcome, try_state, workers_of
 from everstep.state.stateful import has_state_dict
+from everstep.state.stream_buffers import has_buffers
 from everstep.torch_private.stateful_loader import (
     has_stateless_iterator,
     is_torchdata_loader,
@@ -128,9 +129,12 @@ class StatefulReader(LoaderReader):
         return batches
 
     def _details(self) -> _States:
-        return _States(
-            self._loaded or self._state(), self._at_start, why_incomplete(self._stream) is None
-        )
+        state = self._state()
+        is_complete = why_incomplete(self._stream) is None
+        if is_complete and state and is_shuffled(self._stream):
+            # Workers that the script has started may still have the library's shuffle.
+            is_complete = has_buffers(unpack(state))
+        return _States(state, self._at_start, is_complete)
 
     def _why_slow(self) -> tuple[str, str] | None:
         """Return why a resume must read the earlier batches again and the remedy, or None."""

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from everstep.memory.loaders.context import Context, Seek
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, Leftovers, ReaderBookmark
-from everstep.memory.loaders.stream_buffers import why_incomplete
+from everstep.memory.loaders.stream_advice import why_incomplete
 from everstep.state.batch_checksum import UNKNOWN
 from everstep.torch_private.stateful_loader import has_begun_a_pass
 

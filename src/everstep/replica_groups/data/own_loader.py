@@ -28,6 +28,7 @@ from everstep.replica_groups.engine.loop.batch_loop import STATE_EVERY_BATCHES
 from everstep.state.batch_checksum import UNKNOWN
 from everstep.state.seeker import Bookmark, Seeker
 from everstep.state.stateful import has_state_dict
+from everstep.state.stream_buffers import follow_buffers
 
 _UNSENDABLE = (
     "the loader's state_dict() cannot be sent, so a rejoining group reads its epoch from the "
@@ -52,6 +53,8 @@ class OwnLoader:
         self._seeker = Seeker(self._loader)
         self.length = length_of(self._loader)
         self.is_stateful = has_state_dict(self._loader)
+        if self.is_stateful:
+            follow_buffers(self._loader)
         self.has_indices = _has_indices(self._loader)
         self._takes_bookmarks = self.is_stateful and not self.has_indices
         # The script has given torchdata's loader a state from its own checkpoint.
@@ -99,14 +102,18 @@ class OwnLoader:
         if not self.is_stateful:
             return False
         if bookmark.first_checksum == UNKNOWN or seeker.repeats(bookmark.first_checksum):
-            return self._is_state_complete is not False
+            return self._is_complete(bookmark) is not False
         # Either the batches are random, or the earlier pass has begun elsewhere in the data. In the
         # second case only the state leads there, even if it is incomplete.
         if self._is_resumed_by_script:
             return True
         if self._is_state_complete is None and not self._try_state():
             return True
-        return self._is_state_complete or not seeker.may_be_random
+        return self._is_complete(bookmark) or not seeker.may_be_random
+
+    def _is_complete(self, bookmark: Bookmark) -> bool | None:
+        """Return whether the bookmark's state is complete, or None before `_try_state`."""
+        return self._is_state_complete and not self._seeker.lacks_buffer(bookmark)
 
     def _try_in_place_of_checksums(self) -> None:
         """Test if a state of release 0.6 is complete. That release could not hash all batches."""
@@ -144,6 +151,9 @@ class OwnLoader:
         elif seeker.position > batch:
             is_found = seeker.rewind()
         elif bookmark is not None and self.is_stateful and not self._has_begun_alike(bookmark):
+            if self._is_state_complete:
+                # The trial has loaded a state, so later ones differ from those of a plain read.
+                seeker.rewind()
             # The earlier pass may have begun elsewhere in a stream. Read up to the bookmark, and
             # load it only if the loader's state differs from it there.
             seeker.load_if_elsewhere(bookmark)

@@ -17,6 +17,14 @@ from everstep.state.datasets_nodes import (
     is_shuffled,
     nodes_of,
     replace_nodes,
+    stream_of,
+    without_stale_streams,
+)
+from everstep.state.nested import items_of, with_items
+from everstep.torch_private.stateful_loader import (
+    has_begun_a_pass,
+    has_workers_at_start,
+    is_torchdata_loader,
 )
 
 # The states of these nodes are known to be complete.
@@ -39,22 +47,25 @@ _KNOWN_NODES = (
     "FormattedExamplesIterable",
     SHUFFLE,
 )
-_LACKS_BUFFER = "the state of this shuffled Hugging Face stream lacks its shuffle buffer"
-_IS_RANDOM = "the shuffled Hugging Face stream or the loader's workers draw random numbers"
-_LOSE_BUFFER = 'Pass seek="state" to resume at once, which loses the samples in that buffer and may repeat others'
-_ACCEPT_OTHERS = 'Pass seek="state" to resume at once with other random numbers'
+# A text in the state begins with this word if stream_shuffle.py has stored its progress there.
+LABEL = "everstep"
 
 
-def follow_buffers(stream: Any) -> bool:
-    """Make the stream's shuffles resumable, if its structure is known. Return whether it changed."""
-    if not has_librarys_shuffle(stream) or not _is_known(stream):
-        return False
-    shuffles = importlib.import_module("everstep.memory.loaders.stream_shuffle")
+def follow_buffers(loader: Any) -> None:
+    """Make the shuffles of the loader's stream resumable, if the stream's structure is known."""
+    stream = stream_of(loader)
+    # Workers that persist from the script's own pass keep their copies of the stream.
+    has_own_workers = getattr(loader, "persistent_workers", False) and has_begun_a_pass(loader)
+    if has_own_workers or not has_librarys_shuffle(stream) or not _is_known(stream):
+        return
+    shuffles = importlib.import_module("everstep.state.stream_shuffle")
     flag = torch.zeros((), dtype=torch.bool, device="cpu").share_memory_()  # type: ignore[no-untyped-call]
     replace_nodes(
         stream, lambda it: shuffles.stream_shuffle(it, flag) if is_node_of(it, SHUFFLE) else it
     )
-    return True
+    # Workers with a loaded position stay, since a stream reports it only after its first row.
+    if is_torchdata_loader(loader) and has_workers_at_start(loader):
+        _restart_workers(loader)
 
 
 def are_buffers_followed(stream: Any) -> bool:
@@ -62,14 +73,27 @@ def are_buffers_followed(stream: Any) -> bool:
     return is_shuffled(stream) and not has_librarys_shuffle(stream)
 
 
-def why_incomplete(stream: Any) -> tuple[str, str] | None:
-    """Return why the stream's state would not restore its shuffle buffer and the remedy, or None."""
-    if not is_shuffled(stream):
-        return None
-    if not are_buffers_followed(stream):
-        return _LACKS_BUFFER, _LOSE_BUFFER
-    is_random = any(getattr(it, "are_rows_random", False) for it in nodes_of(stream))
-    return (_IS_RANDOM, _ACCEPT_OTHERS) if is_random else None
+def has_buffers(state: object) -> bool:
+    """Return whether a loader's state was taken from shuffles that `follow_buffers` has made."""
+    items = items_of(state)
+    return str(items.get("type")).startswith(f"{LABEL} ") or any(map(has_buffers, items.values()))
+
+
+def without_buffers(state: Any) -> Any:
+    """Return a copy of a loader's state that is the same with and without `follow_buffers`."""
+    items = {key: without_buffers(item) for key, item in items_of(state).items()}
+    if "type" in items:
+        items["type"] = ""
+    return with_items(state, items) if items else state
+
+
+def _restart_workers(loader: Any) -> None:
+    """Replace the workers that torchdata's `state_dict()` has started, and keep their seeds."""
+    generator = loader.generator or torch.default_generator
+    before = generator.get_state()
+    loader.load_state_dict(without_stale_streams(loader.state_dict(), stream_of(loader).epoch))
+    loader.state_dict()
+    generator.set_state(before)
 
 
 def _is_known(stream: Any) -> bool:

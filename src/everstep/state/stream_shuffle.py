@@ -1,8 +1,9 @@
 """The shuffle that stream_buffers.py puts into the script's own stream of `datasets`.
 
-It resumes as state/datasets_shuffle.py does. But the script may save the stream's state in its own
+It resumes as datasets_shuffle.py does. But the script may save the stream's state in its own
 checkpoints, and load it without Everstep. So the state keeps the library's form and meaning. What a
-resume needs goes into the entry "type", a text that the library copies and never reads.
+resume needs goes into the entry "type", a text that the library copies and never reads. The text has
+a label, a checksum of the other entries, the count of rows, and the mark.
 
 Importing this file imports `datasets`.
 """
@@ -15,12 +16,10 @@ import torch
 import xxhash
 from torch.utils.data import get_worker_info
 
-from everstep.memory.random_state import States, get_states
+from everstep.state.batch_checksum import checksum_of
 from everstep.state.datasets_shuffle import Marks, ResumableShuffle
-from everstep.state.generators import cpu_generators
-
-# The text has this word, a checksum of the other entries, the count of rows, and the mark.
-_LABEL = "everstep"
+from everstep.state.generators import cpu_generators, get_generator_state
+from everstep.state.stream_buffers import LABEL
 
 
 class _RandomDraws:
@@ -32,19 +31,19 @@ class _RandomDraws:
 
     def __init__(self, are_rows_random: torch.Tensor) -> None:
         self._are_rows_random = are_rows_random
-        self._states: States | None = None
+        self._states: int | None = None
         self._is_due = False
         self._checks = 0
         self._changes = 0
 
     def note_mark(self) -> None:
-        self._states = self._states or get_states(cpu_generators())
+        self._states = self._states or _checksum_of_generators()
         self._is_due = True
 
     def note_filled(self) -> None:
         if not self._is_due:
             return
-        states = get_states(cpu_generators())
+        states = _checksum_of_generators()
         self._checks += 1
         self._changes += states != self._states
         self._states = None if get_worker_info() is None else states
@@ -90,7 +89,7 @@ class StreamShuffle(ResumableShuffle):
                 draws.note_filled()
                 state.update(source.state_dict())
                 checksum = _checksum(state)
-            state["type"] = f"{_LABEL} {checksum} {progress['emitted']} {progress['mark']}"
+            state["type"] = f"{LABEL} {checksum} {progress['emitted']} {progress['mark']}"
             yield item
         # The source's last position is the library's sign that no row is left.
         state.update(source.state_dict())
@@ -106,9 +105,13 @@ def _progress_in(state: dict[str, Any]) -> dict[str, Any]:
     """Return the state that `Marks` takes. It is that of a new pass unless the text has one."""
     words = state["type"].split(" ", 3)
     # Without Everstep, the library advances the other entries and leaves the text as it was.
-    if words[:2] != [_LABEL, _checksum(state)]:
+    if words[:2] != [LABEL, _checksum(state)]:
         return {"emitted": 0, "mark": None}
     return {"emitted": int(words[2]), "mark": words[3]}
+
+
+def _checksum_of_generators() -> int:
+    return checksum_of([get_generator_state(it) for it in cpu_generators().values()])
 
 
 def _checksum(state: dict[str, Any]) -> str:
