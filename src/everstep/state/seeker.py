@@ -186,7 +186,9 @@ class Seeker:
         """
         if self._reopen is None and not self._workers and self.position <= bookmark.position:
             self.skip_to(bookmark.position)
-            own, stored = map(without_buffers, (self.loader.state_dict(), unpack(bookmark.state)))
+            own, stored = self.loader.state_dict(), unpack(bookmark.state)
+            if is_shuffled(stream_of(self.loader)):
+                own, stored = without_buffers(own), without_buffers(stored)
             if checksum_of([own]) != checksum_of([stored]):
                 self.go_to_unverified(bookmark)
 
