@@ -11,6 +11,8 @@ from typing import Any
 
 SHUFFLE = "BufferShuffledExamplesIterable"
 LIBRARY = "datasets.iterable_dataset"
+# The entry "type" of a state begins with this word if stream_shuffle.py has put its progress there.
+PROGRESS_LABEL = "everstep"
 _KEYS_OF_STATE = {"examples_iterable", "epoch"}
 
 

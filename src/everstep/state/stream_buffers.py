@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from everstep.state.datasets_nodes import (
+    PROGRESS_LABEL,
     SHUFFLE,
     has_librarys_shuffle,
     is_node_of,
@@ -47,8 +48,6 @@ _KNOWN_NODES = (
     "FormattedExamplesIterable",
     SHUFFLE,
 )
-# A text in the state begins with this word if stream_shuffle.py has stored its progress there.
-LABEL = "everstep"
 
 
 def follow_buffers(loader: Any) -> None:
@@ -76,7 +75,8 @@ def are_buffers_followed(stream: Any) -> bool:
 def has_buffers(state: object) -> bool:
     """Return whether a loader's state was taken from shuffles that `follow_buffers` has made."""
     items = items_of(state)
-    return str(items.get("type")).startswith(f"{LABEL} ") or any(map(has_buffers, items.values()))
+    has_progress = str(items.get("type")).startswith(f"{PROGRESS_LABEL} ")
+    return has_progress or any(map(has_buffers, items.values()))
 
 
 def without_buffers(state: Any) -> Any:

@@ -17,9 +17,9 @@ import xxhash
 from torch.utils.data import get_worker_info
 
 from everstep.state.batch_checksum import checksum_of
+from everstep.state.datasets_nodes import PROGRESS_LABEL
 from everstep.state.datasets_shuffle import Marks, ResumableShuffle
 from everstep.state.generators import cpu_generators, get_generator_state
-from everstep.state.stream_buffers import LABEL
 
 
 class _RandomDraws:
@@ -89,7 +89,7 @@ class StreamShuffle(ResumableShuffle):
                 draws.note_filled()
                 state.update(source.state_dict())
                 checksum = _checksum(state)
-            state["type"] = f"{LABEL} {checksum} {progress['emitted']} {progress['mark']}"
+            state["type"] = f"{PROGRESS_LABEL} {checksum} {progress['emitted']} {progress['mark']}"
             yield item
         # The source's last position is the library's sign that no row is left.
         state.update(source.state_dict())
@@ -105,7 +105,7 @@ def _progress_in(state: dict[str, Any]) -> dict[str, Any]:
     """Return the state that `Marks` takes. It is that of a new pass unless the text has one."""
     words = state["type"].split(" ", 3)
     # Without Everstep, the library advances the other entries and leaves the text as it was.
-    if words[:2] != [LABEL, _checksum(state)]:
+    if words[:2] != [PROGRESS_LABEL, _checksum(state)]:
         return {"emitted": 0, "mark": None}
     return {"emitted": int(words[2]), "mark": words[3]}
 
