@@ -129,7 +129,7 @@ class StatefulReader(LoaderReader):
         return batches
 
     def _details(self) -> _States:
-        state = self._state()
+        state = self._loaded or self._state()
         is_complete = why_incomplete(self._stream) is None
         if is_complete and state and is_shuffled(self._stream):
             # Workers that the script has started may still have the library's shuffle.
