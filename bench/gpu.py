@@ -4,16 +4,19 @@
 
 Needs a torch with CUDA, and nothing from a network: packages that are missing come from wheels/,
 which `make gpu-wheels` fills on another machine. One GPU is enough for several groups (see
-devices.py). Each check has a time limit of its own, and the whole run has one of 15 minutes.
+devices.py). gpu_checks.py lists the checks. Each has a time limit of its own, and the whole run has
+one of 15 minutes. The report is written after each check.
 `--device cpu` runs the same checks without a GPU. The exit code is 1 if a check failed.
 """
 
 import argparse
+import collections
 import contextlib
 import dataclasses
 import importlib.metadata
 import importlib.util
 import json
+import math
 import os
 import platform
 import signal
@@ -21,8 +24,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+from gpu_checks import CHECKS, HARDWARE, Check
 
 ROOT = Path(__file__).resolve().parents[1]
 WHEELS = ROOT / "wheels"
@@ -32,204 +38,12 @@ CLEAN_UP_S = 10.0
 TOTAL_S = 15 * 60.0
 # With --slow every time limit is so many times as long.
 SLOW_FACTOR = 10
+POLL_S = 0.1
+CPUS_PER_CHECK = 1.25
+GPU_GIB_PER_CHECK = 4
+IS_EMULATED = "FAKEGPU_LIBRARY" in os.environ
+RIVALS = {"ddp": "DDP, restarted", "torchrun": "torchrun"}
 FAILURES = ("fails", "too slow", "no time left")
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Check:
-    """One command; the last line that it prints says what was found, as JSON if it can."""
-
-    name: str
-    claim: str
-    limit_s: float
-    command: tuple[str, ...]
-    takes_device: bool = True
-    needs_gpu: bool = False
-    package: str = ""  # without it the check is skipped
-    # With --slow these arguments follow the command.
-    smaller: tuple[str, ...] = ()
-    variables: dict[str, str] = dataclasses.field(default_factory=dict)
-
-    @property
-    def script(self) -> Path:
-        return ROOT / next(part for part in self.command if part.endswith(".py"))
-
-
-# In the order of what is wanted most, should the machine go away.
-CHECKS = (
-    Check(
-        name="throughput",
-        claim="tokens a second of torch's DDP and of a converted script, and through a kill and the rejoin",
-        limit_s=420,
-        command=("bench/replica_groups/throughput.py",),
-        smaller=("--size", "small", "--seconds", "5"),
-    ),
-    Check(
-        name="averages",
-        claim="no kill and no cut connection during a reduction gives any group a wrong result",
-        limit_s=180,
-        command=("bench/replica_groups/averages.py",),
-        smaller=("--kills", "2", "--cuts", "20", "--megabytes", "4"),
-    ),
-    *(
-        Check(
-            name=name,
-            claim=f"images a second of torch's DDP and of a converted script, with {layer}",
-            limit_s=90,
-            command=(
-                "bench/replica_groups/throughput.py",
-                "--model",
-                model,
-                "--no-kill",
-                "--seconds",
-                "10",
-            ),
-            needs_gpu=layer == "SyncBatchNorm",
-            smaller=("--size", "small", "--seconds", "3"),
-        )
-        for name, model, layer in (
-            ("buffers", "batchnorm", "BatchNorm"),
-            ("sync_bn", "sync-batchnorm", "SyncBatchNorm"),
-        )
-    ),
-    Check(
-        name="neighbours",
-        claim="kill -9 of one group after another leaves the others on this machine alive and right",
-        limit_s=240,
-        command=("bench/replica_groups/throughput.py", "--kills", "6"),
-        smaller=("--size", "small", "--kills", "2"),
-        variables={"NCCL_NVLS_ENABLE": "0"},
-    ),
-    Check(
-        name="memory",
-        claim="DDP and FSDP2 resume from an in-memory checkpoint with the right loss; a save's pause",
-        limit_s=240,
-        command=("bench/memory/checkpoints.py", "--seconds", "0", "--json"),
-        smaller=("--mib", "4"),
-    ),
-    Check(
-        name="copy",
-        claim="the bandwidth of a save's copy into pinned memory, beside torch's own copies",
-        limit_s=60,
-        command=("bench/memory/gpu_copy.py",),
-        takes_device=False,
-        needs_gpu=True,
-        smaller=("--mib", "64"),
-    ),
-    Check(
-        name="step",
-        claim="two groups train; a group killed in a reduction, and in the vote, rejoins, and nobody loses a step",
-        limit_s=120,
-        command=(
-            "bench/replica_groups/recovery.py",
-            "--groups",
-            "2",
-            "--kills",
-            "1",
-            "--in",
-            "reduction",
-            "vote",
-            "--json",
-        ),
-    ),
-    Check(
-        name="nccl",
-        claim="a communicator is built, aborted in the middle of a reduction, and built again; memory stays flat",
-        limit_s=60,
-        command=(
-            "-m",
-            "pytest",
-            "-q",
-            "-m",
-            "gpu",
-            "-p",
-            "no:cacheprovider",
-            "tests/replica_groups/collectives/test_nccl.py",
-        ),
-        takes_device=False,
-        needs_gpu=True,
-    ),
-    Check(
-        name="hang",
-        claim="a kernel that never ends is found, and the others continue",
-        limit_s=60,
-        command=("bench/replica_groups/failures.py", "--times", "1", "--only", "hang", "--json"),
-    ),
-    Check(
-        name="capture",
-        claim="the sampler of `everstep stragglers` times steps, and breaks no capture of a CUDA graph",
-        limit_s=60,
-        command=("bench/launcher/sampler_capture.py",),
-        takes_device=False,
-        needs_gpu=True,
-        smaller=("--captures", "0"),
-    ),
-    Check(
-        name="fsdp",
-        claim="FSDP2 in each of two groups",
-        limit_s=60,
-        command=("bench/devices.py", "examples/fsdp.py", "30"),
-        takes_device=False,
-    ),
-    Check(
-        name="overhead",
-        claim="a step's cost over torch's DDP",
-        limit_s=60,
-        command=(
-            "bench/replica_groups/steady_state.py",
-            "--sizes",
-            "6",
-            "120",
-            "--blocks",
-            "10",
-            "--json",
-        ),
-        smaller=("--sizes", "0.1", "--blocks", "2"),
-    ),
-    Check(
-        name="restart",
-        claim="a function starts again in its process, many times, with flat memory",
-        limit_s=60,
-        command=("bench/launcher/inprocess.py", "--ranks", "2", "--times", "50", "--json"),
-        smaller=("--times", "5"),
-    ),
-    *(
-        Check(
-            name=package,
-            claim=f"{trainer} trains in each of two groups",
-            limit_s=120,
-            command=("bench/workers/trainer_worker.py", package),
-            package=package,
-            needs_gpu=package == "torchtitan",
-        )
-        for package, trainer in {
-            "transformers": "Hugging Face's Trainer",
-            "lightning": "Lightning",
-            "torchtitan": "torchtitan",
-        }.items()
-    ),
-    # This comes last, since a failure may leave the GPUs unusable. 2 is NCCL's own default.
-    Check(
-        name="nvls",
-        claim="the same kills as in `neighbours`, with NVLink SHARP on where the machine has it",
-        limit_s=240,
-        command=("bench/replica_groups/throughput.py", "--kills", "6"),
-        needs_gpu=True,
-        smaller=("--size", "small", "--kills", "2"),
-        variables={"NCCL_NVLS_ENABLE": "2"},
-    ),
-)
-LAUNCHED = (
-    "-m",
-    "everstep.cli",
-    "run",
-    "--replica-groups",
-    "2",
-    "--nproc-per-node",
-    "2",
-    "--max-restarts",
-    "0",
-)
 
 
 def fetch_wheels() -> None:
@@ -285,60 +99,90 @@ def install_missing(folder: Path) -> None:
         subprocess.run([*pip, "--no-deps", "--target", str(folder), *names], check=True)
 
 
-def run(check: Check, device: str, environment: dict[str, str], left_s: float) -> dict[str, Any]:
-    row: dict[str, Any] = {
-        "name": check.name,
-        "claim": check.claim,
-        "result": "missing",
-        "seconds": 0.0,
-        "found": "",
-    }
-    if not check.script.exists():
-        return row
-    if check.needs_gpu and device == "cpu":
-        return row | {"result": "needs a GPU"}
+def why_skipped(check: Check, hardware: str, left_s: float) -> str:
+    if HARDWARE.index(hardware) < HARDWARE.index(check.runs_on):
+        return "needs a GPU" if hardware == "cpu" else "needs a real GPU"
     if check.package and importlib.util.find_spec(check.package) is None:
-        return row | {"result": f"needs {check.package}"}
-    if left_s <= 0:
-        return row | {"result": "no time left"}
-    command = [
-        sys.executable,
-        *(LAUNCHED if check.script.name == "devices.py" else ()),
-        *check.command,
-    ]
-    command += ["--device", device] if check.takes_device else []
-    began_at = time.monotonic()
-    with tempfile.TemporaryFile("w+") as output:
-        process = subprocess.Popen(
-            command,
+        return f"needs {check.package}"
+    return "" if left_s > 0 else "no time left"
+
+
+def row_of(check: Check, result: str) -> dict[str, Any]:
+    return {"name": check.name, "claim": check.claim, "result": result, "seconds": 0.0, "found": ""}
+
+
+class Run:
+    """One check's command, while it runs."""
+
+    def __init__(self, check: Check, device: str, environment: dict[str, str], left_s: float):
+        self.check = check
+        self._began_at = time.monotonic()
+        self._deadline = self._began_at + min(check.limit_s, left_s)
+        self._output = tempfile.TemporaryFile("w+", errors="replace")  # noqa: SIM115
+        self._process = subprocess.Popen(
+            [sys.executable, *check.command, *(("--device", device) if check.takes_device else ())],
             cwd=ROOT,
             env=environment | check.variables,
-            stdout=output,
+            stdout=self._output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-        try:
-            code: int | None = process.wait(min(check.limit_s, left_s))
-        except subprocess.TimeoutExpired:
-            code = None
-            process.send_signal(signal.SIGINT)  # it removes its files and semaphores
+
+    def is_over(self) -> bool:
+        return self._process.poll() is not None or time.monotonic() > self._deadline
+
+    def end(self) -> dict[str, Any]:
+        """End all of the command's processes, and return its row of the report."""
+        code = self._process.poll()
+        if code is None:
+            # The command then removes its files and semaphores.
+            self._process.send_signal(signal.SIGINT)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(CLEAN_UP_S)
-        finally:
-            end_session(process)
-        output.seek(0)
-        lines = output.read().splitlines()
-    # A job whose weights have become NaN still exits with 0.
-    if code == 0 and any("the job has diverged" in line for line in lines):
-        code = 1
-    row["seconds"] = round(time.monotonic() - began_at, 1)
-    row["result"] = "works" if code == 0 else "too slow" if code is None else "fails"
-    row["found"] = next((line for line in reversed(lines) if line.strip()), "")
-    with contextlib.suppress(ValueError):
-        row["found"] = json.loads(row["found"])
-    if code != 0:
-        row["output"] = lines[-TAIL_LINES:]
-    return row
+                self._process.wait(CLEAN_UP_S)
+        end_session(self._process)
+        with self._output:
+            self._output.seek(0)
+            lines = self._output.read().splitlines()
+        # A job whose weights have become NaN still exits with 0.
+        if code == 0 and any("the job has diverged" in line for line in lines):
+            code = 1
+        row = row_of(self.check, "works" if code == 0 else "too slow" if code is None else "fails")
+        row["seconds"] = round(time.monotonic() - self._began_at, 1)
+        row["found"] = next((line for line in reversed(lines) if line.strip()), "")
+        with contextlib.suppress(ValueError):
+            row["found"] = json.loads(row["found"])
+        if code != 0:
+            row["output"] = lines[-TAIL_LINES:]
+        return row
+
+
+def run_all(
+    checks: list[Check], hardware: str, environment: dict[str, str], at_once: int, total_s: float
+) -> Iterator[dict[str, Any]]:
+    """Start the checks in their order, and yield the row of each as soon as it has ended."""
+    device = "cpu" if hardware == "cpu" else "cuda"
+    ends_at = time.monotonic() + total_s
+    waiting = collections.deque(checks)
+    running: list[Run] = []
+    try:
+        while waiting or running:
+            for run in [it for it in running if it.is_over()]:
+                running.remove(run)
+                yield run.end()
+            together = [it.check for it in running] + list(waiting)[:1]
+            may_share = len(together) <= at_once and not any(it.runs_alone for it in together)
+            if not waiting or (running and not may_share):
+                time.sleep(POLL_S)
+                continue
+            check = waiting.popleft()
+            left_s = ends_at - time.monotonic()
+            if why := why_skipped(check, hardware, left_s):
+                yield row_of(check, why)
+            else:
+                running.append(Run(check, device, environment, left_s))
+    finally:
+        for run in running:
+            run.end()
 
 
 def for_slow_machine(check: Check) -> Check:
@@ -347,14 +191,15 @@ def for_slow_machine(check: Check) -> Check:
 
 
 def show(row: dict[str, Any]) -> None:
-    print(f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}")
+    print(f"{row['name']:>18}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}")
     found = row["found"]
-    if isinstance(found, dict) and found.keys() >= {"ddp", "everstep"} and "model" in found:
-        print(f"{'':>12}  {'':<26}{'DDP, restarted':>16}{'Everstep':>12}")
-        for figure, of_ddp in found["ddp"].items():
-            print(f"{'':>12}  {figure:<26}{of_ddp:>16}{found['everstep'][figure]:>12}")
-    else:
-        print(f"{'':>12}  {str(found)[:300]}")
+    rival = next((it for it in RIVALS if isinstance(found, dict) and it in found), None)
+    if rival and isinstance(found.get("everstep"), dict):
+        print(f"{'':>18}  {'':<40}{RIVALS[rival]:>16}{'Everstep':>12}")
+        for figure, of_rival in found[rival].items():
+            print(f"{'':>18}  {figure:<40}{of_rival:>16}{found['everstep'][figure]:>12}")
+    elif found:
+        print(f"{'':>18}  {str(found)[:300]}")
     sys.stdout.flush()
 
 
@@ -397,6 +242,7 @@ def machine(device: str) -> dict[str, Any]:
         if not count:
             sys.exit("error: torch sees no GPU here: check nvidia-smi, or use --device cpu")
         found["gpu"] = f"{count} x {torch.cuda.get_device_name(0)}"
+        found["gpu_gib"] = torch.cuda.get_device_properties(0).total_memory >> 30
         found["cuda"], found["nccl"] = (
             torch.version.cuda,
             ".".join(map(str, torch.cuda.nccl.version())),
@@ -404,13 +250,28 @@ def machine(device: str) -> dict[str, Any]:
     return found
 
 
+def checks_at_once(found: dict[str, Any]) -> int:
+    """Return how many checks the machine has room for. Each runs up to two jobs."""
+    by_memory = found.get("gpu_gib", math.inf) / GPU_GIB_PER_CHECK
+    return max(1, int(min(os.process_cpu_count() / CPUS_PER_CHECK, by_memory)))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    names = [check.name for check in CHECKS]
+    suites = list(dict.fromkeys(check.suite for check in CHECKS))
+    names = [*suites, *(check.name for check in CHECKS)]
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cuda")
-    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=names,
+        default=suites,
+        metavar="NAME",
+        help=f"some checks, or suites of them: {', '.join(suites)}",
+    )
+    parser.add_argument("--at-once", type=int, help="how many checks may run side by side")
     parser.add_argument("--report", type=Path, default=Path("gpu-report.json"))
     parser.add_argument(
         "--slow", action="store_true", help="small models and long time limits, for emulated GPUs"
@@ -425,7 +286,7 @@ def main() -> None:
         return
     if options.list:
         for check in CHECKS:
-            print(f"{check.name:>12}  {check.claim}")
+            print(f"{check.name:>18}  {check.claim}")
         return
     with tempfile.TemporaryDirectory(prefix="everstep-gpu-") as folder:
         install_missing(Path(folder))
@@ -444,14 +305,15 @@ def main() -> None:
                 "nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"
             )[:1]
             report["topology"] = output_of("nvidia-smi", "topo", "-m")
-        ends_at = time.monotonic() + TOTAL_S * (SLOW_FACTOR if options.slow else 1)
-        for check in map(for_slow_machine, CHECKS) if options.slow else CHECKS:
-            if check.name not in options.only:
-                continue
-            row = run(check, options.device, environment, ends_at - time.monotonic())
+        checks = [it for it in CHECKS if it.name in options.only or it.suite in options.only]
+        checks = list(map(for_slow_machine, checks)) if options.slow else checks
+        hardware = "cpu" if options.device == "cpu" else "emulated" if IS_EMULATED else "real"
+        at_once = options.at_once or checks_at_once(report["machine"])
+        total_s = TOTAL_S * (SLOW_FACTOR if options.slow else 1)
+        for row in run_all(checks, hardware, environment, at_once, total_s):
             report["checks"].append(row)
             show(row)
-            # after each: the machine may go away
+            # The machine may go away at any time.
             options.report.write_text(json.dumps(report, indent=1) + "\n")
     print(f"All of this is in {options.report}.")
     sys.exit(any(row["result"] in FAILURES for row in report["checks"]))

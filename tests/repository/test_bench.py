@@ -364,7 +364,7 @@ def test_the_run_on_a_gpu_names_what_this_machine_cannot_check(
 
 @pytest.mark.soak
 def test_the_run_on_a_gpu_works_on_the_processor(tmp_path: Path, spawn: Spawner) -> None:
-    checks = ("averages", "step", "hang", "fsdp", "overhead", "restart")
+    checks = ("averages", "step", "group_hang", "fsdp", "overhead", "restart")
     found = checks_of_a_gpu(tmp_path, spawn, *checks, deadline_s=600.0)
     assert found == dict.fromkeys(checks, "works")
 

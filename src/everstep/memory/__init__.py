@@ -33,6 +33,7 @@ They use these:
     contents/           what is stored for each kind of object and value
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     other_optimizers.py follows those that the script has made later
+    unseen_updates.py   notices a loop that trains without either, and without `memory.step()`
     random_state.py     the states of random number generators
     loaders/            continues a range or a loader at a position
     state_files.py      copies tensors into a checkpoint's files, and back

@@ -9,6 +9,7 @@ names and layouts (state_files.py).
 """
 
 from collections.abc import Hashable, Mapping
+from typing import NamedTuple
 
 import torch
 
@@ -40,10 +41,18 @@ def region_checksums(regions: Mapping[int, torch.Tensor], known: RegionChecksums
     return checksums
 
 
+class Target(NamedTuple):
+    """A tensor into which a load copies. It has a key if it is a region."""
+
+    tensor: torch.Tensor
+    key: int | None = None
+
+
 class LoadedTensors:
     """Remembers what the loads of one checkpoint have copied.
 
-    A *source* names some bytes of the checkpoint. A target that is no region has no key.
+    The methods take targets by their *sources*, each of which names some bytes of the checkpoint.
+    They wait for a GPU at most once.
     """
 
     def __init__(self) -> None:
@@ -55,22 +64,28 @@ class LoadedTensors:
         self.of_current: RegionChecksums = {}
         self._by_source: dict[Hashable, int] = {}
 
-    def has(self, source: Hashable, target: torch.Tensor, key: int | None = None) -> bool:
-        """Return whether `target` has the bytes that an earlier load has copied from `source`."""
-        if source not in self._by_source:
-            return False
-        return self._by_source[source] == _checksum_of(target, key, self.of_current)
+    def unchanged[S](self, targets: Mapping[S, Target]) -> set[S]:
+        """Return the sources whose targets still have the bytes that an earlier load has copied."""
+        earlier = {source: it for source, it in targets.items() if source in self._by_source}
+        checksums = _checksums_of(earlier, self.of_current)
+        return {source for source, it in checksums.items() if it == self._by_source[source]}
 
-    def note_copy(self, source: Hashable, target: torch.Tensor, key: int | None = None) -> None:
-        """Call this right after the copy, before a `load_state_dict()` can change the target."""
-        is_wanted = self.is_another_load_coming and target.nbytes >= COMPARED_BYTES_MIN
-        if is_wanted and source not in self._by_source:
-            self._by_source[source] = _checksum_of(target, key, {})
-            if key is not None:
-                self.of_saved[key, target.nbytes] = self._by_source[source]
+    def note_copies[S](self, targets: Mapping[S, Target]) -> None:
+        """Call this right after the copies, before a `load_state_dict()` can change the targets."""
+        wanted = {
+            source: it
+            for source, it in targets.items()
+            if self.is_another_load_coming and it.tensor.nbytes >= COMPARED_BYTES_MIN
+            if source not in self._by_source
+        }
+        for source, checksum_ in _checksums_of(wanted, {}).items():
+            self._by_source[source] = checksum_
+            if (key := wanted[source].key) is not None:
+                self.of_saved[key, wanted[source].tensor.nbytes] = checksum_
 
 
-def _checksum_of(target: torch.Tensor, key: int | None, known: RegionChecksums) -> int:
-    if key is None:
-        return region_checksums({0: as_bytes(target)}, {})[0]
-    return region_checksums({key: target}, known)[key]
+def _checksums_of[S](targets: Mapping[S, Target], known: RegionChecksums) -> dict[S, int]:
+    keys = {source: hash(source) if it.key is None else it.key for source, it in targets.items()}
+    regions = {keys[source]: as_bytes(it.tensor) for source, it in targets.items()}
+    checksums = region_checksums(regions, known)
+    return {source: checksums[key] for source, key in keys.items()}

@@ -16,6 +16,7 @@ from everstep.state.generators import global_generators
 from everstep.state.inspection.parameter_bytes import float_values
 from everstep.state.layout import check_travels
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.nested import items_of
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import TensorSettings, groups_of
 from everstep.state.stateful import has_state_dict
@@ -83,19 +84,22 @@ class Objects:
                 load_completely(adapter, state[name], name)
         self.current_call = None
 
-    def trained_parameters(self) -> list[torch.Tensor]:
-        """Return this rank's values of what the optimizers train, as plain tensors without a copy.
-
-        If no optimizer was passed, these are the modules' parameters that require gradients.
-        """
+    def trainable(self) -> list[torch.Tensor]:
+        """Return what the optimizers train. If none was passed, return what requires gradients."""
         parameters = [it for engine in self._engines for it in deepspeed.trained_by(engine)]
         for it in self.by_name.values():
             if isinstance(it, torch.optim.Optimizer):
                 parameters += parameters_of(it)
         if not parameters:
-            for module in self.modules.values():
-                parameters += (it for it in module.parameters() if it.requires_grad)
-        return float_values({id(it): it for it in parameters}.values())
+            tensors = [it for module in self.modules.values() for it in module.parameters()]
+            items = (it for each in self.by_name.values() for it in items_of(each).values())
+            tensors += filter(torch.is_tensor, items)
+            parameters = [it for it in tensors if it.requires_grad and it.is_leaf]
+        return list({id(it): it for it in parameters}.values())
+
+    def trained_parameters(self) -> list[torch.Tensor]:
+        """Return this rank's values of the `trainable` tensors, as plain tensors without a copy."""
+        return float_values(self.trainable())
 
     def dicts(self) -> dict[str, dict[Any, Any]]:
         """Return the dicts, and the attributes of the objects that have no `state_dict()`."""

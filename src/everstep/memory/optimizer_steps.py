@@ -13,6 +13,7 @@ import torch
 from torch.optim import Optimizer
 
 from everstep.memory.contents import deepspeed
+from everstep.memory.contents.in_place import overwrite
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import groups_of
 from everstep.state.sharded import local_of
@@ -51,7 +52,9 @@ class OptimizerSteps:
             weakref.WeakKeyDictionary()
         )
         # The optimizers that have stepped in the current iteration, in this order.
-        self.stepped: dict[Optimizer, None] = {}
+        self._stepped: dict[Optimizer, None] = {}
+        # An optimizer has stepped in the current iteration, or the script has called `memory.step()`.
+        self.has_stepped = False
 
     def followed(self, optimizer: Optimizer) -> Optimizer | None:
         """Return the optimizer, or the given one that wraps it, or None if it is not followed."""
@@ -63,17 +66,24 @@ class OptimizerSteps:
         return None if self._given else optimizer
 
     def note_step(self, optimizer: Optimizer) -> None:
-        self.stepped[optimizer] = None
+        self.has_stepped = True
+        self._stepped[optimizer] = None
         if (gradient := _first_gradient(optimizer)) is not None:
             self._used[optimizer] = _UsedGradient(weakref.ref(gradient), writes_to(gradient))
 
+    def note_own_step(self) -> None:
+        """Note a `memory.step()`. It does not say which gradients were used, so all stay saved."""
+        self.has_stepped = True
+        self._stepped |= dict.fromkeys(self._given.values())
+
     def end_step(self) -> bool:
-        """Clear `stepped`, and return whether a checkpoint may be saved now.
+        """Clear `has_stepped`, and return whether a checkpoint may be saved now.
 
         It may not while an optimizer is accumulating gradients that cannot be saved.
         """
-        others = [] if self._given else [it for it in self._used if it not in self.stepped]
-        self.stepped = {}
+        others = [] if self._given else [it for it in self._used if it not in self._stepped]
+        self.has_stepped = False
+        self._stepped = {}
         if any(map(deepspeed.is_accumulating, self._engines.values())):
             return False
         return not any(map(self._has_new_gradients, others))
@@ -85,7 +95,7 @@ class OptimizerSteps:
             names.get(optimizer, f"optimizer {number}"): [
                 float(group.get("lr") or 0.0) for group in optimizer.param_groups
             ]
-            for number, optimizer in enumerate(self.stepped)
+            for number, optimizer in enumerate(self._stepped)
         }
 
     def unused_gradients(self) -> Gradients:
@@ -105,7 +115,12 @@ class OptimizerSteps:
             parameters = parameters_of(self._given[name])
             for index, gradient in gradients[name].items():
                 parameter = parameters[index]
-                parameter.grad = torch.zeros_like(parameter) if gradient is None else gradient
+                saved = torch.zeros_like(parameter) if gradient is None else gradient
+                if parameter.grad is None or parameter.grad.is_sparse or saved.is_sparse:
+                    parameter.grad = saved
+                else:
+                    # A CUDA graph may hold the address of the existing gradient.
+                    overwrite(parameter.grad, saved)
 
     def _has_new_gradients(self, optimizer: Optimizer) -> bool:
         gradient = _first_gradient(optimizer)

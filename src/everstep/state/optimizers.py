@@ -54,6 +54,10 @@ def is_standard(state: object) -> bool:
     return isinstance(groups, list) and all("params" in group for group in groups)
 
 
+def has_own_load(optimizer: Optimizer) -> bool:
+    return getattr(optimizer.load_state_dict, "__func__", None) is not Optimizer.load_state_dict
+
+
 def copy_settings(source: Optimizer, target: Optimizer) -> None:
     for source_group, target_group in zip(source.param_groups, target.param_groups, strict=True):
         target_group.update(settings_in(source_group))
@@ -82,7 +86,7 @@ def _load(optimizer: Optimizer, state: Any, is_placed: IsPlaced) -> None:
     if not is_standard(state):
         optimizer.load_state_dict(state)
         return
-    if getattr(optimizer.load_state_dict, "__func__", None) is not Optimizer.load_state_dict:
+    if has_own_load(optimizer):
         # The optimizer's own method expects the usual form, so torch's changes can only be undone
         # afterwards.
         owners = _owners_in(state, optimizer)

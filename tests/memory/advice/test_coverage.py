@@ -55,6 +55,7 @@ WITHOUT_ROW = {
         "Lower the learning rate",
     ),
     "tests/integrations/other_trainers/ follows it.": ("Pass that {kind} among the objects",),
+    "tests/memory/test_own_steps.py follows it.": ("Call memory.step() after each update",),
     "Only a checkpoint of release 0.8 leads to the message.": (
         "To change one, set it after memory.restore()",
         "as with setdefault()",

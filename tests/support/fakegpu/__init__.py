@@ -5,6 +5,7 @@ import ctypes
 import dataclasses
 import functools
 import os
+import threading
 import traceback
 from collections.abc import Iterator
 
@@ -37,6 +38,42 @@ def host_waits() -> Iterator[list[Wait]]:
         yield waits
     finally:
         _library().fakegpu_listen_to_waits(None)
+
+
+@dataclasses.dataclass(frozen=True)
+class Pinning:
+    """A call that has pinned this many bytes, or has unpinned memory if that is 0."""
+
+    size: int
+    is_on_main_thread: bool
+
+
+@contextlib.contextmanager
+def pinnings() -> Iterator[list[Pinning]]:
+    """Collect every call within the block, on any thread, that pins or unpins memory."""
+    calls: list[Pinning] = []
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_size_t)
+    def note(size: int) -> None:
+        calls.append(Pinning(size, threading.current_thread() is threading.main_thread()))
+
+    _library().fakegpu_listen_to_pinning(note)
+    try:
+        yield calls
+    finally:
+        _library().fakegpu_listen_to_pinning(None)
+
+
+@contextlib.contextmanager
+def capture() -> Iterator[None]:
+    """Act as if this thread captured a CUDA graph. Raise if any thread's call would break that."""
+    before = _library().fakegpu_capture(1)
+    try:
+        yield
+    finally:
+        after = _library().fakegpu_capture(0)
+    if after > before:
+        raise RuntimeError("operation failed due to a previous error during capture")
 
 
 @contextlib.contextmanager

@@ -38,6 +38,18 @@ std::atomic<cudaError_t> sticky{cudaSuccess};
 
 cudaError_t fail(cudaError_t error) { return last_error = error; }
 
+// ---- Captures. No graph is recorded, but the calls that would invalidate one are counted.
+
+std::atomic<bool> is_capturing{false};
+thread_local bool is_capturing_thread = false;
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+std::atomic<int> calls_against_capture{0};
+
+// CUDA forbids such a call on all threads during a capture, unless their mode is relaxed.
+void note_unsafe_call() {
+  if (is_capturing && capture_mode != cudaStreamCaptureModeRelaxed) calls_against_capture++;
+}
+
 // As many as CUDA_VISIBLE_DEVICES lists, or two.
 int device_count() {
   const char* visible = getenv("CUDA_VISIBLE_DEVICES");
@@ -104,6 +116,17 @@ class Memory {
     if (after == blocks_.begin()) return {};
     auto& [begin, block] = *std::prev(after);
     return address < begin + block.bytes ? block : Block{};
+  }
+
+  // CUDA refuses a copy that begins in one pinned range, and ends outside of it.
+  bool leaves_pinned_range(const void* pointer, size_t bytes) {
+    auto address = static_cast<const char*>(pointer);
+    std::lock_guard lock(mutex_);
+    auto after = blocks_.upper_bound(address);
+    if (after == blocks_.begin()) return false;
+    auto& [begin, block] = *std::prev(after);
+    const char* end = begin + block.bytes;
+    return block.type == cudaMemoryTypeHost && address < end && address + bytes > end;
   }
 
   bool is_ordinary(const void* address) {
@@ -197,6 +220,8 @@ bool has_gil() {
 }
 
 std::atomic<void (*)(const char*)> wait_listener{nullptr};
+// This gets the size of each range that is pinned, and 0 for each that is unpinned.
+std::atomic<void (*)(size_t)> pinning_listener{nullptr};
 
 // The host waits until the stream has come to `position`. That counts unless it has done so before.
 void note_wait(Stream& stream, uint64_t position, const char* cause) {
@@ -206,6 +231,7 @@ void note_wait(Stream& stream, uint64_t position, const char* cause) {
 }
 
 void wait_for(Stream& stream, const char* cause) {
+  note_unsafe_call();
   note_wait(stream, stream.issued, cause);
   stream.finish();
 }
@@ -232,6 +258,14 @@ int fakegpu_queries_with_gil() { return queries_with_gil; }
 int fakegpu_contexts() { return contexts; }
 
 void fakegpu_refuse_to_pin(int refuses) { memory.refuses_to_pin = refuses; }
+
+void fakegpu_listen_to_pinning(void (*listener)(size_t)) { pinning_listener = listener; }
+
+// Begins or ends a capture on this thread, and returns the number of calls that have broken one.
+int fakegpu_capture(int begins) {
+  is_capturing = is_capturing_thread = begins;
+  return calls_against_capture;
+}
 
 void fakegpu_fail() { sticky = cudaErrorIllegalAddress; }
 
@@ -374,9 +408,18 @@ cudaError_t cudaFreeHost(void* address) {
   return cudaSuccess;
 }
 
-cudaError_t cudaHostRegister(void* address, size_t bytes, unsigned) { return memory.pin(address, bytes); }
+cudaError_t cudaHostRegister(void* address, size_t bytes, unsigned) {
+  note_unsafe_call();
+  if (auto listener = pinning_listener.load()) listener(bytes);
+  return memory.pin(address, bytes);
+}
 
-cudaError_t cudaHostUnregister(void* address) { return memory.unpin(address); }
+// As the real one, it waits for every kernel of the device.
+cudaError_t cudaHostUnregister(void* address) {
+  if (auto listener = pinning_listener.load()) listener(0);
+  cudaDeviceSynchronize();
+  return memory.unpin(address);
+}
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* address) {
   Block block = memory.block_of(address);
@@ -391,6 +434,9 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind,
                             cudaStream_t handle) {
   if (sticky) return sticky;
+  if (memory.leaves_pinned_range(source, bytes) || memory.leaves_pinned_range(target, bytes)) {
+    return fail(cudaErrorInvalidValue);
+  }
   Stream& stream = stream_of(handle);
   stream.issued++;
   stream.queue([=] { memmove(target, source, bytes); });
@@ -462,9 +508,8 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned
   return cudaSuccess;
 }
 
-// No stream ever captures a CUDA graph.
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
-  *status = cudaStreamCaptureStatusNone;
+  *status = is_capturing_thread ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
   return cudaSuccess;
 }
 
@@ -475,7 +520,10 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t handle, cudaStreamCaptureStatu
   return cudaStreamIsCapturing(handle, status);
 }
 
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  std::swap(*mode, capture_mode);
+  return cudaSuccess;
+}
 
 // ---- Events
 

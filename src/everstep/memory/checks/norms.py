@@ -9,10 +9,8 @@ import math
 from collections.abc import Iterable
 
 import torch
-from torch.optim import Optimizer
 
 from everstep.state.inspection.parameter_bytes import float_values
-from everstep.state.optimizers import parameters_of
 
 # The tensors are divided among this many norms. Clipping would make a single one constant.
 NORMS_MAX = 64
@@ -28,11 +26,9 @@ class StepNorms:
     def __init__(self) -> None:
         self._pending: dict[str, list[torch.Tensor]] = collections.defaultdict(list)
 
-    def add(self, optimizer: Optimizer) -> None:
-        """Compute the norms after an optimizer's `step()`. This does not wait for a GPU."""
-        trained = [it for it in parameters_of(optimizer) if it.requires_grad or it.grad is not None]
-        if any(it.is_cuda for it in trained) and torch.cuda.is_current_stream_capturing():
-            return
+    def add(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Compute the norms after an update of these parameters. This does not wait for a GPU."""
+        trained = [it for it in parameters if it.requires_grad or it.grad is not None]
         self._pending[GRADIENTS] += _norms_of(it.grad for it in trained if it.grad is not None)
         self._pending[WEIGHTS] += _norms_of(trained)
 

@@ -14,7 +14,7 @@ from everstep.errors import StateMismatch, first_line
 from everstep.memory.contents import megatron, tags
 from everstep.memory.contents.deepspeed import EngineAdapter, is_engine
 from everstep.memory.contents.differences import require_equal, shapes_in
-from everstep.memory.contents.in_place import refill
+from everstep.memory.contents.in_place import move_back, refill
 from everstep.memory.contents.modules import FlatModuleAdapter, ModuleAdapter, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter
 from everstep.memory.contents.wrappers import with_own_keys
@@ -86,6 +86,8 @@ def load_completely(adapter: Adapter, saved: Tagged, path: str) -> None:
     is_opaque = isinstance(adapter, StatefulAdapter) and not isinstance(adapter.stateful, Iterable)
     if not is_opaque and not isinstance(adapter, ModuleAdapter):
         adapter.load(saved, path)
+        if isinstance(adapter, OptimizerAdapter) and adapter.has_own_load:
+            move_back(adapter.state(), saved)
         return
     shapes = shapes_in(saved, path)
     try:
@@ -98,5 +100,7 @@ def load_completely(adapter: Adapter, saved: Tagged, path: str) -> None:
         if not isinstance(error, torch.OutOfMemoryError):
             require_equal(shapes, shapes_in(adapter.state(), path) or shapes)
         raise
+    loaded = adapter.state()
     # An object that has no tensors yet may apply the state when it is first used.
-    require_equal(shapes, shapes_in(adapter.state(), path) or shapes)
+    require_equal(shapes, shapes_in(loaded, path) or shapes)
+    move_back(loaded, saved)

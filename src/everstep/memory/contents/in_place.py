@@ -8,8 +8,10 @@ import numpy
 import torch
 
 from everstep.state.inspection.parameter_bytes import plain_tensors
-from everstep.state.manifest import SCALARS
-from everstep.state.nested import make_tuple
+from everstep.state.layout import as_bytes
+from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.nested import items_of, make_tuple
+from everstep.torch_private.tensors import users_of_memory
 
 
 def refill(current: Any, saved: Any) -> Any:
@@ -50,6 +52,34 @@ def is_same_tensor(first: torch.Tensor, second: torch.Tensor) -> bool:
 def overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:
     if not is_same_tensor(tensor, saved):
         tensor.copy_(saved)
+
+
+@torch.no_grad()
+def move_back(loaded: Any, saved: Any) -> None:
+    """Return the GPU tensors of an object's state to the memory from which it has loaded them.
+
+    state_files.py puts the saved values into the object's own tensors. But its `load_state_dict()`
+    may replace those with copies, while a CUDA graph still writes to the old addresses.
+    """
+    if type(loaded) is Tagged and type(saved) is Tagged:
+        move_back(loaded.content, saved.content)
+    elif type(loaded) is torch.Tensor and type(saved) is torch.Tensor:
+        if loaded.is_cuda and _is_unshared_copy(loaded, saved):
+            loaded.data = saved
+    else:
+        saved_items = items_of(saved)
+        for key, item in items_of(loaded).items():
+            if type(item) not in SCALARS:
+                move_back(item, saved_items.get(key))
+
+
+def _is_unshared_copy(tensor: torch.Tensor, original: torch.Tensor) -> bool:
+    """Return whether the tensor is an exact copy, whose memory no other tensor uses."""
+    if {tensor.layout, original.layout} != {torch.strided} or is_same_tensor(tensor, original):
+        return False
+    forms = {(it.shape, it.stride(), it.dtype, it.device) for it in (tensor, original)}
+    is_unshared = users_of_memory(tensor) == users_of_memory(torch.empty(1, device="cpu"))
+    return len(forms) == 1 and is_unshared and torch.equal(as_bytes(tensor), as_bytes(original))
 
 
 def _addresses(tensor: torch.Tensor) -> list[int]:

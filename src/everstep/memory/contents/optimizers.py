@@ -19,7 +19,13 @@ from everstep.memory.contents.in_place import overwrite
 from everstep.memory.contents.wrappers import own_names
 from everstep.state.manifest import Tagged
 from everstep.state.nested import map_tensors
-from everstep.state.optimizers import is_standard, is_zero_redundancy, load_optimizer, parameters_of
+from everstep.state.optimizers import (
+    has_own_load,
+    is_standard,
+    is_zero_redundancy,
+    load_optimizer,
+    parameters_of,
+)
 from everstep.state.param_groups import TensorSettings, groups_of, settings_in, tensor_settings_in
 from everstep.torch_private.modules import is_flattened, without_wrappers
 
@@ -44,6 +50,10 @@ class OptimizerAdapter:
         self._modules = modules
         self._given = given or TensorSettings(groups_of(optimizer))
         self._is_final = is_final
+
+    @property
+    def has_own_load(self) -> bool:
+        return has_own_load(self._optimizer)
 
     def state(self) -> Tagged:
         optimizer = self._optimizer

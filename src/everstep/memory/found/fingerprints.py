@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from everstep.memory.contents import classes
 from everstep.memory.found.kinds import Kind, Kinds, pairs_of
-from everstep.state.inspection.parameter_bytes import is_dense, plain_tensors
+from everstep.state.inspection.parameter_bytes import SAMPLE_ELEMENTS, spaced_samples_of
 from everstep.state.manifest import SCALARS
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import groups_of, settings_in
@@ -27,7 +27,6 @@ from everstep.torch_private.tensors import writes_to
 READ_BYTES_MAX = 1 << 20
 # Reading a tensor costs as much as reading this many bytes of a container.
 TENSOR_COST_BYTES = 1 << 10
-SAMPLED_ELEMENTS = 1024
 SAMPLED_ITEMS = 64
 
 
@@ -53,7 +52,9 @@ class Fingerprints:
         for value in values:
             digest = xxhash.xxh3_64(self._encode(value))
             digests.append(digest)
-            samples += ((digest, it) for tensor in self._tensors for it in _samples_of(tensor))
+            samples += (
+                (digest, it) for tensor in self._tensors for it in spaced_samples_of(tensor)
+            )
         self._tensors, self._seen = [], {}
         _add_samples(samples)
         return [it.intdigest() for it in digests]
@@ -104,7 +105,7 @@ class Fingerprints:
         tensor = getattr(tensor, "ds_tensor", tensor)
         self._tensors.append(tensor)
         # The number of writes shows what the sample misses, except for writes to `.data`.
-        writes = writes_to(tensor) if tensor.numel() > SAMPLED_ELEMENTS else 0
+        writes = writes_to(tensor) if tensor.numel() > SAMPLE_ELEMENTS else 0
         return tuple(tensor.shape), writes
 
 
@@ -136,25 +137,8 @@ def _some_items(container: Any) -> list[object]:
 
 def _plain_array(array: Any) -> object:
     if array.nbytes > READ_BYTES_MAX:
-        array = array.flat[:: array.size // SAMPLED_ELEMENTS | 1]
+        array = array.flat[:: array.size // SAMPLE_ELEMENTS | 1]
     return array.shape, xxhash.xxh3_64_intdigest(array.tobytes())
-
-
-@torch.no_grad()
-def _samples_of(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return flat tensors with evenly spaced elements of this rank's values."""
-    samples = []
-    for plain in plain_tensors(tensor.detach()):
-        if plain.is_meta or plain.is_quantized or not plain.untyped_storage().nbytes():
-            continue
-        count = plain.numel()
-        # An odd stride does not stay in one column.
-        stride = count // SAMPLED_ELEMENTS | 1
-        if plain.is_contiguous() or is_dense(plain):
-            samples.append(plain.as_strided((count // stride,), (stride,)))
-        else:
-            samples.append(plain.take(torch.arange(0, count, stride, device=plain.device)))
-    return samples
 
 
 def _add_samples(samples: list[tuple[Any, torch.Tensor]]) -> None:

@@ -10,5 +10,6 @@ Read the files in this order:
     buffers.py       the files themselves
     pages.py         maps and allocates them, in huge pages
     mapped_parts.py  keeps them, or stored parts, mapped during a resume
-    pinning.py       lets a GPU write to them directly
+    pinning.py       lets a GPU read and write them directly
+    upload.py        copies from them to a GPU, during a resume
 """

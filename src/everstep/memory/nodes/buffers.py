@@ -7,15 +7,14 @@ that needs them later gets a HeldFile.
 
 import mmap
 import os
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-import torch
 import xxhash
 
 from everstep.core.memory.parts import Contents
-from everstep.memory.nodes import pages, pinning
+from everstep.memory.nodes import pages
+from everstep.memory.nodes.pinning import PinnedFile
 from everstep.net.memory_file import CHECKPOINT_FILE, allocated_bytes, memory_file
 
 # A file is this much longer than its contents, whose size varies a little from save to save. Pages
@@ -44,7 +43,7 @@ class Buffer:
         self._mapping = memoryview(b"")
         # These are the bytes in use.
         self.data = self._mapping
-        self._has_tried_pinning = False
+        self.pinned = PinnedFile(self._mapping)
 
     def reserve(self, size: int) -> int:
         """Get a file for this size. Return how many bytes `resize` will have to allocate."""
@@ -62,35 +61,26 @@ class Buffer:
             os.ftruncate(self.descriptor, size + SLACK_BYTES)
             self._mapping = pages.map_file(self.descriptor, mmap.MAP_SHARED)
             pages.allocate(self._mapping[:size], existing_bytes=size - missing_bytes)
+            self.pinned = PinnedFile(self._mapping)
         self.data = self._mapping[:size]
-
-    def pin(self, gpu: torch.device) -> float:
-        """Prepare for copies from a GPU, once for each file. Return the seconds that it took."""
-        if self._has_tried_pinning:
-            return 0.0
-        self._has_tried_pinning = True
-        began_at = time.monotonic()
-        pinning.pin(self._mapping, gpu)
-        return time.monotonic() - began_at
 
     def contents(self) -> Contents:
         return Contents(len(self.data), checksum(self.data))
 
     def free(self) -> None:
         """Release the memory, even if a DataLoader's worker has inherited the file."""
-        pinning.unpin(self._mapping)
         if self.descriptor >= 0:
             os.ftruncate(self.descriptor, 0)
         self.close()
 
     def close(self) -> None:
         """Close the file in this process. Unlike `free`, this keeps its contents for the agent."""
-        pinning.unpin(self._mapping)
-        self._has_tried_pinning = False
+        self.pinned.retire()
         if self.descriptor >= 0:
             os.close(self.descriptor)
         self.descriptor = -1
         self.data = self._mapping = memoryview(b"")
+        self.pinned = PinnedFile(self._mapping)
 
 
 class HeldFile(NamedTuple):
@@ -105,6 +95,6 @@ class HeldFile(NamedTuple):
     def __exit__(self, *_: object) -> None:
         os.close(self.descriptor)
 
-    def map(self) -> memoryview:
-        """Return the contents. They stay valid after the block, and writes do not reach the file."""
-        return pages.map_file(self.descriptor, mmap.MAP_PRIVATE)[: self.contents.size]
+    def map(self, flags: int = mmap.MAP_PRIVATE) -> memoryview:
+        """Return the contents, which outlast the block. By default, writes do not reach the file."""
+        return pages.map_file(self.descriptor, flags)[: self.contents.size]

@@ -9,14 +9,16 @@ storage by one node.
 """
 
 import contextlib
+import mmap
 import os
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from everstep.core.memory.parts import PartId
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.buffers import checksum
 from everstep.memory.nodes.pages import read_pages
+from everstep.memory.nodes.upload import Upload
 from everstep.storage.files import PartFile
 
 
@@ -35,6 +37,15 @@ class MappedParts:
             return self._mapped[part]
         with self._agent.open(part) as file:
             return file.map()
+
+    def upload(self, parts: Sequence[PartId]) -> Upload:
+        """Prepare copies to GPUs from these parts, which the agent must hold."""
+
+        def map_shared(number: int) -> memoryview:
+            with self._agent.open(parts[number]) as file:
+                return file.map(mmap.MAP_SHARED)
+
+        return Upload(map_shared)
 
     def is_intact(self, part: PartId, *, will_be_loaded: bool = False) -> bool:
         """Return whether the agent holds this part, with the right checksum."""

@@ -10,7 +10,7 @@ import torch
 from everstep.core.memory.parts import CheckpointId, PartId, home_of
 from everstep.memory.contents import tags
 from everstep.memory.contents.partitions import FlatState
-from everstep.memory.loaded_tensors import LoadedTensors
+from everstep.memory.loaded_tensors import LoadedTensors, Target
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.nodes.transfer import RemotePart
 from everstep.memory.resizing import trees
@@ -153,9 +153,10 @@ class FormerRanks:
     ) -> None:
         """Copy a block of a former rank's tensor, unless `target` has it from an earlier load."""
         source = (rank, node.path, tuple(it.start for it in block), target.shape, target.dtype)
-        if not self.loaded.has(source, target):
+        targets = {source: Target(target)}
+        if not self.loaded.unchanged(targets):
             self[rank].read_into(target, node, block, self._staging)
-            self.loaded.note_copy(source, target)
+            self.loaded.note_copies(targets)
 
 
 def _sharded_content(value: Any) -> Any:

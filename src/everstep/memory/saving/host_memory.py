@@ -7,6 +7,7 @@ that is equal on all ranks once, the rest of its ranks' state, and a replica of 
 from everstep.core.memory.history import Holdings
 from everstep.core.memory.messages import GetHoldings
 from everstep.core.memory.parts import replicated_node
+from everstep.memory.nodes import pinning
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
 from everstep.net.memory_file import free_memory_bytes
@@ -32,7 +33,9 @@ def why_too_small(agent: AgentClient, peers: Peers, own_bytes: int, shared_bytes
     needed = COPIES * (shared_bytes + by_node[peers.node] + replica_bytes)
     holdings = agent.ask(GetHoldings(), Holdings)
     held = holdings.total_bytes + holdings.unused_bytes
-    usable = int((free_memory_bytes() + held) * USABLE_SHARE)
+    free = free_memory_bytes()
+    retired = peers.all_reduce({peers.node: pinning.retired_bytes()}, _add, dict[int, int])
+    usable = int((free + held + retired[peers.node]) * USABLE_SHARE)
     reason = ""
     if needed > usable:
         reason = (

@@ -95,3 +95,20 @@ def samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.d
         start = values.storage_offset() + (elements - length) // 2
         samples[values.device, values.dtype].append(values.as_strided((length,), (1,), start))
     return {kind: torch.cat(pieces) for kind, pieces in samples.items()}
+
+
+@torch.no_grad()
+def spaced_samples_of(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return flat tensors with evenly spaced elements of this rank's values."""
+    samples = []
+    for plain in plain_tensors(tensor.detach()):
+        if plain.is_meta or plain.is_quantized or not plain.untyped_storage().nbytes():
+            continue
+        count = plain.numel()
+        # An odd stride does not stay in one column.
+        stride = count // SAMPLE_ELEMENTS | 1
+        if plain.is_contiguous() or is_dense(plain):
+            samples.append(plain.as_strided((count // stride,), (stride,)))
+        else:
+            samples.append(plain.take(torch.arange(0, count, stride, device=plain.device)))
+    return samples
