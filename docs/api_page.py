@@ -22,7 +22,7 @@ API = {
         "init_process_group": "",
         "Manager": (
             "steps epochs enumerate rank world_size is_main current_step register "
-            "register_state_dict_fn section evaluate allreduce process_group metrics report_error "
+            "register_state_dict_fn section evaluate save allreduce process_group metrics report_error "
             "errored num_participants participating_rank is_participating batches_committed "
             "start_step should_commit state_dict load_state_dict start leave_with_script drain "
             "shutdown"
@@ -45,7 +45,7 @@ API = {
     },
     "Checkpoints": {
         "Checkpointer": "failure",
-        "MemoryCheckpointer": "restore missing_objects skipped discard read epochs steps enumerate iter metrics",
+        "MemoryCheckpointer": "restore missing_objects skipped discard read epochs steps enumerate iter step metrics",
         "RngState": "",
     },
     "Trainer adapters": {

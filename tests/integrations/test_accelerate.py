@@ -203,3 +203,38 @@ def test_without_end_training_a_rejoined_group_ends_with_the_job_and_overwrites_
     assert "finished this job at step 12" in stderr_of(agent)
     for step in range(1, 13):
         assert json.loads((tmp_path / f"step_{step}/everstep.json").read_text())["step"] == step
+
+
+GATHERS = """
+import sys, torch
+from accelerate import Accelerator
+from everstep.integrations.accelerate import prepare
+
+accelerator = Accelerator(cpu=True)
+prepare(accelerator)
+net = torch.nn.Linear(4, 4)
+loaders = [torch.utils.data.DataLoader(torch.randn(16, 4), 4) for _ in range(2)]
+optimizer = torch.optim.SGD(net.parameters())
+net, optimizer, loader, validation = accelerator.prepare(net, optimizer, *loaders)
+for epoch in loader.epochs(1):
+    for x in loader:
+        features = net(x)
+        accelerator.gather({"loss": features.mean(), "each": features.mean(1, keepdim=True)})
+        getattr(accelerator, sys.argv[1])(features.detach())
+        accelerator.backward(features.square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        for x in validation:
+            accelerator.gather(net(x))
+    accelerator.gather(net(x))
+accelerator.end_training()
+"""
+
+
+@pytest.mark.parametrize(("method", "code"), [("gather", 90), ("gather_for_metrics", 0)])
+def test_only_a_gather_of_features_within_a_step_is_refused(spawn, tmp_path, method, code):
+    options = ("--replica-groups=auto", "--nproc-per-node=2", "--no-standby")
+    agent = start_agent(spawn, tmp_path, *options, script(tmp_path, GATHERS), method)
+
+    assert agent.wait(DEADLINE_S) == code, stderr_of(agent)
+    assert ("would not reach the other processes" in stderr_of(agent)) == bool(code)

@@ -10,9 +10,9 @@ import torch
 from everstep.integrations.replica_groups.trainer_saves import (
     Outcome,
     TrainerSaves,
-    replace_when_complete,
 )
 from everstep.replica_groups.manager import engine_of
+from everstep.replica_groups.whole_files import replace_when_complete
 from tests.support.kit.groups import DEADLINE_S, run_groups
 from tests.support.kit.loop import make_step, wrap
 

@@ -34,17 +34,25 @@ from everstep.integrations.replica_groups.trainer import (
     make_manager,
     warn_of_diverged,
 )
-from everstep.integrations.replica_groups.trainer_saves import TrainerSaves, replace_when_complete
+from everstep.integrations.replica_groups.trainer_saves import TrainerSaves
 from everstep.integrations.versions import check_version
 from everstep.replica_groups.ddp import DistributedDataParallel, reducer_of
 from everstep.replica_groups.engine.api import Trait
 from everstep.replica_groups.engine.state.live_state import check_sendable
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.replica_groups.optimizer import Optimizer
+from everstep.replica_groups.whole_files import replace_when_complete
 from everstep.settings.checks import check_flag
+from everstep.state.nested import tensors_in
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
 POSITION_FILE = "everstep.json"
+
+_GATHERS = (
+    "accelerator.gather() in a training step would not reach the other processes of the job. For a "
+    "loss that gathers, use in-memory checkpoints (`everstep help accelerate`). For a metric, call "
+    "accelerator.gather_for_metrics(), which returns this process's values"
+)
 
 log = logging.getLogger("everstep")
 
@@ -104,6 +112,8 @@ class Accelerated:
         # Under FSDP accelerate stays in charge of this group's ranks (huggingface/fsdp.py).
         if accelerator.distributed_type.value != "FSDP":
             self._take_over_ranks()
+        self._is_gathering_metrics = False
+        override_methods(accelerator, self.gather, self.gather_for_metrics)
         manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
 
     def _take_over_ranks(self) -> None:
@@ -177,6 +187,32 @@ class Accelerated:
     def no_sync(self, original: Callable[..., Any], model: Any) -> Any:
         return self._wrappers[model].no_sync() if model in self._wrappers else original(model)
 
+    def gather(self, original: Callable[..., Any], tensor: Any) -> Any:
+        """Raise ConfigError for a gather that a loss may need. One value for each sample is a log."""
+        has_rows = any(it.shape[1:].numel() > 1 for it in tensors_in(tensor))
+        if has_rows and not self._is_gathering_metrics and self._is_in_training_step():
+            settings = engine_of(self.manager).settings()
+            # Under FSDP, accelerate still gathers from this group's ranks.
+            is_alone = self._accelerator.distributed_type.value == "NO"
+            if settings.announced_groups > 1 or (is_alone and settings.group.size > 1):
+                raise ConfigError(_GATHERS)
+        return original(tensor)
+
+    def gather_for_metrics(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._is_gathering_metrics = True
+        try:
+            return original(*args, **kwargs)
+        finally:
+            self._is_gathering_metrics = False
+
+    def _is_in_training_step(self) -> bool:
+        is_training = any(model.training for model in self._wrappers)
+        return is_training and engine_of(self.manager).is_running and self._reads_training_data()
+
+    def _reads_training_data(self) -> bool:
+        """A trainer's training loader is not accelerate's, but its other loaders are."""
+        return self._accelerator.gradient_state.active_dataloader is None
+
     def _scaler_state(self) -> dict[str, Any]:
         return {} if self._accelerator.scaler is None else self._accelerator.scaler.state_dict()
 
@@ -236,6 +272,10 @@ class _ReplicaGroup(Accelerated):
     def _set_num_processes(self, count: int) -> None:
         for state in self._states:
             state.num_processes = count
+
+    def _reads_training_data(self) -> bool:
+        loader = self._accelerator.gradient_state.active_dataloader
+        return loader is not None and loader is self._loader
 
     def start(self) -> None:
         self.manager.start().leave_with_script()

@@ -24,9 +24,9 @@ from everstep.integrations.replica_groups.trainer import NOT_FINITE, FiniteWeigh
 from everstep.integrations.replica_groups.trainer_saves import (
     Outcome,
     TrainerSaves,
-    replace_when_complete,
 )
 from everstep.replica_groups.manager import Manager
+from everstep.replica_groups.whole_files import replace_when_complete
 from everstep.storage.damaged_files import is_damaged_zip, storage_error_in
 
 _NO_LAST = (

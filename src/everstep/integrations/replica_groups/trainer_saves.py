@@ -7,12 +7,8 @@ The rule is the Checkpointer's: a save that fails is logged, the job's status sh
 training continues. If the job's last save has failed, the job does not exit with 0.
 """
 
-import contextlib
 import enum
-import errno
 import logging
-import os
-import shutil
 import time
 from collections.abc import Callable
 from typing import Any
@@ -148,26 +144,6 @@ class TrainerSaves:
     def tell_agent(self) -> bool:
         """Tell the agent how the last save has ended. Return False if there is no agent."""
         return agent_notes.note_unsaved(self._unsaved)
-
-
-def replace_when_complete(
-    path: str, write: Callable[[str], object], rename: Callable[[str, str], object] = os.replace
-) -> None:
-    """Have `write` make a file beside `path`, and rename that. A link at `path` is not followed."""
-    folder, name = os.path.split(path)
-    partial = os.path.join(folder, f".{name}.partial")
-    try:
-        write(partial)
-        try:
-            rename(partial, path)
-        except OSError as error:
-            # Some mounts of object stores cannot rename. They show a file only once it is closed.
-            if error.errno not in (errno.ENOSYS, errno.EOPNOTSUPP):
-                raise
-            shutil.copyfile(partial, path)
-    finally:
-        with contextlib.suppress(OSError):
-            os.remove(partial)
 
 
 class LoggerGuard:

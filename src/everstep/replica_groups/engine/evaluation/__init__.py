@@ -1,6 +1,7 @@
 """Splits a validation among the replica groups, for `manager.evaluate`.
 
-Begin with evaluator.py, which the Engine calls. evaluation.py runs one validation.
+Begin with evaluator.py, which the Engine calls. evaluation.py runs one validation. joint_write.py
+uses the same members for `manager.save`.
 
 - A *share* is the batches that one group evaluates. Each group that made the latest step has one. A
   learner of that step has none, and only receives the result.

@@ -4,11 +4,14 @@ The groups exchange no message to agree on these. Each derives them from the las
 which it is given. evaluation.py then shares the batches out and adds the results up.
 """
 
+import collections
 from collections.abc import Callable
 
 from everstep.core.types import MemberId
 from everstep.replica_groups.engine.evaluation.evaluation import Evaluation
 from everstep.replica_groups.engine.evaluation.evaluation_buffers import EvaluationBuffers
+from everstep.replica_groups.engine.evaluation.evaluation_peers import EvaluationPeers
+from everstep.replica_groups.engine.evaluation.joint_write import write_jointly
 from everstep.replica_groups.engine.member.main_rank import MainRank
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.ranks.copies import Copies
@@ -30,7 +33,7 @@ class Evaluator:
         # True while `run` has put the lowest-ranked group's buffers into the modules.
         self.has_replaced_buffers = False
         # Together with the step, this gives each evaluation its name.
-        self._calls_since_step = 0
+        self._calls_since_step: collections.Counter[str] = collections.Counter()
         # The last committed step that this group took part in.
         self._last_commit: StepResult | None = None
         # A learner (a group that is catching up) drops out if the other groups do not begin the
@@ -38,13 +41,39 @@ class Evaluator:
         # time, up to a limit.
         self._times_dropped_out = 0
 
-    def next_name(self, last_commit: StepResult | None, step: int) -> str:
-        """Count an evaluation, and return a name for it that all groups agree on."""
+    def next_name(self, last_commit: StepResult | None, step: int, kind: str = "") -> str:
+        """Count a call of this kind, and return a name for it that all groups agree on."""
         if last_commit is not self._last_commit:
             self._last_commit = last_commit
-            self._calls_since_step = 0
-        self._calls_since_step += 1
-        return f"{step}.{self._calls_since_step}"
+            self._calls_since_step.clear()
+        self._calls_since_step[kind] += 1
+        return f"{kind}{step}.{self._calls_since_step[kind]}"
+
+    def write(
+        self,
+        name: str,
+        write: Callable[[], str],
+        *,
+        known_step: int,
+        runtime: MemberRuntime,
+        is_main: bool,
+    ) -> str:
+        """Have one group call `write`, and return why it has failed, or "" (joint_write.py)."""
+        members, learners = self._members(known_step)
+        is_expected = runtime.view().member in (*members, *learners)
+        peers = EvaluationPeers(runtime, members, learners, name, self._settle)
+        # A group that has just rejoined is on its own, and must not overwrite the others' file.
+        return write_jointly(runtime, peers, write if is_expected or is_main else str)
+
+    def _members(self, known_step: int) -> tuple[tuple[MemberId, ...], tuple[MemberId, ...]]:
+        """Return the groups that have made the last committed step, and its learners.
+
+        If this group has missed that step, the others do not expect it. Both are then empty, and it
+        works alone.
+        """
+        if self._last_commit is None or self._last_commit.step != known_step:
+            return (), ()
+        return self._main_rank.last_members, self._last_commit.listeners
 
     def run[Result](
         self,
@@ -68,12 +97,7 @@ class Evaluator:
         lowest-ranked group.
         """
         group_peers = None if copies is None else copies.group_peers
-        # If this group has missed the last committed step, the other groups do not expect it in the
-        # evaluation. With empty `members` and `learners`, it then evaluates all batches alone.
-        members: tuple[MemberId, ...] = ()
-        learners: tuple[MemberId, ...] = ()
-        if self._last_commit is not None and self._last_commit.step == known_step:
-            members, learners = self._main_rank.last_members, self._last_commit.listeners
+        members, learners = self._members(known_step)
         evaluation = Evaluation(
             runtime, members, name, self._settle, group_peers, learners, self._times_dropped_out
         )
