@@ -16,7 +16,6 @@ import contextlib
 import dataclasses
 import functools
 import gc
-import inspect
 import logging
 import queue
 import threading
@@ -59,6 +58,7 @@ from everstep.monitor.fork_server import check_main_guard
 from everstep.settings.checks import check_count, check_duration
 from everstep.settings.config import own_group
 from everstep.settings.worker_environment import restored_rank, set_rank
+from everstep.signatures import signature_of
 from everstep.torch_private.backends import Store
 from everstep.torch_private.script_groups import (
     destroy_process_groups,
@@ -177,7 +177,7 @@ class restartable:  # noqa: N801  # used like a function
             check_duration("hang_timeout_s", self.hang_timeout_s)
 
     def __call__[Result](self, function: Callable[..., Result]) -> Callable[..., Result]:
-        names = list(inspect.signature(function).parameters)
+        names = list(signature_of(function).parameters)
         position = names.index("attempt") if "attempt" in names else None
 
         @functools.wraps(function)

@@ -20,6 +20,7 @@ from torch.distributed import distributed_c10d as c10d
 from everstep.replica_groups.members_group import MembersGroup
 from everstep.replica_groups.world.functions import broadcast_objects, scatter_objects
 from everstep.replica_groups.world.world_group import WorldGroup
+from everstep.signatures import signature_of
 from everstep.torch_private.c10d_functions import replace_body
 from everstep.torch_private.patches import Undo
 
@@ -41,7 +42,7 @@ def keep_object_collectives_whole() -> Undo:
 
 
 def _run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    arguments = inspect.signature(function).bind(*args, **kwargs).arguments
+    arguments = signature_of(function).bind(*args, **kwargs).arguments
     torchs_call = functools.partial(inspect.unwrap(function), *args, **kwargs)
     group = arguments.get("group") or dist.group.WORLD
     if not isinstance(group, MembersGroup):

@@ -6,7 +6,6 @@ to its count. That is possible if it is the optimizer's only scheduler, and need
 """
 
 import copy
-import inspect
 import math
 import warnings
 from collections.abc import Collection, Mapping
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
+from everstep.signatures import signature_of
 from everstep.state.object_settings import Setting, settings_in, tables_of
 from everstep.state.optimizer_settings import scheduled_keys
 from everstep.state.param_groups import groups_of
@@ -156,7 +156,7 @@ def can_replay(optimizer: Snapshot, scheduler: Snapshot) -> bool:
 def needs_metric(scheduler: Any) -> bool:
     """Return whether `step()` needs an argument, as that of ReduceLROnPlateau does."""
     try:
-        inspect.signature(getattr(scheduler, "step", lambda: None)).bind()
+        signature_of(getattr(scheduler, "step", lambda: None)).bind()
     except TypeError:
         return True
     return False

@@ -8,10 +8,10 @@ of its module, which it looks up at every call, and which does all the collectiv
 """
 
 import contextlib
-import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from everstep.signatures import signature_of
 from everstep.torch_private.patches import Undo, replace
 
 # This is given torch's private function, and the arguments of the call by their names.
@@ -30,7 +30,7 @@ def intercept_dcp(*, save: Handler, load: Handler) -> Undo:
 
 
 def _handled(function: Callable[..., Any], handler: Handler) -> Callable[..., Any]:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     return lambda *args, **kwargs: handler(function, signature.bind(*args, **kwargs).arguments)
 
 

@@ -4,7 +4,6 @@ The engine's own `state_dict()` has neither the optimizer nor the float32 master
 `save_checkpoint()` makes many collectives. So this file accesses the engine's attributes directly.
 """
 
-import inspect
 import math
 import sys
 from collections.abc import Mapping
@@ -19,6 +18,7 @@ from everstep.memory.contents.differences import require_equal, shapes_in
 from everstep.memory.contents.modules import is_partitioned, module_adapter
 from everstep.memory.contents.optimizers import OptimizerAdapter, unwrapped
 from everstep.memory.contents.partitions import describe
+from everstep.signatures import signature_of
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.optimizers import parameters_of
 
@@ -220,7 +220,7 @@ def _load_wrapper(optimizer: Any, saved: dict[str, Any]) -> None:
     if "loss_scaler" in saved:
         vars(optimizer.loss_scaler).update(saved["loss_scaler"])
         state["loss_scaler"] = optimizer.loss_scaler
-    if "load_from_fp32_weights" in inspect.signature(optimizer.load_state_dict).parameters:
+    if "load_from_fp32_weights" in signature_of(optimizer.load_state_dict).parameters:
         # It takes a list with each rank's state, and reads only its own.
         ranks = dist.get_world_size(optimizer.dp_process_group)
         optimizer.load_state_dict([state] * ranks, load_from_fp32_weights=True)

@@ -4,7 +4,6 @@ That is possible for one of torch's own classes whose parameters are all in the 
 other is a late object, which only the script can make.
 """
 
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +11,7 @@ import msgspec
 import torch
 from torch.optim import Optimizer
 
+from everstep.signatures import signature_of
 from everstep.state.manifest import SCALARS
 from everstep.state.packing import pack, unpack
 
@@ -36,7 +36,7 @@ def recipe_of(optimizer: Optimizer, modules: Modules) -> Recipe | None:
         return None
     if (groups := groups_in(optimizer, modules)) is None:
         return None
-    accepted = inspect.signature(kind).parameters
+    accepted = signature_of(kind).parameters
     return Recipe(groups, pack({k: it for k, it in optimizer.defaults.items() if k in accepted}))
 
 

@@ -5,7 +5,6 @@ Depending on the loader, it skips indices (MapReader), loads a `state_dict()` (S
 reads and discards batches (LoaderReader).
 """
 
-import inspect
 import weakref
 from typing import Any
 
@@ -22,6 +21,7 @@ from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_count
 from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.objects import Objects
+from everstep.signatures import signature_of
 from everstep.state.datasets_nodes import is_hugging_face_stream, stream_of
 from everstep.state.stateful import has_state_dict
 from everstep.state.stream_buffers import are_buffers_followed, follow_buffers
@@ -94,7 +94,7 @@ def _has_state(it: Any) -> bool:
     if not has_state_dict(it):
         return False
     try:
-        inspect.signature(it.state_dict).bind()
+        signature_of(it.state_dict).bind()
     except TypeError:
         return False
     except ValueError:

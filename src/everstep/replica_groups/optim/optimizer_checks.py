@@ -1,6 +1,5 @@
 """Raises ConfigError, with a remedy, for optimizers and schedulers that es.Optimizer cannot use."""
 
-import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -12,6 +11,7 @@ from everstep.replica_groups.members_group import (
     MembersGroup,
     refuse_shards_across_groups,
 )
+from everstep.signatures import signature_of
 from everstep.state.optimizers import is_zero_redundancy
 
 
@@ -64,7 +64,7 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
 def required_arguments(function: Callable[..., object]) -> list[str]:
     return [
         parameter.name
-        for parameter in inspect.signature(function).parameters.values()
+        for parameter in signature_of(function).parameters.values()
         if parameter.default is parameter.empty
         and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]

@@ -22,6 +22,7 @@ import torch.distributed as dist
 from everstep.errors import ConfigError
 from everstep.replica_groups.members_group import SHARD_WITHIN_A_GROUP
 from everstep.replica_groups.world.world_group import WorldGroup
+from everstep.signatures import signature_of
 from everstep.torch_private.c10d_functions import allow_monitored_barrier, replace_body
 from everstep.torch_private.patches import Undo
 
@@ -62,7 +63,7 @@ def install(group: WorldGroup) -> Undo:
 def _called_by_name(
     function: Callable[..., Any], body: Callable[..., Any], world: WorldGroup
 ) -> Callable[..., Any]:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     return lambda *args, **kwargs: body(world, **signature.bind(*args, **kwargs).arguments)
 
 
