@@ -288,6 +288,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
+    (rules.annotations_are_not_evaluated, "signatures.py", "import inspect\ninspect.signature(f)"),
     (rules.torch_is_patched_in_one_folder, "replica_groups/a.py", "import torch\nself.a = torch.a"),
     (rules.introspection_stays_in_its_files, "replica_groups/optimizer.py", "frame.f_code"),
     (
