@@ -31,18 +31,18 @@ import torch.distributed as dist
 
 import everstep as es
 from everstep.core.memory.parts import CheckpointId, PartId, parts_at
-from everstep.memory.contents import tags
-from everstep.memory.contents.assembly import length_of, place_of
 from everstep.memory.nodes.buffers import Buffer
 from everstep.memory.nodes.peers import CHILDREN_MAX
-from everstep.memory.random_state import get_states
 from everstep.memory.resizing.generators import Hashes
 from everstep.memory.resizing.per_rank import Rules
 from everstep.memory.resizing.resize import RankRecord, Resize
 from everstep.memory.resizing.survey import Survey
 from everstep.memory.state_files import StateView
+from everstep.state.contents import tags
+from everstep.state.contents.assembly import length_of, place_of
 from everstep.state.generators import global_generators
 from everstep.state.manifest import Tagged
+from everstep.state.random_state import get_states
 
 LAYERS = 64
 COLUMNS = 1024

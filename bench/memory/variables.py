@@ -19,12 +19,12 @@ import msgspec
 import torch
 from torch import nn
 
-from everstep.memory.found.found_state import FoundState
-from everstep.memory.found.rules import Rules
-from everstep.memory.found.script import Script
 from everstep.memory.nodes.buffers import Buffer
-from everstep.memory.objects import Objects
 from everstep.memory.state_files import StateView
+from everstep.state.found.found_state import FoundState
+from everstep.state.found.rules import Rules
+from everstep.state.found.script import Script
+from everstep.state.objects import Objects
 
 SAVES = 30
 WIDTH = 16

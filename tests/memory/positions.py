@@ -21,11 +21,11 @@ from everstep.memory.loaders.iterators import IteratorOptions, IteratorPosition,
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
 from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.objects import Objects
-from everstep.memory.random_state import get_states, set_states
 from everstep.settings.worker_environment import memory_server_address
 from everstep.state.batch_checksum import checksum_of
 from everstep.state.generators import global_generators
+from everstep.state.objects import Objects
+from everstep.state.random_state import get_states, set_states
 from tests.memory.loader_kinds import KINDS, LOADS, SAMPLES
 
 PASSES = 2

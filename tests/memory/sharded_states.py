@@ -26,10 +26,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_map_only
 
 from everstep.errors import ConfigError
-from everstep.memory.contents.dtensors import describe
 from everstep.memory.merge import merge_ranks
-from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
+from everstep.state.contents.dtensors import describe
+from everstep.state.objects import Objects
 from tests.memory.states import load, saved, views
 
 assert_equal = functools.partial(torch.testing.assert_close, rtol=0, atol=0)

@@ -1,8 +1,8 @@
 """Saves objects into a checkpoint's files and loads them again, without an agent."""
 
 from everstep.memory.nodes.buffers import Buffer
-from everstep.memory.objects import Objects
 from everstep.memory.state_files import StateView, read_state
+from everstep.state.objects import Objects
 
 
 def saved(objects, slices=0):

@@ -11,9 +11,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from everstep.errors import StateMismatch
-from everstep.memory.objects import Objects
 from everstep.memory.resuming.script_edits import ScriptEdits
 from everstep.memory.state_files import read_state
+from everstep.state.objects import Objects
 from tests.memory.states import saved, views
 
 

@@ -9,12 +9,12 @@ from torch.optim import lr_scheduler as lrs
 
 from everstep.errors import StateMismatch
 from everstep.memory.loaded_tensors import LoadedTensors
-from everstep.memory.objects import Objects
 from everstep.memory.resuming.adapted_lengths import adapted_length
 from everstep.memory.resuming.epoch_length import EpochLength, EpochPosition
 from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.resuming.script_changes import ScriptChanges
 from everstep.memory.state_files import read_state
+from everstep.state.objects import Objects
 from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
 from tests.memory.states import saved, views
 

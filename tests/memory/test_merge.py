@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from everstep.errors import ConfigError
-from everstep.memory.contents import tags
 from everstep.memory.merge import merge_ranks
+from everstep.state.contents import tags
 from everstep.state.manifest import Tagged
 from tests.memory import sharded_states
 from tests.memory.states import saved, views

@@ -20,8 +20,8 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from everstep.errors import ConfigError, StateMismatch
 from everstep.memory.checks.unrestorable import Unrestorable
-from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
+from everstep.state.objects import Objects
 from tests.memory.states import load, saved
 
 Point = collections.namedtuple("Point", "x y")

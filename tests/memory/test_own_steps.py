@@ -5,8 +5,8 @@ import torch
 
 import everstep as es
 from everstep.memory.live_state import GRADIENTS, LiveState
-from everstep.memory.objects import Objects
 from everstep.memory.unseen_updates import UnseenUpdates
+from everstep.state.objects import Objects
 from tests.memory.states import load, saved
 
 SOAK = pytest.mark.soak

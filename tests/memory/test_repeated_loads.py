@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from everstep.memory.loaded_tensors import LoadedTensors
-from everstep.memory.objects import Objects
 from everstep.memory.state_files import read_state
+from everstep.state.objects import Objects
 from tests.memory.states import saved, views
 
 ELEMENTS = 1 << 16

@@ -5,8 +5,8 @@ from types import SimpleNamespace as Thing
 
 import pytest
 
-from everstep.memory.contents.differences import AllowedDifferences
 from everstep.memory.merge import merge_ranks
+from everstep.state.contents.differences import AllowedDifferences
 from tests.memory.states import load, saved, views
 
 WORDS = {f"word{number}": number for number in range(2000)}

@@ -8,7 +8,7 @@ import torch
 from torch.optim.lr_scheduler import ExponentialLR
 
 import everstep as es
-from everstep.memory.objects import Objects
+from everstep.state.objects import Objects
 from everstep.state.optimizers import load_optimizer
 from tests.memory.states import load, saved
 from tests.replica_groups.recovery.trees import assert_same

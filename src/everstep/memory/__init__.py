@@ -26,15 +26,11 @@ They use these:
     errors.py           the errors that it gets
     stop_signal.py      turns the agent's signals into a stop
     broken_weights.py   ends a training whose weights are NaN, or differ between the ranks
-    objects.py          reads and loads the state of the script's objects
-    found/              finds the script's variables that its loop changes
-    script_state.py     connects that search with a session
-    live_state.py       those objects with their unused gradients
-    contents/           what is stored for each kind of object and value
+    script_state.py     connects the search for the script's variables (state/found/) with a session
+    live_state.py       the script's objects (state/objects.py) with their unused gradients
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     other_optimizers.py follows those that the script has made later
     unseen_updates.py   notices a loop that trains without either, and without `memory.step()`
-    random_state.py     the states of random number generators
     loaders/            continues a range or a loader at a position
     state_files.py      copies tensors into a checkpoint's files, and back
     loaded_tensors.py   spares a second load the tensors that have not changed

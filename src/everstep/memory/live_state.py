@@ -3,8 +3,8 @@
 import contextlib
 from collections.abc import Collection, Iterator
 
-from everstep.memory.objects import Objects
 from everstep.memory.optimizer_steps import OptimizerSteps
+from everstep.state.objects import Objects
 
 # The state's key for gradients that no optimizer step has used yet. No object has this name.
 GRADIENTS = ""

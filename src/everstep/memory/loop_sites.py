@@ -4,7 +4,7 @@ A later training loop becomes a stage of its own. A restart tells the stages apa
 so each must have its own *site*: the lines of the script that lead to it.
 """
 
-from everstep.memory.found.script import Script
+from everstep.state.found.script import Script
 from everstep.state.inspection.frames import outside_frames
 
 Site = tuple[tuple[str, int], ...]

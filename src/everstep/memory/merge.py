@@ -14,14 +14,14 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.memory.contents import references, tags
-from everstep.memory.contents.assembly import Assembly, ShardTag, have_equal_bytes
-from everstep.memory.contents.decoder import Decoder
-from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
-from everstep.memory.contents.partitions import FlatState
 from everstep.memory.host_reader import HostReader
 from everstep.memory.state_files import File
 from everstep.state import whole_state
+from everstep.state.contents import references, tags
+from everstep.state.contents.assembly import Assembly, ShardTag, have_equal_bytes
+from everstep.state.contents.decoder import Decoder
+from everstep.state.contents.encoder import DICTS, SEQUENCES, sequence_like
+from everstep.state.contents.partitions import FlatState
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.optimizers import is_standard

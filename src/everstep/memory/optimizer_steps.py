@@ -12,8 +12,8 @@ from typing import NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from everstep.memory.contents import deepspeed
-from everstep.memory.contents.in_place import overwrite
+from everstep.state.contents import deepspeed
+from everstep.state.contents.in_place import overwrite
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import groups_of
 from everstep.state.sharded import local_of

@@ -9,9 +9,9 @@ from collections.abc import Collection
 
 from torch.optim import Optimizer
 
-from everstep.memory.found.rules import Names
-from everstep.memory.objects import Objects
+from everstep.state.found.rules import Names
 from everstep.state.inspection.script_variables import find_objects
+from everstep.state.objects import Objects
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import groups_of
 

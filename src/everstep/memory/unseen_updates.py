@@ -8,8 +8,8 @@ import math
 
 import torch
 
-from everstep.memory.objects import Objects
 from everstep.state.inspection.parameter_bytes import spaced_samples_of
+from everstep.state.objects import Objects
 
 # Most parameters must change in each of this many successive iterations. A loop may do that once
 # without training, for example to initialize the weights from its first batch.

@@ -5,12 +5,15 @@
 - The regions are laid end to end and cut into *chunks*. A *piece* is what a chunk has of one
   region (chunk_plan.py).
 
+objects.py reads and loads the state of the script's objects, and contents/ says what is stored for
+each kind of object and value. found/ finds the script's variables that its loop changes.
 optimizers.py loads an optimizer exactly, and param_groups.py keeps its parameter groups in place.
 object_settings.py defines a setting, setting_edits.py applies edited ones after a load, and
 schedules.py advances a new schedule to a saved count, with schedule_formulas.py.
 seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 state_rule.py decides when a loader's `state_dict()` is trusted. generators.py saves and restores
-random number generators. inspection/ finds the state that a script has not registered.
+random number generators, and random_state.py those of the process. inspection/ finds the objects
+that a script has not registered.
 chosen_seed.py tells whether the user has chosen a seed.
 compared_int.py has an integer that reports the bound of a `while` loop.
 datasets_shuffle.py resumes a shuffled Hugging Face stream, whose parts datasets_nodes.py finds.

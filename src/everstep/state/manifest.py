@@ -103,7 +103,7 @@ class Sharded(msgspec.Struct, frozen=True):
 
 
 class Tagged(msgspec.Struct, frozen=True):
-    """A value together with a struct that says what it stands for (memory/contents/tags.py)."""
+    """A value together with a struct that says what it stands for (state/contents/tags.py)."""
 
     tag: Any
     content: Any

@@ -9,6 +9,10 @@ from tests.support.kit.agents import ROOT
 SOURCES = (
     "memory/**/*.py",
     "core/memory/*.py",
+    "state/found/*.py",
+    "state/contents/*.py",
+    "state/objects.py",
+    "state/random_state.py",
     "integrations/memory/*.py",
     "integrations/*/memory*.py",
 )

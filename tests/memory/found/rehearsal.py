@@ -7,13 +7,13 @@ import textwrap
 import msgspec
 import torch
 
-from everstep.memory.found.found_state import FoundState, Resume
-from everstep.memory.found.record import Record
-from everstep.memory.found.rules import Rules
-from everstep.memory.found.script import Script
 from everstep.memory.nodes.buffers import Buffer
-from everstep.memory.objects import Objects
 from everstep.memory.state_files import StateView, read_state
+from everstep.state.found.found_state import FoundState, Resume
+from everstep.state.found.record import Record
+from everstep.state.found.rules import Rules
+from everstep.state.found.script import Script
+from everstep.state.objects import Objects
 
 # The search then takes this file for a part of Everstep, as it does the real loops.
 __name__ = "everstep.rehearsal"

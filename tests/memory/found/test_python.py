@@ -2,9 +2,9 @@
 
 SCRIPT = """
 import contextlib
-from everstep.memory.found.liveness import flow_of
-from everstep.memory.found.self_test import does_search_work
-from everstep.memory.found.source import source_of
+from everstep.state.found.liveness import flow_of
+from everstep.state.found.self_test import does_search_work
+from everstep.state.found.source import source_of
 from everstep.state.inspection.frames import stack
 
 def loop(expected):

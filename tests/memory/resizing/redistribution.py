@@ -18,10 +18,10 @@ from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.position_tracker import PositionTracker, ReaderPosition
 from everstep.memory.loaders.reader_bookmark import END
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.objects import Objects
-from everstep.memory.random_state import get_states
 from everstep.settings.worker_environment import memory_server_address
 from everstep.state.generators import global_generators
+from everstep.state.objects import Objects
+from everstep.state.random_state import get_states
 
 SAMPLES = 60
 DATA = list(range(SAMPLES))

@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from everstep.core.memory.parts import home_of, origin_of, predecessors_of
-from everstep.memory.contents import tags
-from everstep.memory.contents.assembly import place_of
 from everstep.memory.options import Rule
-from everstep.memory.random_state import on_gpu
 from everstep.memory.resizing.generators import Hashes, new_seed
 from everstep.memory.resizing.per_rank import Rules
 from everstep.memory.resizing.shard_plan import plan
+from everstep.state.contents import tags
+from everstep.state.contents.assembly import place_of
+from everstep.state.random_state import on_gpu
 
 ROWS = tags.MeshPlacement("shard", 0)
 COLUMNS = tags.MeshPlacement("shard", 1)

@@ -6,7 +6,7 @@ from typing import Any
 
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.memory.steps import TrainerSteps
-from everstep.memory.contents.modules import module_adapter
+from everstep.state.contents.modules import module_adapter
 
 # The hooks of Lightning's own classes save nothing that an in-memory checkpoint lacks.
 _LIBRARIES = ("lightning", "pytorch_lightning", "everstep")

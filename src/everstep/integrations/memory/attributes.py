@@ -14,10 +14,10 @@ from collections.abc import Collection
 
 import torch
 
-from everstep.memory.objects import Objects
-from everstep.memory.random_state import get_state, is_generator
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import samples_of
+from everstep.state.objects import Objects
+from everstep.state.random_state import get_state, is_generator
 from everstep.state.stateful import has_state_dict
 
 # These bound the sample that is taken of each attribute: how deeply containers are followed, how
@@ -97,7 +97,7 @@ def _sample(value: object, saved: set[int], depth: int) -> object:
         return None
     if is_generator(value):
         return get_state(value)
-    # In-memory checkpoints require NumPy, and memory/random_state.py has imported it.
+    # In-memory checkpoints require NumPy, and state/random_state.py has imported it.
     if isinstance(value, sys.modules["numpy"].ndarray):
         return value.flat[:: max(1, value.size // ELEMENTS_MAX)].tobytes()
     if isinstance(value, torch.Tensor):

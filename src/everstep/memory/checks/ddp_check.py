@@ -14,10 +14,10 @@ import xxhash
 from torch.nn.parallel import DistributedDataParallel
 
 from everstep.memory.nodes.peers import Peers
-from everstep.memory.objects import Objects
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, values_in_memory
 from everstep.state.inspection.script_variables import find_objects
+from everstep.state.objects import Objects
 from everstep.torch_private.modules import without_wrappers
 
 # A parameter's *id* is a hash of its name, and of the ranks among which DDP replicates it. The key

@@ -7,11 +7,11 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
-from everstep.memory.contents import megatron
-from everstep.memory.contents.adapters import adapter_of
-from everstep.memory.contents.encoder import Encoder
-from everstep.memory.objects import Objects
+from everstep.state.contents import megatron
+from everstep.state.contents.adapters import adapter_of
+from everstep.state.contents.encoder import Encoder
 from everstep.state.inspection.script_variables import STATEFUL, find_objects
+from everstep.state.objects import Objects
 from everstep.state.stateful import has_state_dict
 from everstep.torch_private.loaders import LoaderIterator
 

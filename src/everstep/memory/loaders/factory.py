@@ -20,9 +20,9 @@ from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
 from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.objects import Objects
 from everstep.signatures import signature_of
 from everstep.state.datasets_nodes import is_hugging_face_stream, stream_of
+from everstep.state.objects import Objects
 from everstep.state.stateful import has_state_dict
 from everstep.state.stream_buffers import are_buffers_followed, follow_buffers
 from everstep.torch_private.loaders import is_plain_map_loader, why_not_plain

@@ -13,7 +13,7 @@ import msgspec
 
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import Leftovers
-from everstep.memory.random_state import States
+from everstep.state.random_state import States
 
 
 class NextPass(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,10 +13,10 @@ import msgspec
 
 from everstep.memory.loaders.libraries import is_mosaic_dataset
 from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
-from everstep.memory.objects import Objects
-from everstep.memory.random_state import generators_in, get_states, set_states
 from everstep.state.datasets_nodes import is_hugging_face_stream
+from everstep.state.objects import Objects
 from everstep.state.packing import pack, unpack
+from everstep.state.random_state import generators_in, get_states, set_states
 from everstep.state.stateful import has_state_dict
 
 NESTED_SAMPLERS_MAX = 8

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from everstep.memory.loaders.libraries import is_prepared
-from everstep.memory.objects import Objects
+from everstep.state.objects import Objects
 from everstep.state.stateful import has_state_dict
 
 READS_WATCHED = 3

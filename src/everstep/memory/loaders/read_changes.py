@@ -15,10 +15,10 @@ import numpy
 import torch
 
 from everstep.errors import ConfigError
-from everstep.memory.contents.encoder import Encoder
 from everstep.memory.live_state import LiveState
 from everstep.memory.resizing import trees
 from everstep.memory.resizing.per_rank import in_place_of, pack_values, unpack_values
+from everstep.state.contents.encoder import Encoder
 from everstep.state.manifest import SCALARS
 
 # An array of integers is followed up to this size. One of floats must have a single element, since

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from everstep.memory.loaders.parts import samplers_of
 from everstep.memory.loaders.reader_bookmark import OrderKind, ReaderBookmark
-from everstep.memory.random_state import get_state, set_state
+from everstep.state.random_state import get_state, set_state
 
 # `Parts` gives the sampler's generator this name.
 _SAMPLER_GENERATOR = "sampler0.generator"

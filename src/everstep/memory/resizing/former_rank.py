@@ -8,13 +8,13 @@ from typing import Any
 import torch
 
 from everstep.core.memory.parts import CheckpointId, PartId, home_of
-from everstep.memory.contents import tags
-from everstep.memory.contents.partitions import FlatState
 from everstep.memory.loaded_tensors import LoadedTensors, Target
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.nodes.transfer import RemotePart
 from everstep.memory.resizing import trees
 from everstep.memory.state_files import StoredRank
+from everstep.state.contents import tags
+from everstep.state.contents.partitions import FlatState
 from everstep.state.layout import as_bytes, view_of
 from everstep.state.manifest import DTYPES, TensorNode
 from everstep.state.snapshot import memory_of

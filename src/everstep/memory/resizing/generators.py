@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import xxhash
 
 from everstep.memory.nodes.peers import Peers
-from everstep.memory.random_state import States, state_for_seed
+from everstep.state.random_state import States, state_for_seed
 
 
 class Hashes(NamedTuple):

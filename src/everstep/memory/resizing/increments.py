@@ -16,8 +16,8 @@ from typing import Any
 from torch.optim.lr_scheduler import ChainedScheduler
 
 from everstep.errors import StateMismatch
-from everstep.memory.objects import Objects
 from everstep.memory.resizing.per_rank import Rules
+from everstep.state.objects import Objects
 from everstep.torch_private.schedulers import count_in
 
 # The counters are read after this many steps that follow a start, a resume or a save.

@@ -5,12 +5,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from everstep.memory.contents import deepspeed, tags
-from everstep.memory.contents.partitions import FlatState, describe
-from everstep.memory.found.source import assigned_per_sample
 from everstep.memory.loaders.read_ahead import ADVANCE_IN_BODY, Integers
-from everstep.memory.objects import Objects
+from everstep.state.contents import deepspeed, tags
+from everstep.state.contents.partitions import FlatState, describe
+from everstep.state.found.source import assigned_per_sample
 from everstep.state.manifest import TensorNode
+from everstep.state.objects import Objects
 from everstep.torch_private.modules import flat_parameters
 
 _FSDP1 = "is sharded by FSDP1. Use fully_shard"

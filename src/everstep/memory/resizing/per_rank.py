@@ -14,14 +14,14 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from everstep.errors import StateMismatch
-from everstep.memory.contents import references, tags
-from everstep.memory.contents.encoder import DICTS, sequence_like
-from everstep.memory.contents.wrappers import unwrapped_name
-from everstep.memory.objects import Objects
 from everstep.memory.options import Rule
 from everstep.memory.resizing import trees
+from everstep.state.contents import references, tags
+from everstep.state.contents.encoder import DICTS, sequence_like
+from everstep.state.contents.wrappers import unwrapped_name
 from everstep.state.layout import as_bytes, lay_out, view_of
 from everstep.state.manifest import Limits, Tagged, TensorNode, build, decode, encode
+from everstep.state.objects import Objects
 from everstep.state.snapshot import memory_of
 from everstep.torch_private.modules import without_wrappers
 

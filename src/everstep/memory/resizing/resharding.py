@@ -13,16 +13,16 @@ import msgspec
 import torch
 
 from everstep.errors import StateMismatch
-from everstep.memory.contents import tags
-from everstep.memory.contents.assembly import length_of, place_of
-from everstep.memory.contents.differences import require_equal
-from everstep.memory.contents.partitions import FlatState, holders_of
-from everstep.memory.contents.wrappers import unwrapped_name
 from everstep.memory.resizing import trees
 from everstep.memory.resizing.former_rank import FormerRanks
 from everstep.memory.resizing.shard_plan import plan
 from everstep.memory.resizing.survey import Survey
 from everstep.memory.resizing.zero_partitions import repartition
+from everstep.state.contents import tags
+from everstep.state.contents.assembly import length_of, place_of
+from everstep.state.contents.differences import require_equal
+from everstep.state.contents.partitions import FlatState, holders_of
+from everstep.state.contents.wrappers import unwrapped_name
 from everstep.state.manifest import DTYPES, Tagged, TensorNode
 
 _Layout = tuple[tags.Mesh, tuple[tags.MeshPlacement, ...]]

@@ -8,8 +8,8 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from everstep.memory.contents import tags
-from everstep.memory.contents.assembly import Ranges, chunk_of, length_of, place_of, slices_of
+from everstep.state.contents import tags
+from everstep.state.contents.assembly import Ranges, chunk_of, length_of, place_of, slices_of
 
 
 class Block(NamedTuple):

@@ -5,8 +5,8 @@ import copy
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from everstep.memory.contents import tags
-from everstep.memory.contents.encoder import DICTS, SEQUENCES, sequence_like
+from everstep.state.contents import tags
+from everstep.state.contents.encoder import DICTS, SEQUENCES, sequence_like
 from everstep.state.manifest import SCALARS, Tagged
 
 # These are the keys that lead to a value. A `_Level` is one that only the encoding has.

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 from everstep.errors import StateMismatch
-from everstep.memory.contents import tags
-from everstep.memory.contents.partitions import (
+from everstep.state.contents import tags
+from everstep.state.contents.partitions import (
     OF_THESE_RANKS,
     FlatState,
     copied,

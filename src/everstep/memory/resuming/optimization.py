@@ -6,7 +6,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from everstep.memory.contents import deepspeed
+from everstep.state.contents import deepspeed
 from everstep.state.object_settings import is_scheduler
 from everstep.state.param_groups import groups_of
 

@@ -19,7 +19,6 @@ from everstep.core.memory.choice import Bounds
 from everstep.core.memory.messages import LogOnce
 from everstep.errors import StateMismatch
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.objects import Objects
 from everstep.memory.options import Options
 from everstep.memory.resizing import rank_schedules
 from everstep.memory.resizing.rank_schedules import RankSchedule
@@ -31,6 +30,7 @@ from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.script_state import ScriptState
 from everstep.settings.redaction import redacted_words
 from everstep.state.object_settings import Setting
+from everstep.state.objects import Objects
 from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
 from everstep.torch_private.tracing import untraced
 

@@ -10,18 +10,18 @@ undone, as in an undisturbed run.
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from everstep.memory.contents.encoder import Encoder
 from everstep.memory.loaded_tensors import (
     COMPARED_BYTES_MIN,
     LoadedTensors,
     RegionChecksums,
     region_checksums,
 )
-from everstep.memory.objects import Objects
 from everstep.memory.state_files import keys_of
+from everstep.state.contents.encoder import Encoder
 from everstep.state.layout import as_bytes, lay_out
 from everstep.state.manifest import encode
 from everstep.state.object_settings import Setting, Table, differ, settings_in, tables_of
+from everstep.state.objects import Objects
 
 _MISSING = object()
 

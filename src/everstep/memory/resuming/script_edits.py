@@ -16,15 +16,15 @@ import msgspec
 import xxhash
 
 from everstep.core.memory.messages import LogOnce
-from everstep.memory.contents import tags
-from everstep.memory.contents.adapters import DataAdapter, adapter_of
-from everstep.memory.contents.differences import AllowedDifferences
-from everstep.memory.contents.encoder import DICTS, SEQUENCES, Encoder
-from everstep.memory.objects import Objects
-from everstep.memory.random_state import is_generator
+from everstep.state.contents import tags
+from everstep.state.contents.adapters import DataAdapter, adapter_of
+from everstep.state.contents.differences import AllowedDifferences
+from everstep.state.contents.encoder import DICTS, SEQUENCES, Encoder
 from everstep.state.layout import join
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.objects import Objects
 from everstep.state.optimizer_settings import Settings
+from everstep.state.random_state import is_generator
 
 KEYS_SHOWN_MAX = 20
 

@@ -11,8 +11,8 @@ import xxhash
 
 from everstep.core.memory.messages import BeginWithWeights, EndLoop
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.objects import Objects
 from everstep.state.inspection.parameter_bytes import float_values
+from everstep.state.objects import Objects
 
 # A digest covers this many elements, evenly spread, so its cost does not grow with a parameter.
 ELEMENTS = 64

@@ -19,9 +19,9 @@ from everstep.errors import RecoveryFailed
 from everstep.memory.errors import directory_error, failing_with_peers
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
-from everstep.memory.objects import Objects
 from everstep.memory.options import Options
 from everstep.memory.resuming.experiment import Experiment
+from everstep.state.objects import Objects
 from everstep.storage.directory import Directory
 from everstep.storage.file_system import StorageFailed
 from everstep.storage.locations import without_login

@@ -1,0 +1,201 @@
+"""Puts the saved values back into the script's places."""
+
+import copy
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from everstep.state.contents import tags
+from everstep.state.contents.adapters import load_completely
+from everstep.state.contents.in_place import overwrite, refill
+from everstep.state.found.fingerprints import description_of
+from everstep.state.found.new_optimizers import Recipe, groups_in, make_optimizer
+from everstep.state.found.passed import Passed
+from everstep.state.found.places import Place, passed_places
+from everstep.state.found.record import Entry, Form, Path, Record, Reuse
+from everstep.state.found.saving import adapter_for, shapes_of, twin_among
+from everstep.state.found.search import Search
+from everstep.state.found.variables import UNBOUND
+from everstep.state.manifest import Tagged
+
+
+class Resolver:
+    """Finds the places that saved paths name, as the script is now."""
+
+    def __init__(self, search: Search, renamed: Mapping[str, str]) -> None:
+        self._search = search
+        self._renamed = renamed
+        self._passed = Passed(search.objects, search.kinds)
+        roots = [*map(Place.of, search.variables.read(may_end=True)), *passed_places(self._passed)]
+        self._places = {it.path: it for it in reversed(roots)}
+        self._opened: set[Path] = set()
+
+    def place_of(self, saved: Path) -> Place | None:
+        """Return None if the script has no such place, or if it is ignored."""
+        path = (self._renamed.get(saved[0], saved[0]), *saved[1:])
+        if self._search.ignored.has(path):
+            return None
+        if path in self._places or len(path) == 1:
+            return self._places.get(path)
+        owner = self.place_of(saved[:-1])
+        if owner is None:
+            return None
+        if owner.path not in self._opened:
+            self._opened.add(owner.path)
+            self._places |= {it.path: it for it in self._search.members.of(owner, self._passed)}
+        place = self._places.get(path) or self._search.members.new(owner, path[-1])
+        return None if place is None or place.is_among(self._search.ignored) else place
+
+    def modules(self) -> list[torch.nn.Module]:
+        return [
+            it.value for it in self._places.values() if issubclass(type(it.value), torch.nn.Module)
+        ]
+
+
+@dataclasses.dataclass
+class Load:
+    """One load of the entries. Call `current`, read the state into its result, and call `finish`."""
+
+    search: Search
+    record: Record
+    renamed: Mapping[str, str]
+    is_final: bool
+    # This says whether to load an entry into its place.
+    is_wanted: Callable[[Entry, Place], bool]
+    restored: list[tuple[Entry, Place]] = dataclasses.field(default_factory=list)
+    # The script has no place for these.
+    missing: list[Entry] = dataclasses.field(default_factory=list)
+
+    def current(self) -> dict[str, object]:
+        """Return what the load may overwrite in place, under the names of the entries to read."""
+        resolver = Resolver(self.search, self.renamed)
+        state: dict[str, object] = {}
+        # The script has yet to make the modules and optimizers at these paths.
+        absent: set[Path] = set()
+        for entry in self.record.entries:
+            if entry.form not in (Form.DATA, Form.STATE):
+                continue
+            place = resolver.place_of(entry.path)
+            if place is not None and not self.is_wanted(entry, place):
+                continue
+            if entry.path[:-1] in absent:
+                continue
+            if place is not None and entry.form is Form.STATE:
+                place = self._with_object(entry, place, resolver)
+                if place is None:
+                    absent.add(entry.path)
+            if place is None:
+                self.missing.append(entry)
+                continue
+            self.restored.append((entry, place))
+            state[entry.name] = Tagged(tags.FoundTag(), self._content_of(entry, place))
+        return state
+
+    def _with_object(self, entry: Entry, place: Place, resolver: Resolver) -> Place | None:
+        """Return the place if it has a module or an optimizer that can take the state."""
+        has_object = type(place.value).__name__ == entry.class_name
+        if entry.recipe is not None:
+            return self._with_optimizer(entry, entry.recipe, place)
+        if not entry.signature:
+            # The object that the place began with must not take the state of a late one.
+            late = (it for it in self.record.entries if it.form is Form.LATE)
+            is_made = all(
+                is_made_again(self.search, it, place) for it in late if it.path == entry.path
+            )
+            return place if has_object and is_made else None
+        # The loop has made this module. The one that the place began with may have other uses.
+        mark = self.search.changes.marks.get(place.path)
+        is_own = has_object and not (mark is not None and mark.is_of(place.value))
+        if not (is_own and shapes_of(place.value) == entry.signature):
+            twin = twin_among(resolver.modules(), entry.class_name, entry.signature)
+            if twin is None:
+                return None
+            place.value = copy.deepcopy(twin)
+            place.put(place.value)
+        return place
+
+    def _with_optimizer(self, entry: Entry, recipe: Recipe, place: Place) -> Place | None:
+        """Return the place of an optimizer that the loop has made. The final load makes it again."""
+        objects = self.search.objects
+        has_optimizer = (
+            type(place.value).__name__ == entry.class_name
+            and groups_in(place.value, objects.modules) == recipe.groups
+            and not any(place.value is it for it in objects.by_name.values())
+        )
+        if not has_optimizer:
+            # Until then the script may make it itself, with its hooks and its scheduler.
+            if not self.is_final:
+                return None
+            place.value = make_optimizer(entry.class_name, recipe, objects.modules)
+            place.put(place.value)
+        return place
+
+    def _reuse_of(self, entry: Entry) -> Reuse:
+        return Reuse.NOTHING if entry.is_of_epoch and not self.is_final else entry.reuse
+
+    def _content_of(self, entry: Entry, place: Place) -> object:
+        if entry.form is Form.STATE:
+            return adapter_for(place.value, self.search.objects.modules).state()
+        value = place.value
+        if isinstance(value, torch.Tensor):
+            return value.detach() if self._reuse_of(entry) is Reuse.ALL else None
+        is_reused = self._reuse_of(entry) is Reuse.ALL and self.search.kinds.items_of(value)
+        return value if is_reused else _empty_like(value)
+
+    def finish(self, state: Mapping[str, Any]) -> None:
+        """Put the values of the decoded state into their places."""
+        for entry, place in self.restored:
+            saved = state[entry.name].content
+            if entry.form is Form.STATE:
+                adapter = adapter_for(place.value, self.search.objects.modules)
+                load_completely(adapter, saved, ".".join(entry.path))
+                continue
+            is_reused = self._reuse_of(entry) is not Reuse.NOTHING and not place.is_view
+            value = _refilled(place.value, saved) if is_reused else saved
+            if isinstance(value, torch.Tensor) and value.is_leaf:
+                value.requires_grad_(entry.requires_grad)
+            if value is not place.value or place.is_view:
+                place.put(value)
+        self._restore_aliases()
+
+    def _restore_aliases(self) -> None:
+        resolver = Resolver(self.search, self.renamed)
+        for entry in (it for it in self.record.entries if it.form is Form.ALIAS):
+            place = resolver.place_of(entry.path)
+            other = resolver.place_of(entry.same_as)
+            if place is None or other is None or other.value is UNBOUND:
+                continue
+            if self.is_wanted(entry, place):
+                place.put(other.value)
+                self.restored.append((entry, place))
+
+
+def is_made_again(search: Search, entry: Entry, place: Place) -> bool:
+    """Return whether the script has made a late object again, within its loop or before it."""
+    if type(place.value).__name__ != entry.class_name:
+        return False
+    mark = search.changes.mark_of(place)
+    if mark is None or not mark.is_of(place.value) or entry.first_signature is None:
+        return True
+    return entry.first_signature != entry.signature == description_of(place.value)
+
+
+def _empty_like(value: object) -> object:
+    """Return what tells the decoder the factory of a defaultdict, which may be a lambda."""
+    factory = getattr(value, "default_factory", None) if isinstance(value, dict) else None
+    return None if factory is None else type(value)(factory)  # type: ignore[call-arg]
+
+
+def _refilled(current: Any, saved: Any) -> Any:
+    if isinstance(current, torch.Tensor) and isinstance(saved, torch.Tensor):
+        if (current.shape, current.dtype, current.device) != (
+            saved.shape,
+            saved.dtype,
+            saved.device,
+        ):
+            return saved
+        overwrite(current, saved)
+        return current
+    return refill(current, saved)
