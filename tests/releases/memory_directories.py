@@ -1,7 +1,8 @@
 """Records the directories that the jobs of memory_jobs.py leave, and unpacks them for tests.
 
-A release's directories/KIND.zip has a directory for each way in which the job has ended. KIND.json
-has the weights after each step of an undisturbed job. All jobs have two ranks.
+A release's archive directories/KIND.tar.xz, or KIND.zip before 0.10, has a directory for each way in
+which the job has ended. KIND.json has the weights after each step of an undisturbed job. All jobs
+have two ranks.
 
     stopped      by SIGTERM, after step 6 of 8
     finished     after the 4 steps of one epoch
@@ -9,15 +10,15 @@ has the weights after each step of an undisturbed job. All jobs have two ranks.
     incomplete   the agent was killed while it wrote step 6, and has left its claim
     damaged      a job has set the damaged step 6 aside, and was stopped after repeating it
 
-Since 0.9, histories.zip has directories that several jobs and commands have changed. They have
-`keep_every=2`. histories.json has what the release's own next job then did with each.
+Since 0.9, the archive `histories` has directories that several jobs and commands have changed. They
+have `keep_every=2`. histories.json has what the release's own next job then did with each.
 
     kept           stopped after step 6
     pending        `kept`, after `everstep rollback 2`
     rolled-back    `pending`, after a job with a different loss was stopped after step 5
     undo-pending   `rolled-back`, after the undo that the rollback had printed
     undone         `undo-pending`, after a job was stopped after step 7
-    resized        `kept`, after a job on one rank was stopped after step 7
+    resized        `kept`, after a job on one rank was stopped after step 8, or 7 in 0.9
 """
 
 import json
@@ -28,8 +29,8 @@ import shutil
 import signal
 import subprocess
 import sys
+import tarfile
 import tempfile
-import zipfile
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -74,8 +75,10 @@ sys.addaudithook(die_within_a_write)
 
 def unpack(release: str, kind: str, ending: str, directory: Path) -> Path:
     """Create `directory` as a job of this release has left it, and return it."""
+    files = (HERE / release / "directories").glob(f"{kind}.*")
+    (archive,) = (file for file in files if file.suffix != ".json")
     with tempfile.TemporaryDirectory() as scratch:
-        shutil.unpack_archive(HERE / release / "directories" / f"{kind}.zip", scratch)
+        shutil.unpack_archive(archive, scratch)
         return Path(shutil.copytree(Path(scratch, ending), directory))
 
 
@@ -146,13 +149,21 @@ def everstep(folder: Path, *arguments: str) -> str:
     return subprocess.check_output(command, cwd=folder, text=True)
 
 
-def pack(archive_path: Path, scratch: str, names: Iterable[str]) -> None:
-    with zipfile.ZipFile(archive_path, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name in names:
-            directory = Path(scratch, name, "resume")
-            for file in sorted(filter(Path.is_file, directory.rglob("*"))):
+def pack(archive_path: Path, directories: dict[str, Path]) -> None:
+    """Store directories under these names. Unlike zip, this compresses what their files share."""
+    with tarfile.open(archive_path, "w:xz") as archive:
+        for name, directory in directories.items():
+            for file in filter(Path.is_file, directory.rglob("*")):
                 assert not re.search(OWN_PATHS, file.read_bytes()), f"{file}: set TMPDIR=/mnt"
-                archive.write(file, name / file.relative_to(directory))
+            archive.add(directory, name, filter=without_owner)
+
+
+def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
+
+
+def directories_in(scratch: str, names: Iterable[str]) -> dict[str, Path]:
+    return {name: Path(scratch, name, "resume") for name in names}
 
 
 def record(folder: Path, kind: str) -> None:
@@ -161,7 +172,7 @@ def record(folder: Path, kind: str) -> None:
         (folder / f"{kind}.json").write_text(lines)
         for ending in ENDINGS[kind]:
             leave_directory(Path(scratch, ending), kind, ending)
-        pack(folder / f"{kind}.zip", scratch, ENDINGS[kind])
+        pack(folder / f"{kind}.tar.xz", directories_in(scratch, ENDINGS[kind]))
 
 
 def record_histories(folder: Path) -> None:
@@ -186,10 +197,11 @@ def record_histories(folder: Path) -> None:
         keep("undone")
         shutil.rmtree(live)
         shutil.copytree(Path(scratch, "kept"), live)
-        run(live, "ddp", code=92, stop_at=7, ranks=1, **WITH_HISTORY)
+        # A resized job cannot save after its first step, since its schedule is not converted yet.
+        run(live, "ddp", code=92, stop_at=8, ranks=1, **WITH_HISTORY)
         keep("resized", ranks=1)
 
-        pack(folder / "histories.zip", scratch, next_jobs)
+        pack(folder / "histories.tar.xz", directories_in(scratch, next_jobs))
         for name, job in next_jobs.items():
             variables = job["variables"] | {"PAUSE_S": "0"}
             job["lines"] = run(Path(scratch, name), "ddp", code=0, ranks=job["ranks"], **variables)

@@ -12,7 +12,7 @@ DEADLINE_S = 300.0
 HISTORIES = [
     (release, name)
     for release in recorded.RELEASES
-    if (recorded.HERE / release / "directories/histories.zip").exists()
+    if (recorded.HERE / release / "directories/histories.json").exists()
     for name in memory_directories.histories(release)
 ]
 QUICK = ("undo-pending",)
