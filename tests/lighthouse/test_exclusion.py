@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from everstep import __version__
 from everstep.core.needs import Needs
 from everstep.core.node_reports import AttemptReport, MemoryReport, NodeReport, OrderKind
 from everstep.core.rendezvous.node_messages import NodeSpec
@@ -31,7 +30,7 @@ class Job:
                 nonce=str(link),
                 min_nodes=least or size,
                 is_of_replica_group=needs is not None,
-                launched=replace(LAUNCHED, **{"release": __version__} | launched),
+                launched=replace(LAUNCHED, **launched),
             )
             registry.add_node(link, str(link) if needs else "", spec)
         attempts = (AttemptReport(round="1", steps=steps),)
@@ -61,7 +60,6 @@ class Job:
         ({"size": 1, "spares": 1, "memory": UNSTORED}, "only copy"),
         ({"spares": 1, "memory": NO_REPLICA}, "only copy"),
         ({"spares": 1, "memory": UNSTORED, "steps": 0}, "only copy"),
-        ({"spares": 1, "release": "0.9"}, "runs Everstep 0.9, whose jobs cannot"),
         (
             {"size": 1, "spares": 1, "needs": Needs()},
             "no group on another node has the job's state",

@@ -1,9 +1,7 @@
 """A second job must not take the directory of one that is running."""
 
-import json
 import os
 import shutil
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +11,7 @@ from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import (
     CLAIMS,
     ClaimLost,
+    ClaimWatch,
     DirectoryClaim,
     Phase,
     check_unclaimed,
@@ -48,10 +47,6 @@ def claim(storage):
         each.release()
 
 
-def renewal(count):
-    return json.dumps({"count": count, "holder": "the first job", "is_leaving": False})
-
-
 def test_of_two_jobs_that_start_together_exactly_one_gets_the_directory(storage, claim):
     claim("a")
     second = claim("b")
@@ -68,7 +63,7 @@ def test_of_two_jobs_that_start_together_exactly_one_gets_the_directory(storage,
 def test_an_agent_that_was_found_dead_in_one_stage_is_not_awaited_in_the_next(storage, tmp_path):
     (tmp_path / CLAIMS).mkdir()
     (tmp_path / CLAIMS / "a-1f-7@host.running.5").touch()
-    (tmp_path / ".claim-a-2f").write_text(renewal(1))
+    (tmp_path / CLAIMS / "a-2f-8@host.running.5").touch()
     with ThreadPoolExecutor(1) as pool:
         pool.submit(wait_until_free, storage, "b", {"1f", "2f"}, print).result(SILENT_S)
 
@@ -95,14 +90,6 @@ def test_a_job_that_was_taken_for_dead_warns_and_writes_again_once_the_other_is_
     assert not first.why_lost
 
 
-def test_a_running_job_notices_one_of_release_0_8(claim, tmp_path):
-    running = claim("b", Phase.RUNNING)
-    (tmp_path / ".claim-a-0").write_text(renewal(1))
-
-    with pytest.raises(ClaimLost):
-        running.check()
-
-
 @pytest.mark.soak
 def test_a_copy_of_a_running_jobs_directory_is_free(claim, tmp_path, tmp_path_factory):
     claim("a", Phase.RUNNING)
@@ -114,22 +101,16 @@ def test_a_copy_of_a_running_jobs_directory_is_free(claim, tmp_path, tmp_path_fa
     assert dead == {"a"}
 
 
-@pytest.mark.soak
-def test_a_stall_of_the_storage_does_not_expire_a_claim_of_release_0_8(storage, tmp_path):
-    claim = tmp_path / ".claim-a-0"
-    # Reading a named pipe blocks, as reading from stalled storage does.
-    os.mkfifo(claim)
-    with ThreadPoolExecutor(1) as pool:
-        second_job = pool.submit(wait_until_free, storage, "b", set(), print)
-        with claim.open("w") as stalled:
-            time.sleep(SILENT_S + 1)
-            claim.unlink()
-            claim.write_text(renewal(1))
-            stalled.write(renewal(1))
-        time.sleep(1)
-        claim.write_text(renewal(2))
-        with pytest.raises(es.ConfigError, match="the first job"):
-            second_job.result()
+def test_a_stall_of_the_storage_does_not_expire_a_claim(storage, tmp_path):
+    (tmp_path / CLAIMS).mkdir()
+    (tmp_path / CLAIMS / "a-1f-7@host.running.5").touch()
+    watch, claims = ClaimWatch(), read_claims(storage)
+    after_stall = 10 * SILENT_S
+
+    assert watch.note(claims, 0.0) == watch.note(claims, after_stall) == set()
+    for second in range(1, int(SILENT_S) + 1):
+        dead = watch.note(claims, after_stall + second)
+    assert dead == {"1f"}
 
 
 def test_a_parked_claim_lives_as_long_as_its_anchor_and_not_in_a_copy(claim, storage, tmp_path):

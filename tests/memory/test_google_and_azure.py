@@ -22,7 +22,8 @@ TRAINING = """
             return 6
 
         def __getitem__(self, index):
-            with fsspec.open({url!r} + "/completion.jsonl") if index == 5 else open(__file__) as file:
+            stored = {url!r} + "/step-2-*/checkpoint.jsonl"
+            with fsspec.open(stored, expand=True) if index == 5 else open(__file__) as file:
                 return len(file.read())
 
     t = Tiny(9_000_000, directory={url!r}, keep_every=2)

@@ -329,20 +329,17 @@ def test_a_checkpoint_that_is_set_aside_stays_so_when_it_is_renamed(tmp_path):
     assert resumable(tmp_path) == [9]
 
 
-def test_0_8_finds_a_later_format_in_its_completion_file_whose_record_is_kept(tmp_path):
+def test_the_completion_file_of_0_8_counts_until_a_later_record_replaces_it(tmp_path):
     record = b'{"generation":2,"stop":5,"has_job_finished":true}\n'
     write_as_0_8(tmp_path / "completion.jsonl", "completion.jsonl", record)
     directory = Directory(str(tmp_path))
     finished = StageProgress(generation=2, stop=5, has_job_finished=True)
     assert directory.read_progress(directory.listing()) == finished
 
-    directory.exclude_former_release()
-    assert (tmp_path / "completion.jsonl").read_text().startswith('{"everstep_memory_format":2')
-    assert directory.read_progress(directory.listing()) == finished
     for stop in (8, 9):
         directory.write_progress(StageProgress(generation=4, stop=stop))
     assert directory.read_progress(directory.listing()).stop == 9
-    assert len(list(tmp_path.glob("progress-*"))) == 1
+    assert [it.name for it in tmp_path.iterdir()] == ["progress-g4-2.jsonl"]
 
 
 # ---- the argument

@@ -39,7 +39,7 @@ def test_finished_stages_leave_memory_stay_claimed_and_resume_from_the_directory
 
     sweep = job(SWEEP, options="--max-restarts 1").until_halted()
     sweep.until(lambda: memory_files(sweep.agent.pid) <= TRIALS)
-    # Release 0.9 sees the claims of the first stage and of the current one, which are renewed.
+    # The claims of the first stage and of the current one are still renewed.
     sweep.until(lambda: parked() == {f"stage-trial{it}" for it in range(1, TRIALS - 1)})
 
     other = """

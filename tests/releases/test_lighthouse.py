@@ -21,7 +21,7 @@ from everstep.core.messages import (
 from everstep.core.status.group_ledgers import GroupLedgers
 from tests.link.parties import hello
 
-OLD, NEW = "0.9.0", "0.10.0"
+OLD, NEW = "0.10.0", "0.11.0"
 WAITS_S = 60.0
 CONFIG = JobConfig(job_id="job", record_id="lh", history="h", heartbeat_timeout_s=1000.0)
 

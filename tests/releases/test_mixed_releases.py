@@ -4,6 +4,7 @@ import pytest
 
 import everstep
 from tests.releases import recorded
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cold
 DEADLINE_S = 120.0
@@ -99,27 +100,27 @@ def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthou
 
 
 @pytest.mark.soak
-def test_a_job_of_the_last_release_refuses_todays_new_orders_and_trains_on(start, tmp_path):
+def test_todays_lighthouse_samples_a_job_of_the_last_release_and_excludes_its_node(start, tmp_path):
     (tmp_path / "endless.py").write_text(IN_MEMORY.replace("(12)", "(10**9)"))
+    # The script kills itself only while this file is missing.
+    (tmp_path / "killed").touch()
     meeting = ("--lighthouse", lighthouse_of("today", start))
-    job = start(
-        LAST,
-        "run",
-        *meeting,
-        "--node-name=old",
-        "--rdzv-id=default",
-        "--no-standby",
-        "--max-restarts=1",
-        "endless.py",
-    )
-    job.expect_line("step 20", DEADLINE_S)
-    for arguments in (["stragglers"], ["nodes", "exclude", "old"]):
+    options = (*meeting, "--rdzv-id=default", "--no-standby", "--max-restarts=1")
+    script = ("endless.py", "directory=kept")
+    first = start(LAST, "run", *options, "--node-name=first", *script)
+    first.expect_line("step 20", DEADLINE_S)
+    spare = start(LAST, "run", *options, "--node-name=spare", *script)
+    wait_until(lambda: "spare" in spare.stderr_path.read_text(), DEADLINE_S)
+
+    for arguments in (["stragglers"], ["nodes", "exclude", "first"]):
         command = start("today", *arguments, *meeting)
-        assert command.wait(DEADLINE_S) == 90
-        assert "node old runs Everstep 0.9, whose jobs cannot" in command.output()
+        assert command.wait(DEADLINE_S) == 0, command.output()
+    assert int(spare.expect_line("step ", DEADLINE_S).split()[-1]) >= 20
+    first.wait(DEADLINE_S)
+
     assert start("today", "stop", *meeting).wait(DEADLINE_S) == 0
-    assert job.wait(DEADLINE_S) == 0
-    assert "undecodable" not in job.output()
+    assert spare.wait(DEADLINE_S) == 0
+    assert "undecodable" not in first.output() + spare.output()
 
 
 @pytest.mark.parametrize(
@@ -183,7 +184,7 @@ def test_an_agent_of_the_last_release_restarts_todays_workers_from_memory(start,
     ("agent", "workers", "said"),
     [
         ("today", LAST, f"runs Everstep {TODAY}, and its workers run {LAST}"),
-        (BEFORE_LAST, "today", f"runs Everstep 0.8 or older, and its workers run {TODAY}"),
+        (BEFORE_LAST, "today", f"runs Everstep 0.9 or older, and its workers run {TODAY}"),
     ],
 )
 def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, workers, said):
@@ -199,8 +200,9 @@ def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, worke
 @pytest.mark.parametrize(
     ("lighthouse", "agent", "said"),
     [
-        (LAST, "today", f"runs Everstep 0.9 or older, and this process runs {TODAY}"),
-        ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.8 or older"),
+        (LAST, "today", f"runs Everstep {LAST}, and this process runs {TODAY}"),
+        (BEFORE_LAST, "today", f"runs Everstep 0.9 or older, and this process runs {TODAY}"),
+        ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.9 or older"),
     ],
 )
 def test_any_other_lighthouse_refuses_an_agent(start, lighthouse, agent, said):
@@ -223,4 +225,4 @@ def test_a_worker_of_an_older_release_is_refused_without_an_agent_too(start, spa
     worker = spawn(["in_groups.py"], env=variables)
 
     assert worker.wait(DEADLINE_S) != 0
-    assert f"runs Everstep {TODAY}, and this process runs {BEFORE_LAST}" in worker.output()
+    assert f"runs Everstep {TODAY}, and this process runs 0.9 or older" in worker.output()

@@ -11,7 +11,9 @@ In both pairs, the later side knows how to talk to the earlier one.
 
 from everstep import __version__
 
-PREVIOUS_RELEASE = "0.9"
+PREVIOUS_RELEASE = "0.10"
+# This stands for the release of a peer that does not name it. Those releases all came before 0.10.
+UNNAMED_RELEASE = "0.9 or older"
 
 
 def _major_and_minor(release: str) -> list[str]:

@@ -22,7 +22,6 @@ def exclude_node(machine: str, status: Status, orders: Orders, needs: Needs) -> 
 
     `needs` applies to a job with replica groups.
     """
-    orders.require_own_release("cannot exclude a node on request")
     links = orders.registry.specs()
     if machine in status["excluded_nodes"] or any(
         node.machine_name == machine and orders.is_leaving(link)

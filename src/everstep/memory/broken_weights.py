@@ -189,11 +189,9 @@ class BrokenWeights:
             error = Diverged(f"{text}. {_FIND_NAN}")
         else:
             error = ReplicasDiffer(f"{text}. {_KEEP_EQUAL}")
-        # An agent of release 0.9 would blame the checkpoint for the failure, so its job ends.
-        if self._agent.is_of_this_release:
-            self._agent.tell(WeightsBroken(found_at, has_recurred))
-            if not has_recurred:
-                error.code = ExitCode.USER_CODE
+        self._agent.tell(WeightsBroken(found_at, has_recurred))
+        if not has_recurred:
+            error.code = ExitCode.USER_CODE
         return error
 
     def _exit(self, finding: Finding) -> NoReturn:

@@ -62,8 +62,7 @@ def own_resume_error(
     agent: AgentClient, why: str, *, may_start_over: bool = True
 ) -> RecoveryFailed:
     """Return what to raise so that the workers restart, and leave the resume to the script."""
-    if agent.is_of_this_release:
-        agent.tell(messages.TryOwnResume(why, may_start_over))
+    agent.tell(messages.TryOwnResume(why, may_start_over))
     return RecoveryFailed(why)
 
 

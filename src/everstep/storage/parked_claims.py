@@ -4,8 +4,7 @@ A sweep may have hundreds of them. The claim of such a stage is *parked*: its fi
 replaced, and its content names the *anchor*, a directory in which the same agent renews its claim.
 A parked claim counts as renewed whenever that one is.
 
-The anchor is the job's first stage. Release 0.9 takes a parked claim for a dead job's. It still
-meets a living claim where its script begins, and in the stage that is training.
+The anchor is the job's first stage.
 """
 
 import itertools

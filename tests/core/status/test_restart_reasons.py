@@ -130,7 +130,6 @@ def test_a_lighthouse_without_any_earlier_report_takes_the_result_of_the_last_wr
 
 
 def test_a_warning_is_not_followed_by_no_action_is_needed():
-    """An agent of release 0.9 reports even a divergence as a warning."""
     world = World()
     world.launch(4, warnings=("the weights are no longer finite",))
     world.train()

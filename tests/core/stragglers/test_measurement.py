@@ -1,17 +1,11 @@
 """The ranks are sampled only while somebody asks, and a watched job's finding is a condition."""
 
 import pytest
-from msgspec.structs import replace
 
-from everstep import __version__
-from everstep.core.node_reports import AttemptReport, NodeReport
-from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.status.node_registry import NodeRegistry
 from everstep.core.status.speed_conditions import SpeedLog
 from everstep.core.stragglers.measurement import LEASE_S
 from everstep.core.stragglers.messages import Window
 from everstep.core.stragglers.windows import SampledStep, summarize
-from tests.core.status.world import LAUNCHED
 from tests.core.stragglers.simulated_job import MODEL, SimulatedJob
 
 
@@ -109,15 +103,3 @@ def test_samples_that_begin_within_a_window_do_not_count():
     samples = [SampledStep(step, step, {MODEL: 1.0}) for step in range(5, 20)]
     assert summarize(Window(4, 12), samples, 0).is_partial
     assert summarize(Window(5, 13), samples, 0).own_ms == (1000,) * 8
-
-
-def test_an_agent_of_the_last_release_gets_no_request_even_beside_one_that_watches():
-    registry = NodeRegistry()
-    today = replace(LAUNCHED, release=__version__, watches_stragglers=True)
-    report = NodeReport(round="1", steps=5, attempts=(AttemptReport(round="1", steps=5),))
-    requests = []
-    for link, launched in enumerate([today, LAUNCHED]):
-        registry.add_node(link, "", NodeSpec(node_id=f"gpu{link}", nonce="n", launched=launched))
-        registry.record_report(link, report, 0.0)
-        requests.append(registry.record_samples(link, report, 0.0))
-    assert [it is not None for it in requests] == [True, False]

@@ -57,7 +57,7 @@ def test_a_client_of_this_release_or_the_one_before_is_served(release: str) -> N
         party.events.expect("open")
 
 
-@pytest.mark.parametrize("release", ["0.8.0", "99.0.0"])
+@pytest.mark.parametrize("release", ["0.9.0", "99.0.0"])
 def test_a_client_of_any_other_release_is_refused_at_once_with_both_versions(release: str) -> None:
     with serving() as running, Party(running.url, release=release) as party:
         error = party.events.expect("failed").value

@@ -68,7 +68,7 @@ def test_no_damaged_answer_gets_past_the_server_and_every_reply_can_be_read(fuzz
         except RemoteProtocolError:
             return
         reply = auth.check_answer(TOKEN, ASKED, answer)
-        # The proof does not cover the release, since a lighthouse of 0.9 must be able to check it.
+        # The proof does not cover the release, since the previous release must be able to check it.
         signed = msgspec.structs.replace(answer, release=ANSWERED.release)
         assert isinstance(reply, Refused) or signed == ANSWERED
         assert auth.decode_from_server(auth.encode(reply)) == reply

@@ -6,8 +6,8 @@ import enum
 class AlarmCause(enum.StrEnum):
     """What a notification is about.
 
-    An agent of release 0.9 cannot decode any other value, and would then send no notification at
-    all. So a new kind of condition takes one of these causes (conditions.py).
+    An agent of the previous release cannot decode any other value, and would then send no
+    notification at all. So a new kind of condition takes one of these causes (conditions.py).
     """
 
     NO_LONGER_RESTARTED = "group-given-up"

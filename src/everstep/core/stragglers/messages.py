@@ -46,7 +46,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SampleSteps(msgspec.Struct, frozen=True, kw_only=True, tag="sample_steps"):
-    """Asks an agent to have its workers sampled. An agent of release 0.9 cannot decode this."""
+    """Asks an agent to have its workers sampled."""
 
     # The request is for the workers of this rendezvous round.
     round: str

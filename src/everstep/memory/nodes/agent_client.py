@@ -20,11 +20,9 @@ from everstep.core.memory.messages import (
     opening,
 )
 from everstep.core.memory.parts import Contents, PartId
-from everstep.core.mixed_releases import is_own
 from everstep.core.status.conditions import ConditionKind
-from everstep.memory.nodes.buffers import HeldFile, new_file
+from everstep.memory.nodes.buffers import HeldFile
 from everstep.net.local_messages import receive_with_file, send_with_file
-from everstep.settings.worker_environment import agent_release
 
 
 class AgentClient:
@@ -33,11 +31,6 @@ class AgentClient:
     def __init__(self, address: str, name: str) -> None:
         self._address = address
         self.name = name
-
-    @property
-    def is_of_this_release(self) -> bool:
-        """Whether the agent knows this release's new kinds of messages."""
-        return is_own(agent_release())
 
     def ask[T](self, query: Query, answer_type: type[T]) -> T:
         answer: T = self._request(query, answer_type)[0]
@@ -66,8 +59,6 @@ class AgentClient:
 
     def get_file(self, local_rank: int, size: int, *, is_for_saves: bool) -> int:
         """Return the descriptor of a file for a Buffer, which an earlier worker may have used."""
-        if not self.is_of_this_release:
-            return new_file(size)
         _, descriptor = self._request(GetFile(local_rank, size, is_for_saves), None)
         assert descriptor is not None
         return descriptor

@@ -25,7 +25,7 @@ class StageWeights:
         """One rank of each node `is_reporting`, if the stage has a directory."""
         self._agent = agent
         self._objects = objects
-        self._is_reporting = is_reporting and agent.is_of_this_release
+        self._is_reporting = is_reporting
         self._initial = self._digests()
 
     def note_start(self) -> None:

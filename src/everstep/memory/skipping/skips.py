@@ -1,6 +1,5 @@
 """Keeps the skips of one training on one rank, and shows the agent which data a step has."""
 
-import dataclasses
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -24,7 +23,6 @@ _NO_RESTARTS = (
     "max_skips needs restarts, since only a repetition shows whether data is at fault. Pass "
     "--max-restarts to `everstep run`"
 )
-_AGENT_CANNOT = "max_skips applies from the next job on, since the agent is of an earlier release"
 _NO_LOADER = (
     "max_skips needs batches from memory.enumerate() or memory.iter(). For a function or a method, "
     'write batches = memory.iter((next_batch() for _ in itertools.count()), seek="none") before the '
@@ -64,15 +62,11 @@ class SavedSkips(msgspec.Struct, frozen=True):
     cursors: dict[str, Cursor] = {}
 
 
-def usable_options(options: Options, agent: AgentClient, node: messages.NodeInfo) -> Options:
-    """Return the options that apply. Raise ConfigError if `max_skips` could never have an effect."""
-    if options.max_skips and not agent.is_of_this_release:
-        agent.warn(_AGENT_CANNOT)
-        return dataclasses.replace(options, max_skips=0)
+def check_max_skips(options: Options, agent: AgentClient, node: messages.NodeInfo) -> None:
+    """Raise ConfigError if `max_skips` could never have an effect."""
     if options.max_skips and not node.allows_restarts:
         agent.tell(messages.ConfigErrorRaised())
         raise ConfigError(_NO_RESTARTS)
-    return options
 
 
 class Skips:
@@ -331,6 +325,5 @@ class Skips:
         self._nan_step = 0
 
     def _tell_agent(self, *, is_last_new: bool = False) -> None:
-        if self._agent.is_of_this_release:
-            skips = tuple(it.skip for it in self._made)
-            self._agent.tell(messages.NoteSkips(skips, is_last_new))
+        skips = tuple(it.skip for it in self._made)
+        self._agent.tell(messages.NoteSkips(skips, is_last_new))
