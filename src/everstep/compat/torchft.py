@@ -139,6 +139,7 @@ class Manager(everstep.replica_groups.manager.Manager):
             proactive_recovery=proactive_recovery,
             recovery_transport=checkpoint_transport or "http",
             init_sync=init_sync,
+            find_state=False,
         )
         if load_state_dict is not None and state_dict is not None:
             self.set_state_dict_fns(load_state_dict, state_dict)

@@ -5,7 +5,7 @@ raises a ConfigError that has this name, the value, and what is allowed.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import cast
 
 from everstep.core.types import JOB_ID_CHARS_MAX
@@ -24,6 +24,15 @@ def check_flag(name: str, value: object) -> None:
     """Accept only True and False: the text "no" would count as true."""
     if not isinstance(value, bool):
         raise ConfigError(f"{name}={value!r} must be True or False")
+
+
+def check_names(name: str, value: object, of_what: str, example: str) -> None:
+    """Accept only a collection of strings."""
+    is_collection = isinstance(value, Collection) and not isinstance(value, str)
+    if not (is_collection and all(isinstance(it, str) for it in cast(Collection[object], value))):
+        raise ConfigError(
+            f'{name} must list the names of {of_what}, as in {name}=["{example}"], not {value!r:.80}'
+        )
 
 
 def check_count(name: str, value: object, lowest: int, highest: int) -> None:

@@ -25,9 +25,10 @@ from everstep.state.stateful import has_state_dict
 class Objects:
     """The script's objects, by name."""
 
-    def __init__(self, objects: Mapping[str, object]) -> None:
-        """Raise ConfigError for an object of the wrong kind."""
-        _check(objects)
+    def __init__(self, objects: Mapping[str, object], *, checks: bool = True) -> None:
+        """With `checks`, raise ConfigError for an object of the wrong kind."""
+        if checks:
+            _check(objects)
         self._inner = megatron.inner_optimizers(objects)
         objects = {**objects, **self._inner}
         self.by_name: dict[str, Any] = dict(objects)

@@ -49,8 +49,12 @@ class JoinChoice(Listener):
         self._mode = JoinMode.WAIT
 
     @property
-    def _may_catch_up(self) -> bool:
+    def may_catch_up(self) -> bool:
         return self._participant.session.can_catch_up and self._mode is not JoinMode.WAIT
+
+    @property
+    def catches_up(self) -> bool:
+        return self.may_catch_up and self._mode is JoinMode.RUN_ALONG
 
     def session_begins(self) -> None:
         session = self._participant.session
@@ -68,7 +72,7 @@ class JoinChoice(Listener):
     def before_step_begins(self) -> None:
         if self._participant.has_ever_begun:
             return
-        if self._may_catch_up:
+        if self.may_catch_up:
             self._allow_learners()
         session = self._participant.session
         if session.runtime.has_lighthouse and self._loop.has_joined_unmarked:

@@ -25,6 +25,8 @@ Read the files in this order:
     restoring.py     puts them back
     rules.py         which values belong to one job, and how a value is made
 
+Replica groups use that through copier.py, and copy_format.py has the bytes that they send.
+
 They use these:
 
     kinds.py         what the search does with each class

@@ -14,7 +14,7 @@ from everstep.state.found.places import Place, short_name
 from everstep.state.found.record import Entry, Form, Path, Record
 from everstep.state.found.restoring import Load, Resolver, is_made_again
 from everstep.state.found.rules import Rules
-from everstep.state.found.saving import Selector
+from everstep.state.found.saving import Selection, Selector
 from everstep.state.found.script import Script
 from everstep.state.found.search import Search, Walk
 from everstep.state.found.self_test import does_search_work
@@ -24,6 +24,8 @@ from everstep.state.packing import pack, unpack
 
 # A list up to this length is copied at the start of each epoch, and the copy is saved with it.
 REWOUND_ITEMS_MAX = 1000
+# The methods that return a loop over the batches of an epoch have these names.
+_INNER_LOOPS = ("steps", "enumerate", "batches")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -63,7 +65,7 @@ class FoundState:
         ignore: Iterable[str] = (),
         restore: Iterable[str] = (),
     ) -> None:
-        self._search = search = Search(objects, script, rules, ignore, restore)
+        self.search = search = Search(objects, script, rules, ignore, restore)
         # The caller may replace this. It returns the loaders whose positions the loop restores.
         self.loaders: Callable[[], list[object]] = list
         # The schedulers and optimizers that the script has not passed, by name, as of the latest
@@ -98,7 +100,7 @@ class FoundState:
         """Take the marks. Raise ConfigError for a wrong name, and if the search cannot work."""
         if not does_search_work():
             raise ConfigError(messages.UNKNOWN_PYTHON)
-        search = self._search
+        search = self.search
         for argument, given in (("ignore", search.ignored), ("restore", search.forced)):
             messages.check_names(argument, given.names, search)
         walk = self._walk(may_end=True, is_start=True)
@@ -118,9 +120,9 @@ class FoundState:
 
     def begin_epoch(self) -> None:
         """Call this before the script's code at the start of an epoch."""
-        self._search.variables.begin_epoch()
+        self.search.variables.begin_epoch()
         # The marks serve only an inner loop. Without one, each epoch may be a single step.
-        may_have_inner_loop = not self._search.script.used_names.isdisjoint(("steps", "enumerate"))
+        may_have_inner_loop = not self.search.script.used_names.isdisjoint(_INNER_LOOPS)
         if self._has_epoch_marks and not (may_have_inner_loop or self._has_inner_loop):
             return
         self._has_epoch_marks = True
@@ -137,7 +139,7 @@ class FoundState:
 
     def begin_inner_loop(self) -> None:
         self._has_inner_loop = True
-        self._search.variables.begin_inner_loop()
+        self.search.variables.begin_inner_loop()
         walk = self._walk(is_start=True)
         self._changes.mark_inner_loop(walk.visits, walk.passed)
         self._judge_flags(walk.visits)
@@ -150,9 +152,7 @@ class FoundState:
     def _walk(
         self, *, may_end: bool = False, is_start: bool = False, is_save: bool = False
     ) -> Walk:
-        walk = self._search.walk(
-            self.loaders(), may_end=may_end, is_start=is_start, is_save=is_save
-        )
+        walk = self.search.walk(self.loaders(), may_end=may_end, is_start=is_start, is_save=is_save)
         is_first = not self._changes.marks
         objects = [it for it in walk.visits if it.same_as is None]
         self.optimizers = _by_name(it for it in objects if it.kind is Kind.OPTIMIZER)
@@ -164,7 +164,7 @@ class FoundState:
         return walk
 
     def _judge_flags(self, visits: list[Visit]) -> None:
-        search = self._search
+        search = self.search
         for visit in visits:
             place = visit.place
             if (
@@ -186,9 +186,11 @@ class FoundState:
 
     # ---- saving
 
-    def save(self, *, is_final: bool) -> Saved:
+    def select(self, *, is_final: bool) -> Selection:
         """Return the values that have changed. They share the script's memory."""
-        selection = Selector(self._search, self._walk(may_end=is_final, is_save=True)).select()
+        return Selector(self.search, self._walk(may_end=is_final, is_save=True)).select()
+
+    def record_of(self, selection: Selection) -> Record:
         seen = (
             (it, self._at_epoch_start[it.path])
             for it in selection.entries
@@ -196,12 +198,16 @@ class FoundState:
         )
         at_epoch_start = {entry.name: value for entry, value in seen if _is_storable(value)}
         unchanged = [(it.place.path, it.place.value) for it in selection.unchanged]
-        record = Record(
+        return Record(
             entries=selection.entries,
             starts=self._starts,
             at_epoch_start=pack(at_epoch_start) if at_epoch_start else b"",
             unchanged=pack(unchanged) if unchanged else b"",
         )
+
+    def save(self, *, is_final: bool) -> Saved:
+        """Select the values for an in-memory checkpoint, and say what a resume would lack."""
+        selection = self.select(is_final=is_final)
         names = {messages.variable_of(it.place.path) for it in selection.saved}
         new = names - self._announced
         news = messages.found(selection, new) if new else ""
@@ -209,7 +215,7 @@ class FoundState:
         flags = (self._unknown_flags.get(it.place.path) for it in selection.saved)
         return Saved(
             state=selection.state,
-            record=record,
+            record=self.record_of(selection),
             news=news,
             obstacles=[*self._about_late(selection.lost), *filter(None, flags)],
             risks=[*self._about_late(selection.lost_resources), *self._lazy_iterators],
@@ -217,7 +223,7 @@ class FoundState:
 
     def _about_late(self, visits: list[Visit]) -> Iterator[str]:
         for visit in visits:
-            location = self._search.rules.location_of(visit.place.site)
+            location = self.search.rules.location_of(visit.place.site)
             yield messages.late(visit.place.path, type(visit.place.value).__name__, location)
 
     # ---- resuming
@@ -226,7 +232,7 @@ class FoundState:
         """Take the checkpoint's record, before the first load."""
         self._resume = resume
         saved = resume.record.starts
-        own = {it.name for it in self._search.variables.read()}
+        own = {it.name for it in self.search.variables.read()}
         # A variable is renamed if it alone is gone, and a single new one begins with its value.
         for name in saved.keys() - own:
             gone = [it for it in saved.keys() - own if saved[it] == saved[name]]
@@ -242,7 +248,7 @@ class FoundState:
         # A loader that is read forward to its position advances its own counters on the way.
         reading = set() if is_final else self._reading_functions()
 
-        rules = self._search.rules
+        rules = self.search.rules
         has_late = any(it.form is Form.LATE for it in self._resume.record.entries)
 
         def is_loaded(entry: Entry, place: Place) -> bool:
@@ -253,7 +259,7 @@ class FoundState:
             is_early &= not (has_late and rules.tracked_blocks(place.site))
             return is_early and is_wanted(entry) and not rules.is_assigned_by(place.site, reading)
 
-        self._load = Load(self._search, self._resume.record, self._renamed, is_final, is_loaded)
+        self._load = Load(self.search, self._resume.record, self._renamed, is_final, is_loaded)
         return self._load.current()
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -271,7 +277,7 @@ class FoundState:
             missing = [
                 it.path
                 for it in load.missing
-                if self._resume.is_wanted(it) and not self._search.ignored.has(it.path)
+                if self._resume.is_wanted(it) and not self.search.ignored.has(it.path)
             ]
             self.missing = messages.variables_of(
                 it for it in missing if not any(it[: len(each)] == each for each in late)
@@ -281,7 +287,7 @@ class FoundState:
         """After the first load, put back the small values that the start of the epoch has seen."""
         record = self._resume.record
         seen = unpack(record.at_epoch_start) if record.at_epoch_start else {}
-        resolver = Resolver(self._search, self._renamed)
+        resolver = Resolver(self.search, self._renamed)
         for entry in record.entries:
             is_rewound = entry.name in seen and entry.path in self._restored
             if is_rewound and (place := resolver.place_of(entry.path)) is not None:
@@ -296,7 +302,7 @@ class FoundState:
         """Undo what the script's own, later checkpoint has put into places that were unchanged."""
         resume = self._resume
         if resume.has_own_resume and resume.record.unchanged:
-            resolver = Resolver(self._search, self._renamed)
+            resolver = Resolver(self.search, self._renamed)
             for path, value in unpack(resume.record.unchanged):
                 if (place := resolver.place_of(path)) is not None and repr(place.value) != repr(
                     value
@@ -317,7 +323,7 @@ class FoundState:
                 names += (loader.gi_code.co_name, *loader.gi_code.co_names)
             else:
                 names += ("__iter__", "__next__")
-        return self._search.script.names_used_by(names)
+        return self.search.script.names_used_by(names)
 
     def check_resume(self) -> str:
         """After the final load, say why the training must not continue, or return ""."""
@@ -335,7 +341,7 @@ class FoundState:
         awaited, self._awaited = self._awaited, []
         if not awaited:
             return ""
-        search = self._search
+        search = self.search
         resolver = Resolver(search, self._renamed)
         stateful = {it.path for it in self._resume.record.entries if it.form is Form.STATE}
         for entry in awaited:
@@ -364,7 +370,7 @@ class FoundState:
     def limits(self) -> list[str]:
         """Name the restored numbers that may decide when the script leaves its loop."""
         numbers = (path for path, is_number in self._restored.items() if is_number)
-        return [short_name(it) for it in numbers if self._search.rules.may_end_loop(it)]
+        return [short_name(it) for it in numbers if self.search.rules.may_end_loop(it)]
 
 
 def _by_name(visits: Iterable[Visit]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ import ast
 import dataclasses
 import re
 import types
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -115,6 +115,26 @@ class Guards:
                 else:
                     has_setup |= key_of(chain) in unsaved
         return has_setup
+
+    def is_guard(self, place: Place) -> bool:
+        """Return whether this is a tracker, or only gets literals under a test of itself."""
+        assignments = self._rules.in_loop(place.site)
+        return bool(assignments) and all(
+            it.tracks_change
+            or (
+                isinstance(it.value, ast.Constant)
+                and not (it.is_increment or it.is_partial)
+                and _guarded_by(it, place.site.key, not it.constant)
+            )
+            for it in assignments
+        )
+
+    def is_set_behind(self, place: Place, guards: Collection[str]) -> bool:
+        """Return whether the loop assigns this place only under tests of guards with these keys."""
+        assignments = self._rules.in_loop(place.site)
+        return bool(assignments) and all(
+            any(_mentions(it.context.conditions, key) for key in guards) for it in assignments
+        )
 
     def _is_only_set_by(self, block: Sequence[ast.stmt], chain: Chain, guard: Assignment) -> bool:
         """Return whether running the block again gives this name the value that it has."""

@@ -22,9 +22,9 @@ from everstep.state.sharded import local_of
 NAMES_MAX = 40
 
 UNKNOWN_PYTHON = (
-    f"es.MemoryCheckpointer cannot find the script's variables on Python {platform.python_version()}. "
-    "Upgrade Everstep, or pass find_state=False, and then pass everything that the loop changes "
-    "among the objects"
+    f"Everstep cannot find the script's variables on Python {platform.python_version()}. Upgrade "
+    "Everstep, or pass find_state=False, and then pass everything that the loop changes among the "
+    "objects, or to manager.register()"
 )
 _UNKNOWN_FLAG = (
     "{location} sets `{name}`, so that a block runs only once, and a checkpoint may lack what that "
@@ -69,7 +69,7 @@ def found(selection: Selection, variables: Collection[str]) -> str:
     sizes: dict[str, int] = collections.defaultdict(int)
     for entry in selection.entries:
         if entry.form in (Form.DATA, Form.STATE) and variable_of(entry.path) in variables:
-            sizes[variable_of(entry.path)] += _size_of(selection.state[entry.name])
+            sizes[variable_of(entry.path)] += size_of(selection.state[entry.name])
     largest = sorted(sizes, key=lambda name: (-sizes[name], name))
     names = [f"{it} ({size_text(sizes[it])})" for it in largest]
     return f"checkpoints also have these variables of the script: {listed(names)}"
@@ -98,6 +98,6 @@ def check_names(argument: str, names: Collection[str], search: Search) -> None:
             )
 
 
-def _size_of(found: Any) -> int:
+def size_of(found: Any) -> int:
     tree, tensors = flatten({"": Encoder().encode(found.content)})
     return len(tree) + sum(it.nbytes for it in map(local_of, tensors.values()))

@@ -24,10 +24,12 @@ from everstep.state.manifest import Tagged
 class Resolver:
     """Finds the places that saved paths name, as the script is now."""
 
-    def __init__(self, search: Search, renamed: Mapping[str, str]) -> None:
+    def __init__(
+        self, search: Search, renamed: Mapping[str, str], passed: Passed | None = None
+    ) -> None:
         self._search = search
         self._renamed = renamed
-        self._passed = Passed(search.objects, search.kinds)
+        self._passed = passed or Passed(search.objects, search.kinds)
         roots = [*map(Place.of, search.variables.read(may_end=True)), *passed_places(self._passed)]
         self._places = {it.path: it for it in reversed(roots)}
         self._opened: set[Path] = set()

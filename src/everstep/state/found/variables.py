@@ -48,6 +48,11 @@ class Variables:
         self._running = {it.code.co_filename for it in frames if it.code.co_name == "<module>"}
         self._globals = {file: self._used_globals(file) for file in script.modules}
 
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the function with the outermost loop is on the stack."""
+        return any(_identity(it) == self._main for it in self._script.frames())
+
     def begin_epoch(self) -> None:
         self._inner = set()
 

@@ -67,6 +67,8 @@ class UnregisteredState:
         # This process's changed objects, by their variables.
         self.found: dict[str, Callable[[], Any]] = {}
         self.is_close = False
+        # This says whether the job's state has the loop's variables (state/found_variables.py).
+        self.is_searched: Callable[[], bool] = bool
         # For a close watch: what the latest search has seen, by its id, the duration of the latest
         # look, and the earliest time of the next one.
         self._seen: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -94,6 +96,7 @@ class UnregisteredState:
         participant = self._participant
         has_other_groups = max(participant.announced_groups, participant.num_participants()) > 1
         may_lose_state = has_other_groups or self._live_state.has_checkpointer
+        may_lose_state &= not self.is_searched()
         if not may_lose_state or (participant.group_place()[0] != 0 and not self.is_close):
             return
         self._parts_at_search = set(self._parts)

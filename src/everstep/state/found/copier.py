@@ -1,0 +1,343 @@
+"""Copies the script's variables from one replica group to another, or into a checkpoint.
+
+This is the search of in-memory checkpoints, with fewer places. A group that rejoins is another rank
+than its donor, and no check of a repeated step follows. So these places keep their own values:
+
+- Random number generators, and values that began differently on the two ranks.
+- A flag or a tracker that guards a block (guards.py), and what only such blocks assign. The block
+  then runs again.
+- What the engine owns: the registered objects, and torch's schedulers.
+"""
+
+import copy
+import dataclasses
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+import msgspec
+import numpy
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from everstep.state.found import messages
+from everstep.state.found.changes import Visit
+from everstep.state.found.copy_format import Description, Moment, Origin, PackedCopy
+from everstep.state.found.found_state import FoundState, Resume
+from everstep.state.found.kinds import Kind
+from everstep.state.found.passed import SCOPE, Passed
+from everstep.state.found.places import Place
+from everstep.state.found.record import Entry, Form, Path
+from everstep.state.found.restoring import Resolver
+from everstep.state.found.rules import Rules
+from everstep.state.found.saving import Selection
+from everstep.state.found.script import Script
+from everstep.state.found.source import chains_in
+from everstep.state.inspection.frames import calling_module
+from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.nested import tensors_in
+from everstep.state.objects import Objects
+from everstep.state.sharded import local_of
+
+# A rank's variables may take this many bytes. They count toward the limit of a state's plain values.
+BYTES_MAX = 512 << 20
+# A tensor or an array up to this size is copied at once. A larger one is read when it is saved.
+SMALL_BYTES_MAX = 64 << 10
+
+
+@dataclasses.dataclass
+class Copy:
+    """The variables at one moment of the loop."""
+
+    description: Description
+    values: dict[str, Any]
+    # The loop assigns these places, and they still had the values that are given here.
+    unchanged: list[tuple[Path, object]]
+    passed: Passed
+    # These variables were left out for their size. True marks one that has a copy of the weights.
+    too_large: dict[str, bool]
+    # The names of the variables that have a copy of the weights.
+    weights: list[str]
+    # The names of the numbers that the loop assigns only under a test of `is_main`.
+    of_main_rank: list[str]
+
+    def pack(self) -> bytes:
+        return PackedCopy.of(self.description, self.values).to_bytes()
+
+
+class Copier:
+    """Follows one outermost loop. Create it within its first `next()`, and use it on that thread."""
+
+    def __init__(
+        self,
+        objects: Objects,
+        ignore: Collection[str],
+        registered_memory: Collection[int],
+        first_starts: dict[Path, int | None],
+    ) -> None:
+        """`registered_memory` has `memory_of` each tensor in the registered state.
+
+        All loops of a script share `first_starts`, which has the first fingerprint of each place.
+        """
+        script = Script(calling_module())
+        self.found = FoundState(objects, script, Rules(script), ignore)
+        self._search = self.found.search
+        self._registered_memory = registered_memory
+        self._first_starts = first_starts
+        self._schedulers: list[object] = []
+        self.found.loaders = lambda: self._schedulers
+
+    def begin(self) -> None:
+        """Take the marks. Raise ConfigError for a wrong name, and if the search cannot work."""
+        self.found.begin()
+        changes = self._search.changes
+        for path, mark in changes.marks.items():
+            # The script may have changed a variable between two of its loops.
+            if self._first_starts.setdefault(path, mark.fingerprint) != mark.fingerprint:
+                changes.changed.add(path)
+
+    def weights(self) -> list[str]:
+        """Name the variables that have a module, or tensors of the parameters' shapes."""
+        walk = self._search.walk()
+        has_weights = self._weights_test(walk.passed)
+        visits = (it for it in walk.visits if has_weights(it) and not self._is_registered(it))
+        return messages.variables_of(it.place.path for it in visits)
+
+    def _weights_test(self, passed: Passed) -> Callable[[Visit], bool]:
+        modules = self._search.objects.modules.values()
+        parameters = [it for module in modules for it in passed.outline_of(module).parameters]
+        shapes = [it.shape for it in parameters if _has_values(it)]
+        # A sum or a count for each class may happen to have the shape of a bias.
+        largest = max(shapes, key=torch.Size.numel, default=None)
+        telling = {it for it in shapes if it.numel() > 1 and (len(it) > 1 or it == largest)}
+
+        def has_weights(visit: Visit) -> bool:
+            place = visit.place
+            if visit.same_as is not None or place.is_view:
+                return False
+            if visit.kind is Kind.MODULE:
+                return bool(passed.outline_of(place.value).parameters)
+            if visit.is_open or visit.kind not in (Kind.ARRAY, Kind.CONTAINER):
+                return False
+            others = (it for it in _tensors_of(place.value) if id(it) not in passed.ids)
+            return any(it.shape in telling and it.grad_fn is None for it in others)
+
+        return has_weights
+
+    def _is_registered(self, visit: Visit) -> bool:
+        """Return whether a registered object or function has these tensors in its state."""
+        if not self._registered_memory:
+            return False
+        memory = set(map(memory_of, _tensors_of(visit.place.value)))
+        return bool(memory) and memory.issubset(self._registered_memory)
+
+    # ---- copying
+
+    def take(self, moment: Moment, origin: Origin) -> Copy:
+        """Search for the variables that have changed, and copy them."""
+        found = self.found
+        selection = found.select(is_final=moment is Moment.END)
+        if schedulers := [it for it in found.schedulers.values() if isinstance(it, LRScheduler)]:
+            # The search does not open these from now on.
+            self._schedulers += schedulers
+            selection = found.select(is_final=moment is Moment.END)
+        visits = self._wanted(selection)
+        has_weights = self._weights_test(selection.passed)
+        weights = {name for name, it in visits.items() if has_weights(it)}
+        too_large = _largest({name: selection.state[name] for name in visits})
+        kept = {name: it for name, it in visits.items() if name not in too_large}
+        entries = [
+            it for it in selection.entries if it.name in kept or it.form in (Form.ALIAS, Form.LATE)
+        ]
+        record = found.record_of(dataclasses.replace(selection, entries=entries, unchanged=[]))
+        values = {name: _frozen(selection.state[name]) for name in kept}
+        description = Description(
+            record=record,
+            moment=moment,
+            origin=origin,
+            # Copies of the weights begin differently if the groups have used different seeds.
+            starts={
+                name: self._start_of(it.place) for name, it in kept.items() if name not in weights
+            },
+            as_of_save=frozenset(
+                name for name, it in kept.items() if _is_shared(it, name in weights)
+            ),
+        )
+        return Copy(
+            description,
+            values,
+            unchanged=[(it.place.path, copy.copy(it.place.value)) for it in selection.unchanged],
+            passed=selection.passed,
+            too_large={_variable_of(visits[name]): name in weights for name in too_large},
+            weights=sorted({_variable_of(kept[name]) for name in weights & kept.keys()}),
+            of_main_rank=sorted(map(_variable_of, filter(self._is_of_main_rank, kept.values()))),
+        )
+
+    def _wanted(self, selection: Selection) -> dict[str, Visit]:
+        """Return the saved places that another rank may take over, by their entries' names."""
+        guards = self._search.guards
+        flags = {
+            it.place.site.key
+            for it in (*selection.saved, *selection.unchanged)
+            if guards.is_guard(it.place)
+        }
+        entries = (it for it in selection.entries if it.form in (Form.DATA, Form.STATE))
+        return {
+            entry.name: visit
+            for entry, visit in zip(entries, selection.saved, strict=True)
+            if not (
+                entry.is_generator
+                or (
+                    visit.place.is_view and entry.path[0].startswith(SCOPE) and len(entry.path) == 2
+                )
+                or visit.place.site.key in flags
+                or guards.is_set_behind(visit.place, flags)
+                or self._is_registered(visit)
+            )
+        }
+
+    def _start_of(self, place: Place) -> int | None:
+        if place.is_carried:
+            return self._first_starts.get(place.path)
+        mark = self._search.changes.mark_of(place)
+        return None if mark is None else mark.fingerprint
+
+    def _is_of_main_rank(self, visit: Visit) -> bool:
+        assignments = self._search.rules.in_loop(visit.place.site)
+        is_number = type(visit.place.value) in (int, float)
+        return (
+            is_number
+            and bool(assignments)
+            and all(
+                any(
+                    chain[-1] == "is_main"
+                    for test in it.context.conditions
+                    for chain in chains_in(test)
+                )
+                for it in assignments
+            )
+        )
+
+    def refresh(self, earlier: Copy) -> Copy | None:
+        """Copy the same places again, without a search. Return None if that will not do."""
+        resolver = Resolver(self._search, {}, earlier.passed)
+        for path, value in earlier.unchanged:
+            place = resolver.place_of(path)
+            if (
+                place is None
+                or type(place.value) is not type(value)
+                or _differs(place.value, value)
+            ):
+                return None
+        values = dict(earlier.values)
+        for entry in earlier.description.record.entries:
+            if entry.form is not Form.DATA:
+                continue
+            place = resolver.place_of(entry.path)
+            old = values[entry.name]
+            if place is None or not _is_alike(place.value, old.content):
+                return None
+            values[entry.name] = _frozen(Tagged(old.tag, place.value))
+        return dataclasses.replace(earlier, values=values)
+
+    # ---- loading
+
+    def load(self, packed: PackedCopy, origin: Origin, *, is_final: bool) -> list[str]:
+        """Put the copy into the script's variables. Return the names of those that are its own.
+
+        Without `is_final`, the script has yet to run the code at the start of the copy's epoch.
+        """
+        description = packed.description
+        own = self._own_entries(description, origin)
+        self._load(packed, lambda it: it not in own, is_final=is_final)
+        if not is_final and description.moment is Moment.INNER:
+            self.found.rewind_to_epoch_start()
+        return messages.variables_of(it.path for it in own)
+
+    def undo_replay(self, packed: PackedCopy, origin: Origin) -> None:
+        """Load again what had the effects of a replayed iteration already."""
+        names = packed.description.as_of_save
+        own = self._own_entries(packed.description, origin)
+        self._load(packed, lambda it: it.name in names and it not in own, is_final=True)
+
+    def _own_entries(self, description: Description, origin: Origin) -> list[Entry]:
+        other = description.origin
+        if other.rank_name == origin.rank_name or other.has_own_resume or origin.has_own_resume:
+            return []
+        resolver = Resolver(self._search, {})
+        return [
+            entry
+            for entry in description.record.entries
+            if entry.name in description.starts
+            and (place := resolver.place_of(entry.path)) is not None
+            and self._start_of(place) != description.starts[entry.name]
+        ]
+
+    def _load(
+        self, packed: PackedCopy, is_wanted: Callable[[Entry], bool], *, is_final: bool
+    ) -> None:
+        # Without `starts`, no variable counts as renamed.
+        record = msgspec.structs.replace(packed.description.record, starts={})
+        self.found.expect(Resume(record=record, is_wanted=is_wanted))
+        self.found.load(packed.read(self.found.current(is_final=is_final)))
+
+
+def memory_of(tensor: torch.Tensor) -> int:
+    """Return a number that all views of the tensor's storage share."""
+    local = local_of(tensor)
+    is_plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
+    return local.untyped_storage().data_ptr() if is_plain else id(tensor)
+
+
+def _has_values(parameter: torch.Tensor) -> bool:
+    return not torch.nn.parameter.is_lazy(parameter)
+
+
+def _tensors_of(value: object) -> Iterable[torch.Tensor]:
+    if isinstance(value, torch.nn.Module):
+        return (it for it in value.parameters() if _has_values(it))
+    if isinstance(value, list | tuple) and value and type(value[0]) in SCALARS:
+        # A long list of losses is not worth reading.
+        return ()
+    return tensors_in(value)
+
+
+def _variable_of(visit: Visit) -> str:
+    return messages.variable_of(visit.place.path)
+
+
+def _largest(values: dict[str, object]) -> set[str]:
+    """Return the names of the largest values, without which the others are within BYTES_MAX."""
+    sizes = {name: messages.size_of(it) for name, it in values.items()}
+    total = sum(sizes.values())
+    names = set()
+    for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        if total > BYTES_MAX:
+            names.add(name)
+            total -= sizes[name]
+    return names
+
+
+def _is_shared(visit: Visit, has_weights: bool) -> bool:
+    """Return whether `_frozen` leaves this value in the script's memory."""
+    if visit.kind is Kind.ARRAY:
+        return bool(getattr(visit.place.value, "nbytes", 0) > SMALL_BYTES_MAX)
+    return has_weights or visit.kind in (Kind.MODULE, Kind.OPTIMIZER)
+
+
+def _frozen(found: Any) -> Tagged:
+    """Return a found value so that the next iteration does not change it, unless it is large."""
+    value = found.content
+    if isinstance(value, torch.Tensor):
+        value = value.detach().clone() if value.nbytes <= SMALL_BYTES_MAX else value.detach()
+    elif not isinstance(value, numpy.ndarray) or value.nbytes <= SMALL_BYTES_MAX:
+        value = copy.copy(value)
+    return Tagged(found.tag, value)
+
+
+def _is_alike(value: object, old: object) -> bool:
+    return type(value) is type(old) or (type(value) in SCALARS and type(old) in SCALARS)
+
+
+def _differs(value: object, old: object) -> bool:
+    """Compare a scalar, or a container with an empty one. NaN equals itself."""
+    return repr(value) != repr(old) if type(value) in SCALARS else bool(value)
