@@ -202,7 +202,7 @@ class Copier:
         return None if mark is None else mark.fingerprint
 
     def _is_of_main_rank(self, visit: Visit) -> bool:
-        assignments = self._search.rules.in_loop(visit.place.site)
+        assignments = self._search.rules.after_setup(visit.place.site)
         is_number = type(visit.place.value) in (int, float)
         return (
             is_number

@@ -118,7 +118,7 @@ class Guards:
 
     def is_guard(self, place: Place) -> bool:
         """Return whether this is a tracker, or only gets literals under a test of itself."""
-        assignments = self._rules.in_loop(place.site)
+        assignments = self._rules.after_setup(place.site)
         return bool(assignments) and all(
             it.tracks_change
             or (
@@ -131,7 +131,7 @@ class Guards:
 
     def is_set_behind(self, place: Place, guards: Collection[str]) -> bool:
         """Return whether the loop assigns this place only under tests of guards with these keys."""
-        assignments = self._rules.in_loop(place.site)
+        assignments = self._rules.after_setup(place.site)
         return bool(assignments) and all(
             any(_mentions(it.context.conditions, key) for key in guards) for it in assignments
         )

@@ -63,6 +63,10 @@ class Rules:
     def in_loop(self, site: Site) -> list[Assignment]:
         return list(filter(self._script.is_in_loop, self._script.assignments(site)))
 
+    def after_setup(self, site: Site) -> list[Assignment]:
+        """Return `in_loop`, without the statements that give the place its first value."""
+        return [it for it in self.in_loop(site) if not self._script.is_setup(it)]
+
     def is_optional(self, site: Site) -> bool:
         """Return whether the script tests if this place has a value, and so can do without one."""
         return any(site.key in source_of(it).optional_keys for it in self._script.files_for(site))

@@ -80,6 +80,8 @@ class Script:
         self._use(it for it in self._functions if it.startswith("__") and it not in _CONSTRUCTORS)
         self._use(["forward"])
         self.note_loop()
+        # The file and the line of each call that has led to the outermost loop.
+        self._calls = [(it.code.co_filename, it.line) for it in self.frames()]
 
     def note_loop(self) -> None:
         """Note the loops that surround the current call."""
@@ -190,6 +192,15 @@ class Script:
             return True
         # A nested function may be called under any name.
         return len(context.functions) > 1 or context.function_name in self.used_names
+
+    def is_setup(self, assignment: Assignment) -> bool:
+        """Return whether this comes before the outermost loop, in its function or in a caller."""
+        function = list(assignment.context.functions[-1:])
+        return any(
+            (file, source_of(file).functions_around(line)[-1:]) == (assignment.file, function)
+            and assignment.line < line
+            for file, line in self._calls
+        )
 
     def _is_assigned_in_loop(self, site: Site) -> bool:
         lacks_source = not all(source_of(it).text for it in self.files_for(site)[-1:])

@@ -1,4 +1,4 @@
-"""State that changes and is not registered is named once, with the line to write. No other is."""
+"""A loop of the script's own is told once of state that changes and is not registered."""
 
 import contextlib
 import copy
@@ -96,7 +96,7 @@ def test_each_kind_of_state_is_named_in_the_first_steps_and_by_one_group(caplog)
         shadows = [torch.zeros_like(it) for it in net.parameters()]
         manager.register_state_dict_fn("shadows", lambda _: None, lambda: {"all": shadows})
         model, optimizer = wrap(manager, net, torch.optim.Adam(net.parameters()))
-        for _ in manager.steps(4):
+        for _ in range(4):
             scaled_step(model, optimizer, scaler)
             follow(ema, net)
             parts.losses[0]()
@@ -120,7 +120,7 @@ def test_what_begins_to_change_after_a_warm_up_is_named_then_and_once(named_in):
         manager.register("probe", probe)
         adam = torch.optim.Adam(probe.parameters())
         model, optimizer = wrap(manager, net)
-        for step in manager.steps(70):
+        for step in range(70):
             make_step(model, optimizer, X)
             if step >= 10 and step % 5 == 0:
                 follow(ema, net)
@@ -139,7 +139,7 @@ def test_the_smallest_module_around_the_state_is_named(named_in):
         system.student = net
         system.teacher = torch.nn.Sequential(copy.deepcopy(net), torch.nn.Linear(1, 1))
         model, optimizer = wrap(manager, net)
-        for _ in manager.steps(4):
+        for _ in range(4):
             make_step(model, optimizer, X)
             follow(system.teacher[0], net)
 
@@ -166,7 +166,7 @@ def test_state_that_is_registered_in_any_way_is_not_named(named_in):
         )
         inner = torch.optim.Adam(net.parameters())
         model, optimizer = wrap(manager, around_registered[1], inner)
-        for step in manager.steps(17):
+        for step in range(17):
             control()
             scaled_step(model, optimizer, scaler if step % 2 else holder.scaler)
             follow(direct, net)
@@ -187,7 +187,7 @@ def test_a_function_that_is_registered_in_a_later_phase_may_hold_any_state(named
         net = torch.nn.Linear(4, 1)
         ema = copy.deepcopy(net)
         model, optimizer = wrap(manager, net)
-        for step in manager.steps(9):
+        for step in range(9):
             control()
             make_step(model, optimizer, X)
             if step == 5:
@@ -205,7 +205,7 @@ def test_a_frozen_teacher_and_a_scaler_that_is_off_are_not_named(named_in):
         teacher.register_buffer("cache", torch.zeros(2), persistent=False)
         scaler = torch.amp.GradScaler("cpu", enabled=False)
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
-        for step in manager.steps(9):
+        for step in range(9):
             control()
             scaled_step(model, optimizer, scaler)
             teacher(X.to(teacher.cache.dtype))
@@ -241,7 +241,7 @@ def test_a_compiled_wrapper_is_registered_with_its_module(named_in):
         manager.register("ema", ema)
         model, optimizer = wrap(manager, net)
         compiled = [torch.compile(it, backend="eager") for it in (model, ema)]
-        for _ in manager.steps(5):
+        for _ in range(5):
             control()
             make_step(compiled[0], optimizer, X)
             follow(compiled[1], net)
@@ -258,7 +258,7 @@ def script_with_average(manager, _group):
     net = torch.nn.Linear(4, 1)
     ema = copy.deepcopy(net)
     model, optimizer = wrap(manager, net)
-    for _ in manager.steps(5):
+    for _ in range(5):
         make_step(model, optimizer, X)
         follow(ema, net)
     logging.getLogger("everstep").removeHandler(handler)
@@ -305,7 +305,7 @@ def test_the_search_keeps_nothing_alive(named_in):
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
         teacher = torch.nn.Linear(4, 1)
         references = [weakref.ref(teacher), weakref.ref(teacher.weight)]
-        for step in manager.steps(5):
+        for step in range(5):
             make_step(model, optimizer, X)
             if step == 2:
                 del teacher
@@ -321,7 +321,7 @@ def test_the_search_leaves_a_scripts_own_locals_as_they_are(named_in):
     def script(manager):
         kept.append(locals())
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
-        for _ in manager.steps(3):
+        for _ in range(3):
             make_step(model, optimizer, X)
 
     named_in(script)
@@ -337,7 +337,7 @@ def test_an_object_that_raises_when_it_is_read_hides_no_other(named_in):
         net = torch.nn.Linear(4, 1)
         modules = {"broken": Broken(), "ema": copy.deepcopy(net), "gone": weakref.proxy(Broken())}
         model, optimizer = wrap(manager, net)
-        for _ in manager.steps(4):
+        for _ in range(4):
             make_step(model, optimizer, X)
             follow(modules["ema"], net)
 
