@@ -90,9 +90,9 @@ def with_a_rejoin(loop, *arguments, groups=2, victims=(1,), on=None, **options):
     """Run `loop(run, *arguments)`, and return the last Life of each rank that has come to its end."""
     with tempfile.TemporaryDirectory() as folder:
         place = (groups, victims, folder)
-        return run_groups(
-            groups, _script, loop, arguments, place, on=on, **{"join": "run_along", **options}
-        )
+        # A Life records what one process has seen, so a group that rejoins must not get another's.
+        options = {"join": "run_along", "ignore": ["run"], **options}
+        return run_groups(groups, _script, loop, arguments, place, on=on, **options)
 
 
 def _script(manager, group, loop, arguments, place):
