@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Literal
 
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError
 from everstep.settings.redaction import without_url_secrets
 from everstep.settings.worker_environment import group_and_rank
@@ -24,6 +25,11 @@ TEXT_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 # the agent also tells these lines from a script's (launcher/workers/terminal.py).
 LINE_START = "\r\x1b[0m\x1b[K"
 STDERR_FD = 2
+# The library logs to `everstep`, and to its children with these names.
+CHILD_LOGGERS = (
+    *("collectives.nccl", "collectives.rebuilt", "http", "launcher", "lighthouse", "link"),
+    *("monitor", "notify", "recovery", "rendezvous", "restartable", "torchrun"),
+)
 
 
 class JobLog(logging.LoggerAdapter[logging.Logger]):
@@ -184,6 +190,20 @@ def log_to(handler: logging.Handler, level: int | str = logging.INFO) -> None:
     logger.setLevel(level)
     logger.propagate = False
 
+
+def _remove_logins(record: logging.LogRecord) -> bool:
+    """Take the passwords out of a record's URLs, since it may go to the script's own handlers."""
+    message = record.getMessage()
+    if (shown := without_login(message)) != message:
+        if (text := getattr(record, "everstep_text", None)) is not None:
+            record.everstep_text = without_login(text % record.args if record.args else text)
+        record.msg, record.args = shown, ()
+    return True
+
+
+# A logger's filters do not see the records of its children.
+for _name in ("everstep", *(f"everstep.{it}" for it in CHILD_LOGGERS)):
+    logging.getLogger(_name).addFilter(_remove_logins)
 
 # Python gives a record to `lastResort` if the script has set up no handler. A handler of our own
 # would not do, since scripts look at a logger's handlers to see whether it is set up.

@@ -2,6 +2,7 @@
 
 import logging
 import re
+from pathlib import Path
 
 import pytest
 
@@ -178,3 +179,15 @@ def test_the_wait_for_a_local_lighthouse_has_the_connect_timeout():
         es.Manager(
             lighthouse=f"127.0.0.1:{port}", replica_group_id=0, connect_timeout_s=0.2
         ).start()
+
+
+def test_no_error_and_no_handler_of_the_script_gets_the_password_of_a_url(caplog):
+    url = "sftp://me:pw0rd@host/run"
+    sources = "".join(it.read_text() for it in Path(es.__file__).parent.rglob("*.py"))
+    names = set(re.findall(r'getLogger\("(everstep[\w.]*)"\)', sources))
+
+    for name in names:
+        logging.getLogger(name).warning("cannot use %s", OSError(url))
+
+    assert caplog.messages == ["cannot use sftp://me@host/run"] * len(names) != []
+    assert str(ConfigError(f"cannot use {url}")) == "cannot use sftp://me@host/run"

@@ -11,11 +11,11 @@ import fsspec
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
+from everstep.core.url_logins import without_login
 from everstep.link.discovery.nodes_file import NodesFile, NodesFileFailed
 from everstep.storage.buckets.pieces import PIECE_BYTES_MAX, piece_bytes
 from everstep.storage.directory import Directory, find_checkpoint
 from everstep.storage.file_system import RANGE_BYTES, RETRY_S, Storage
-from everstep.storage.locations import without_login
 from everstep.storage.names import folder_name
 from everstep.storage.pruning import Pruner
 from tests.memory.stored_jobs import script

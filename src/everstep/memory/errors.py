@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from everstep.core.error_kinds import is_outage
 from everstep.core.memory import messages
 from everstep.core.memory.history import FailureKind, kind_of_exception
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError, PeerLost, RecoveryFailed, TrainingFinished, first_line
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
-from everstep.storage.locations import without_login
 
 _CANNOT_LOAD = (
     "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "

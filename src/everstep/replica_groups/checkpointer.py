@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError
 from everstep.logs import announce
 from everstep.monitor import agent_notes, saves
@@ -47,7 +48,6 @@ from everstep.replica_groups.manager import Manager, engine_of
 from everstep.settings.checks import check_count, check_flag
 from everstep.settings.spelling import warning_about_path
 from everstep.storage.file_system import RETRY_S, Storage, StorageFailed
-from everstep.storage.locations import without_login
 from everstep.storage.probe import delete_probe, find_probe, write_probe
 
 MINUTES_MAX = 1e6

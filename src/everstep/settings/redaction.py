@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Iterable
 
-SECRET = "SECRET"
+from everstep.core.url_logins import SECRET, URL_LOGINS, with_secrets_marked
 
 _SERVICES = "hf|hub|huggingface|wandb|comet|neptune|mlflow|openai|aws|gh|github|gitlab|slack"
 _PURPOSES = "auth|access|api|secret|private|account|session|security|refresh|bearer|sas"
@@ -21,16 +21,9 @@ _NAME = re.compile(rf"[-+]*(?:[\w./@-]*{_ENDING}|token|pass)", re.IGNORECASE)
 # `--use-auth-token` has no value, so the word after it is the next option.
 _OPTION = re.compile(r"--[a-z][a-z\d_.-]*")
 # Each pattern's first group stays, and the rest of its match is the secret.
-_URL_LOGINS = (
-    # People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
-    r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)",
-    # A token may stand in the place of the user.
-    r"(rediss?://)[^\s:/@]+(?=@)",
-    r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
-)
 _PARAMETER = r"(?:key|sig|auth|[\w-]*(?:token|signature|credential))="
 _WITHIN_URLS = (
-    *_URL_LOGINS,
+    *URL_LOGINS,
     rf"([?&]{_PARAMETER})[^\s&,'\"`]+",
     r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
 )
@@ -49,23 +42,12 @@ _WITHIN_TEXT = (
 
 def redacted(text: str) -> str:
     """Hide the secrets in any text, such as the message of a script's exception."""
-    return _hidden(text, _WITHIN_TEXT)
+    return with_secrets_marked(text, _WITHIN_TEXT)
 
 
 def without_url_secrets(text: str) -> str:
     """Hide the passwords and signatures of URLs. The log must keep a dashboard's `#key=`."""
-    return _hidden(text, _WITHIN_URLS)
-
-
-def without_url_passwords(text: str) -> str:
-    """Hide only the secrets before a URL's `@`."""
-    return _hidden(text, _URL_LOGINS)
-
-
-def _hidden(text: str, patterns: Iterable[str]) -> str:
-    for pattern in patterns:
-        text = re.sub(pattern, rf"\g<1>{SECRET}", text, flags=re.IGNORECASE)
-    return text
+    return with_secrets_marked(text, _WITHIN_URLS)
 
 
 def redacted_words(words: Iterable[str]) -> list[str]:

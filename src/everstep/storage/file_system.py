@@ -30,7 +30,7 @@ from everstep.storage.buckets.client import Bucket, BucketClient, FileUpload
 from everstep.storage.buckets.errors import NoCredentials, WrongSetup
 from everstep.storage.buckets.process import SHARED_PROCESS, ClientProcess, RemoteBucket
 from everstep.storage.clock import REAL_CLOCK, Clock
-from everstep.storage.locations import is_url, without_login
+from everstep.storage.locations import is_url
 from everstep.storage.parallel import in_parallel
 
 # The maximum number of tries of one call.
@@ -654,7 +654,7 @@ class Storage:
                 and self.retry_s > RETRY_S
             ):
                 text = "%s: %s. Trying again for %g s"
-                log.warning(text, without_login(self.url), failure, self.retry_s)
+                log.warning(text, self.url, failure, self.retry_s)
             failed_at = min(failed_at, self.clock.now())
             if not pauses_s or self.clock.now() > failed_at + self._limit_s(failure):
                 raise StorageFailed(

@@ -7,7 +7,6 @@ import re
 import urllib.parse
 
 from everstep.errors import ConfigError
-from everstep.settings.redaction import SECRET, without_url_passwords
 
 STAGE_PREFIX = "stage-"
 # A stage whose folder would have a longer name gets a hash between the two ends of its own name.
@@ -78,17 +77,6 @@ def _may_exist(path: str) -> bool:
     except OSError as error:
         return error.errno not in (errno.ENOENT, errno.ENAMETOOLONG)
     return True
-
-
-def without_login(text: str) -> str:
-    """Remove the password or token from each URL. They must not reach a log or the status.
-
-    The rest stays, so that a printed URL names the same directory. Azure has the container before
-    the `@`.
-    """
-    return re.sub(
-        rf"(?<=://){SECRET}(:{SECRET}|:)?@|:{SECRET}(?=@)", "", without_url_passwords(text)
-    )
 
 
 def _is_protocol(name: str) -> bool:

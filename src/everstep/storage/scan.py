@@ -17,7 +17,6 @@ from everstep.storage import rollback
 from everstep.storage.directory import Directory
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import Listing
-from everstep.storage.locations import without_login
 from everstep.storage.names import Mark
 from everstep.storage.selection import name_of
 from everstep.storage.stored_checkpoint import State, StoredCheckpoint
@@ -131,8 +130,7 @@ class Scan:
         # With `needs_own_resume`, the checkpoints are bypassed on purpose.
         if choice.action is not ResumeAction.START or choice.needs_own_resume:
             return lines
-        path = without_login(directory.path)
-        text = f"{path} has no checkpoint to resume from, so the script starts by itself"
+        text = f"{directory.path} has no checkpoint to resume from, so the script starts by itself"
         if unused := [it.folder for it in listing.checkpoints[:3]]:
             text = f"{text}. It does not use {', '.join(unused)}: see `everstep checkpoints`"
         return [*lines, LogOnce(text, is_warning=bool(unused))]
@@ -145,4 +143,4 @@ def complete_rollback(directory: Directory, folder: str) -> list[LogOnce]:
         raise RecoveryFailed("the rollback was withdrawn while its checkpoint was loaded")
     later = rollback.carry_out(directory, listing)
     rollback.finish(directory, listing.rollback)
-    return [LogOnce(without_login(f"the rollback sets {it} aside")) for it in later]
+    return [LogOnce(f"the rollback sets {it} aside") for it in later]

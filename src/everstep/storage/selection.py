@@ -3,10 +3,11 @@
 import posixpath
 import re
 
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError
 from everstep.storage.directory import Directory
 from everstep.storage.listing import Listing
-from everstep.storage.locations import STAGE_PREFIX, without_login
+from everstep.storage.locations import STAGE_PREFIX
 from everstep.storage.stored_checkpoint import State, StoredCheckpoint
 
 STEPS_SHOWN = 10
@@ -62,18 +63,17 @@ def select(directory: Directory, listing: Listing, name: str) -> StoredCheckpoin
 
     A step means the current training's checkpoint, if that training has one.
     """
-    path = without_login(directory.path)
     complete = [it for it in listing.checkpoints if it.record]
     for checkpoint in () if name.isdigit() else listing.checkpoints:
         if checkpoint.folder == name.rstrip("/"):
             if checkpoint.record is None:
-                why = checkpoint.damage or f"{path}/{checkpoint.folder} is not complete"
+                why = checkpoint.damage or f"{directory.path}/{checkpoint.folder} is not complete"
                 raise ConfigError(f"{why}. Choose another checkpoint")
             return checkpoint
     step = parse_step(name)
     if step is None:
         raise ConfigError(
-            f"{path} has no checkpoint {name!r}. Pass a step or a folder that "
+            f"{directory.path} has no checkpoint {name!r}. Pass a step or a folder that "
             "`everstep checkpoints` lists"
         )
     matches = [it for it in complete if it.id.step == step]
@@ -83,11 +83,11 @@ def select(directory: Directory, listing: Listing, name: str) -> StoredCheckpoin
         nearest = sorted({it.id.step for it in complete}, key=lambda it: abs(it - step))
         steps = ", ".join(map(str, sorted(nearest[:STEPS_SHOWN])))
         others = f"The nearest steps: {steps}" if steps else "It has none"
-        raise ConfigError(f"{path} has no complete checkpoint of step {step}. {others}")
+        raise ConfigError(f"{directory.path} has no complete checkpoint of step {step}. {others}")
     current = [it for it in matches if listing.is_current(it)]
     if not current and len({it.branch for it in matches}) > 1:
         raise ConfigError(
-            f"several abandoned trainings in {path} have step {step}. Pass the name of one: "
+            f"several abandoned trainings in {directory.path} have step {step}. Pass the name of one: "
             f"{', '.join(map(name_of, matches))}"
         )
     # The listing has the latest of equal steps first.

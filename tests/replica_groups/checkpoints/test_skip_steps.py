@@ -63,7 +63,7 @@ def train(manager, group, source, folder, steps):
 
 
 def samples_of_steps(*arguments, on=None):
-    ranks = run_groups(2, train, *arguments, on=on)
+    ranks = run_groups(2, train, *arguments, on=on, ignore=["drawn"])
     return [{sample for rank in ranks for sample in rank[step]} for step in ranks[0]]
 
 

@@ -36,7 +36,8 @@ class Training:
     ) -> torch.nn.Module:
         """Train up to step `steps`."""
         net = net or make_net()
-        with es.Manager() as manager:
+        # Each start records its own steps.
+        with es.Manager(ignore=["seen"]) as manager:
             adam = torch.optim.AdamW(net.parameters())
             # its state has integers for keys
             scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])

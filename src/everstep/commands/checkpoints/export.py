@@ -18,6 +18,7 @@ from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.checkpoints.scratch import Scratch
 from everstep.commands.declaration import print_line
 from everstep.core.status.explanation import size_text
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError, StateMismatch
 from everstep.logs import configure_logging
 from everstep.memory.export import choose_checkpoint
@@ -28,7 +29,7 @@ from everstep.state.whole_state import CannotMerge, Export
 from everstep.storage.directory import Directory
 from everstep.storage.file_system import RETRY_S, Storage
 from everstep.storage.later_loops import default_stage
-from everstep.storage.locations import checked_location, is_url, without_login
+from everstep.storage.locations import checked_location, is_url
 from everstep.storage.selection import parse_step, required_step, split_path
 
 _WRITERS: dict[str, Callable[[Storage, str, Mapping[str, object], Progress], None]] = {

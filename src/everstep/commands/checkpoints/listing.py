@@ -12,6 +12,7 @@ from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.declaration import print_line
 from everstep.core.memory.parts import CheckpointKind, PartId
 from everstep.core.status.explanation import one_line, size_text, span
+from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError
 from everstep.memory import export as of_memory
 from everstep.replica_groups.checkpoints import export as of_replica_groups
@@ -20,7 +21,7 @@ from everstep.replica_groups.checkpoints.finite import describe_nonfinite
 from everstep.storage.directory import Directory, nothing_at
 from everstep.storage.files import DamagedFile
 from everstep.storage.listing import CURRENT
-from everstep.storage.locations import checked_location, is_url, stage_path, without_login
+from everstep.storage.locations import checked_location, is_url, stage_path
 from everstep.storage.parallel import in_parallel
 from everstep.storage.stored_checkpoint import State
 

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.core.memory.messages import LogOnce
+from everstep.core.url_logins import without_login
 from everstep.memory.memory_session import MemorySession
-from everstep.storage.locations import without_login
 
 _GOES_BACK = "the script newly names {}, of step {:,}, although the trainer has saved step {:,}"
 _IS_BEYOND = "the script names {}, of step {:,}, which the directory's last job cannot have reached"

@@ -15,6 +15,7 @@ import msgspec
 from everstep.core.memory.choice import Choice, ResumeAction
 from everstep.core.memory.messages import LogOnce
 from everstep.core.memory.parts import CheckpointKind
+from everstep.core.url_logins import without_login
 from everstep.errors import RecoveryFailed
 from everstep.memory.errors import directory_error, failing_with_peers
 from everstep.memory.nodes.agent_client import AgentClient
@@ -24,7 +25,6 @@ from everstep.memory.resuming.experiment import Experiment
 from everstep.state.objects import Objects
 from everstep.storage.directory import Directory
 from everstep.storage.file_system import StorageFailed
-from everstep.storage.locations import without_login
 from everstep.storage.names import Mark, parse_folder_name
 from everstep.storage.pruning import STARTS_KEPT, keep_start
 
@@ -169,4 +169,4 @@ class Succession:
         try:
             yield Directory(self._options.directory)
         except StorageFailed as error:
-            raise RecoveryFailed(without_login(str(error))) from error
+            raise RecoveryFailed(str(error)) from error

@@ -11,10 +11,10 @@ import os
 import socket
 import threading
 
+from everstep.core.url_logins import without_login
 from everstep.replica_groups.checkpoints.ownership import Ownership, is_folder_of
 from everstep.replica_groups.checkpoints.time_limit import call_with_timeout
 from everstep.storage.file_system import Storage, StorageFailed
-from everstep.storage.locations import without_login
 from everstep.storage.probe import VISIBLE_WITHIN_S
 
 _NOT_SHARED = (

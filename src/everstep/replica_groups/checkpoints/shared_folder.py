@@ -9,11 +9,11 @@ import contextlib
 import os
 from collections.abc import Mapping
 
+from everstep.core.url_logins import without_login
 from everstep.errors import JobRefused, StepInterrupted
 from everstep.replica_groups.engine.state.live_state import Members
 from everstep.storage import probe
 from everstep.storage.file_system import Storage, StorageFailed
-from everstep.storage.locations import without_login
 
 # The name of these operations. Members compare it, and error messages may show it.
 _OPERATION = "the check of the checkpoints' directory"

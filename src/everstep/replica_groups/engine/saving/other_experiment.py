@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from everstep.core.url_logins import without_login
 from everstep.errors import JobRefused
 from everstep.replica_groups.engine.loop.listeners import DecidedStep, Listener
 from everstep.replica_groups.engine.participant import Participant
@@ -27,7 +28,6 @@ from everstep.settings.worker_environment import copy_of_environment
 from everstep.state.chosen_seed import is_chosen
 from everstep.state.compared_int import ComparedInt
 from everstep.state.optimizer_settings import SETTINGS_SHOWN_MAX, settings_of
-from everstep.storage.locations import without_login
 
 _OTHER_EXPERIMENT = (
     "the training in {folder} has no step left after step {step}, and is another experiment: "
