@@ -121,7 +121,7 @@ class Changes:
         self.marks: dict[Path, Mark] = {}
         # These are from the start of the epoch, and from the start of its inner loop.
         self._epoch_marks: dict[Path, Mark] = {}
-        self._inner_marks: dict[Path, Mark] = {}
+        self.inner_marks: dict[Path, Mark] = {}
         # A carried place that has changed once stays saved, since the next job may begin otherwise.
         self.changed: set[Path] = set()
         # The code at the start of some epoch has put an object into these.
@@ -192,7 +192,7 @@ class Changes:
         return visit
 
     def mark_of(self, place: Place) -> Mark | None:
-        return (self.marks if place.is_carried else self._inner_marks).get(place.path)
+        return (self.marks if place.is_carried else self.inner_marks).get(place.path)
 
     def _opens(self, visit: Visit) -> bool:
         value = visit.place.value
@@ -223,12 +223,12 @@ class Changes:
 
     def mark_epoch(self, visits: list[Visit]) -> None:
         self._epoch_marks = _identities(visits)
-        self._inner_marks = {}
+        self.inner_marks = {}
 
     def mark_inner_loop(self, visits: list[Visit], passed: Passed) -> None:
         """Take the marks of a walk with `is_start`, when an inner loop begins."""
-        self._inner_marks = _identities(it for it in visits if it.place.is_carried)
-        self._inner_marks |= self._completed(
+        self.inner_marks = _identities(it for it in visits if it.place.is_carried)
+        self.inner_marks |= self._completed(
             [it for it in visits if not it.place.is_carried], passed
         )
         carried = (it.place for it in visits if it.place.is_carried)
@@ -270,13 +270,13 @@ class Changes:
 
     def is_of_epoch(self, place: Place) -> bool:
         """Return whether the code at the start of this epoch has put the object there."""
-        mark = self._inner_marks.get(place.path)
+        mark = self.inner_marks.get(place.path)
         return mark is not None and mark.is_of(place.value) and self.is_recent(place)
 
     def is_recent(self, place: Place) -> bool:
         """Return whether the object has come there within this epoch, or there is no inner loop."""
         mark = self._epoch_marks.get(place.path)
-        return mark is None or not mark.is_of(place.value) or not self._inner_marks
+        return mark is None or not mark.is_of(place.value) or not self.inner_marks
 
     def reuse_of(self, visit: Visit) -> Reuse:
         """Return how much of a new job's value may take the saved one in place."""

@@ -21,11 +21,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.state.found import messages
 from everstep.state.found.changes import Visit
-from everstep.state.found.copy_format import Description, Moment, Origin, PackedCopy
+from everstep.state.found.copy_format import Description, Moment, PackedCopy
 from everstep.state.found.found_state import FoundState, Resume
 from everstep.state.found.kinds import Kind
 from everstep.state.found.passed import SCOPE, Passed
-from everstep.state.found.places import Place
 from everstep.state.found.record import Entry, Form, Path
 from everstep.state.found.restoring import Resolver
 from everstep.state.found.rules import Rules
@@ -132,7 +131,7 @@ class Copier:
 
     # ---- copying
 
-    def take(self, moment: Moment, origin: Origin) -> Copy:
+    def take(self, moment: Moment, rank_name: str) -> Copy:
         """Search for the variables that have changed, and copy them."""
         found = self.found
         selection = found.select(is_final=moment is Moment.END)
@@ -150,14 +149,12 @@ class Copier:
         ]
         record = found.record_of(dataclasses.replace(selection, entries=entries, unchanged=[]))
         values = {name: _frozen(selection.state[name]) for name in kept}
+        starts = self.starts()
         description = Description(
             record=record,
             moment=moment,
-            origin=origin,
-            # Copies of the weights begin differently if the groups have used different seeds.
-            starts={
-                name: self._start_of(it.place) for name, it in kept.items() if name not in weights
-            },
+            rank_name=rank_name,
+            starts={name: starts.get(name) for name in kept if name not in weights},
             as_of_save=frozenset(
                 name for name, it in kept.items() if _is_shared(it, name in weights)
             ),
@@ -194,12 +191,6 @@ class Copier:
                 or self._is_registered(visit)
             )
         }
-
-    def _start_of(self, place: Place) -> int | None:
-        if place.is_carried:
-            return self._first_starts.get(place.path)
-        mark = self._search.changes.mark_of(place)
-        return None if mark is None else mark.fingerprint
 
     def _is_of_main_rank(self, visit: Visit) -> bool:
         assignments = self._search.rules.after_setup(visit.place.site)
@@ -241,36 +232,37 @@ class Copier:
 
     # ---- loading
 
-    def load(self, packed: PackedCopy, origin: Origin, *, is_final: bool) -> list[str]:
-        """Put the copy into the script's variables. Return the names of those that are its own.
+    def starts(self) -> dict[str, int]:
+        """Return the fingerprint of the value with which each place began, by its entry's name."""
+        marks = self._search.changes.inner_marks
+        starts = {path: it.fingerprint for path, it in marks.items()} | self._first_starts
+        return {Entry(path=path).name: it for path, it in starts.items() if it is not None}
+
+    def own_entries(self, description: Description, names: Collection[str] | None) -> list[Entry]:
+        """Return the entries of another rank's copy that belong to that rank.
+
+        `names` are those that began differently on the groups. If that is unknown, this compares
+        the copy's first values with those of this process.
+        """
+        if names is None:
+            own = self.starts()
+            names = [name for name, it in description.starts.items() if own.get(name) != it]
+        entries = description.record.entries
+        return [it for it in entries if it.name in description.starts and it.name in names]
+
+    def load(self, packed: PackedCopy, without: Collection[Entry], *, is_final: bool) -> None:
+        """Put the copy into the script's variables.
 
         Without `is_final`, the script has yet to run the code at the start of the copy's epoch.
         """
-        description = packed.description
-        own = self._own_entries(description, origin)
-        self._load(packed, lambda it: it not in own, is_final=is_final)
-        if not is_final and description.moment is Moment.INNER:
+        self._load(packed, lambda it: it not in without, is_final=is_final)
+        if not is_final and packed.description.moment is Moment.INNER:
             self.found.rewind_to_epoch_start()
-        return messages.variables_of(it.path for it in own)
 
-    def undo_replay(self, packed: PackedCopy, origin: Origin) -> None:
+    def undo_replay(self, packed: PackedCopy, without: Collection[Entry]) -> None:
         """Load again what had the effects of a replayed iteration already."""
         names = packed.description.as_of_save
-        own = self._own_entries(packed.description, origin)
-        self._load(packed, lambda it: it.name in names and it not in own, is_final=True)
-
-    def _own_entries(self, description: Description, origin: Origin) -> list[Entry]:
-        other = description.origin
-        if other.rank_name == origin.rank_name or other.has_own_resume or origin.has_own_resume:
-            return []
-        resolver = Resolver(self._search, {})
-        return [
-            entry
-            for entry in description.record.entries
-            if entry.name in description.starts
-            and (place := resolver.place_of(entry.path)) is not None
-            and self._start_of(place) != description.starts[entry.name]
-        ]
+        self._load(packed, lambda it: it.name in names and it not in without, is_final=True)
 
     def _load(
         self, packed: PackedCopy, is_wanted: Callable[[Entry], bool], *, is_final: bool

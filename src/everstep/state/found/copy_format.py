@@ -33,22 +33,15 @@ class Moment(enum.Enum):
     END = "end"
 
 
-class Origin(msgspec.Struct, frozen=True):
-    """The process that has the variables."""
-
-    # This stays the same when the rank is started again.
-    rank_name: str
-    # Its script has loaded a checkpoint of its own, which may have set the variables' first values.
-    has_own_resume: bool
-
-
 class Description(msgspec.Struct, frozen=True, kw_only=True):
     """What a copy has besides the values."""
 
     record: Record
     moment: Moment
-    origin: Origin
-    # For each entry's name, the fingerprint of the value with which its place began.
+    # The rank that has made the copy. Its name stays the same when it is started again.
+    rank_name: str
+    # The fingerprint of the value with which each entry's place began. Copies of the weights have
+    # none, since they begin differently if the groups have used different seeds.
     starts: dict[str, int | None]
     # These entries were too large to be copied at the `moment`. They are as of the save.
     as_of_save: frozenset[str]

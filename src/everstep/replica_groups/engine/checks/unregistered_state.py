@@ -67,7 +67,7 @@ class UnregisteredState:
         # This process's changed objects, by their variables.
         self.found: dict[str, Callable[[], Any]] = {}
         self.is_close = False
-        # This says whether the job's state has the loop's variables (state/found_variables.py).
+        # This says whether the job's state has the loop's variables (found_variables.py).
         self.is_searched: Callable[[], bool] = bool
         # For a close watch: what the latest search has seen, by its id, the duration of the latest
         # look, and the earliest time of the next one.

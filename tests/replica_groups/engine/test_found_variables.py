@@ -5,7 +5,9 @@ import contextlib
 import copy
 import logging
 import random
+import threading
 import types
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -15,7 +17,7 @@ from tqdm import tqdm
 import everstep as es
 from tests.replica_groups.checkpoints.training import saved
 from tests.replica_groups.engine.emergency_save.test_emergency_save import wait_for_step
-from tests.support.kit.groups import Crash, Processes, run_groups
+from tests.support.kit.groups import DEADLINE_S, Crash, Processes, run_groups
 from tests.support.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.support.kit.rejoins import said
 
@@ -139,6 +141,49 @@ def test_a_rejoined_group_has_the_sums_of_the_epoch_and_the_earlier_epochs(tmp_p
     assert survivor == rejoined
     steps, lengths, rate = rejoined
     assert (sum(lengths), rate) == (steps, 0.5 ** len(lengths))
+
+
+def test_a_value_that_a_restarted_script_loads_from_its_own_file_is_copied_too(tmp_path):
+    def script(manager, group):
+        failure = Failure(group, tmp_path)
+        model, optimizer = wrap(manager, make_net())
+        file = tmp_path / "count.pt"
+        count = torch.load(file) if file.exists() else 0
+        for step in manager.steps(ENDLESS):
+            result = make_step(model, optimizer, X)
+            count += bool(result)
+            if step == 2:
+                manager.save(count, file)
+            if failure.is_over(result):
+                break
+        return count - manager.current_step()
+
+    assert run_groups(2, script) == [0, 0]
+
+
+def test_a_group_that_joins_a_job_of_one_keeps_its_own_seed():
+    has_trained_alone = threading.Event()
+
+    def script(manager, group):
+        model, optimizer = wrap(manager, make_net())
+        seed, together = 1000 * group, 0
+        for _ in manager.steps(ENDLESS):
+            result = make_step(model, optimizer, X)
+            has_trained_alone.set()
+            seed += 1e-6
+            together += result.participants == 2
+            if together == STEPS_TOGETHER:
+                return seed // 1000
+        return None
+
+    def run(group):
+        assert group == 0 or has_trained_alone.wait(DEADLINE_S)
+        with es.Manager(lighthouse=lighthouse.address, replica_group_id=group) as manager:
+            return script(manager, group)
+
+    settings = es.LighthouseSettings(port=0)
+    with es.Lighthouse.in_thread(settings) as lighthouse, ThreadPoolExecutor(2) as threads:
+        assert list(threads.map(run, range(2))) == [0, 1]
 
 
 def test_a_block_behind_a_flag_runs_again_and_only_once(tmp_path):

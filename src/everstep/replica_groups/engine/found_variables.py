@@ -24,12 +24,13 @@ from everstep.replica_groups.engine.checks.advice import Advice
 from everstep.replica_groups.engine.join_choice import JoinChoice
 from everstep.replica_groups.engine.loop.listeners import Listener, Order
 from everstep.replica_groups.engine.loop.script_loop import ScriptLoop
+from everstep.replica_groups.engine.own_variables import OwnVariables
 from everstep.replica_groups.engine.participant import Participant
 from everstep.replica_groups.engine.state.live_state import LiveState
 from everstep.state.found.copier import BYTES_MAX, Copier, Copy, memory_of
-from everstep.state.found.copy_format import Moment, Origin, PackedCopy
-from everstep.state.found.messages import listed
-from everstep.state.found.record import Path
+from everstep.state.found.copy_format import Moment, PackedCopy
+from everstep.state.found.messages import listed, variables_of
+from everstep.state.found.record import Entry, Path
 from everstep.state.nested import tensors_in
 from everstep.state.objects import Objects
 from everstep.torch_private.tracing import untraced
@@ -95,6 +96,7 @@ class FoundVariables(Listener):
         # The script has called `manager.steps()`. It may join the job before it enters that loop.
         self._expects_loop = False
         self._open: _OpenLoop | None = None
+        self.own = OwnVariables(participant, live_state, self._starts)
         self._latest: Copy | None = None
         self._pending: PackedCopy | None = None
         # The script has got this copy, and replays the rest of the copy's iteration.
@@ -250,10 +252,8 @@ class FoundVariables(Listener):
         is_own_thread = loop is not None and loop.thread is threading.current_thread()
         return is_own_thread and self._participant.is_running
 
-    @property
-    def _origin(self) -> Origin:
-        held = self._participant.session.recovery.held
-        return Origin(self._participant.rank_name, has_own_resume=held.scripts_step > 0)
+    def _starts(self) -> dict[str, int] | None:
+        return None if self._open is None else self._open.copier.starts()
 
     def _copier(self, loop: _OpenLoop) -> Copier:
         """Return the loop's Copier, which then knows all that the script has registered so far."""
@@ -268,7 +268,7 @@ class FoundVariables(Listener):
         loop = self._open
         assert loop is not None
         began = time.monotonic()
-        self._latest = self._copier(loop).take(moment, self._origin)
+        self._latest = self._copier(loop).take(moment, self._participant.rank_name)
         loop.is_copied = loop.is_searched = True
         loop.next_search_at = began + (time.monotonic() - began) / SHARE_OF_TIME
 
@@ -337,8 +337,9 @@ class FoundVariables(Listener):
     @untraced
     def _load(self, loop: _OpenLoop, packed: PackedCopy, *, is_final: bool) -> None:
         copier = self._copier(loop)
+        own = self._own_entries(copier, packed)
         try:
-            own = copier.load(packed, self._origin, is_final=is_final)
+            copier.load(packed, own, is_final=is_final)
         except StateMismatch as error:
             raise ConfigError(_CANNOT_LOAD.format(why=error)) from None
         runtime = self._participant.session.runtime
@@ -346,13 +347,18 @@ class FoundVariables(Listener):
             if restored := copier.found.restored:
                 runtime.log.info("%s", restored)
             if own:
-                runtime.log.info(
-                    "not restored, since each rank began with its own: %s", listed(own)
-                )
+                names = listed(variables_of(it.path for it in own))
+                runtime.log.info("not restored, since each rank began with its own: %s", names)
+
+    def _own_entries(self, copier: Copier, packed: PackedCopy) -> list[Entry]:
+        if packed.description.rank_name == self._participant.rank_name:
+            return []
+        return copier.own_entries(packed.description, self.own.names)
 
     def objects_restored(self) -> None:
         if self._open is not None and self._replayed is not None and self._may_search:
-            self._open.copier.undo_replay(self._replayed, self._origin)
+            copier = self._open.copier
+            copier.undo_replay(self._replayed, self._own_entries(copier, self._replayed))
 
 
 class _OpenLoop:
