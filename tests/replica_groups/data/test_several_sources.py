@@ -98,7 +98,7 @@ def test_a_stream_and_a_sampler_resume_from_a_checkpoint_by_their_names(tmp_path
     shards = [torch.arange(start, start + 8).split(2) for start in (0, 8)]
 
     def train(steps, is_stream_first):
-        with es.Manager() as manager:
+        with es.Manager(ignore=["drawn"]) as manager:
             model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
             names = ["text", "pictures"] if is_stream_first else ["pictures", "text"]
             for name in names:

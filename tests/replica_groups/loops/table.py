@@ -25,8 +25,8 @@ ROWS = (
     ),
     Row(
         "EMA, SWA, a momentum encoder (MoCo), the best weights so far",
-        'Call `manager.register("ema", ema)`, so that a rejoining group '
-        "[gets the average too](#ema-and-other-state-of-your-own).",
+        'Call `manager.register("ema", ema)`. Otherwise Everstep '
+        "[finds the average](#ema-and-other-state-of-your-own), and a rejoin pauses the job.",
         "an_average_of_the_weights swa moco back_to_the_best_weights",
     ),
     Row(

@@ -57,7 +57,7 @@ class Training:
 
 
 def start(folder, script, steps, kind=Training):
-    with es.Manager() as manager:
+    with es.Manager(ignore=["training.used"]) as manager:
         training = kind(manager)
         es.Checkpointer(manager, folder)
         script(training, steps)

@@ -268,11 +268,13 @@ def test_state_of_the_scripts_own_is_the_first_cause_named_for_replicas_that_dif
                 net.weight.data.copy_(slow.weight)
         return weights_of(net)
 
+    # The search for variables would find `slow`.
+    options = {"min_replicas": 2, "join": "wait", "find_state": False}
     if follows_advice:
-        assert_same_weights(run_groups(2, script, min_replicas=2, join="wait"))
+        assert_same_weights(run_groups(2, script, **options))
         return
     with pytest.raises(es.ReplicasDiffer, match=r"just rejoined.*manager\.register\(\)"):
-        run_groups(2, script, min_replicas=2, join="wait")
+        run_groups(2, script, **options)
 
 
 # ---- options of torch's DDP

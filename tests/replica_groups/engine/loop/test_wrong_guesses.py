@@ -19,11 +19,12 @@ from tests.support.kit.rejoins import said, with_a_rejoin
 from tests.support.log_capture import listen_to_log
 
 
-def assert_differs_until_it_follows(advice, script):
+def assert_differs_until_it_follows(advice, script, **options):
     """`script` takes the Manager, the group, a function to crash once, and `is_explicit`."""
+    options |= {"min_replicas": 2, "join": "wait"}
     with pytest.raises(es.ReplicasDiffer, match=advice):
-        run_groups(2, script, crash_once(), False, min_replicas=2, join="wait")
-    assert_same_weights(run_groups(2, script, crash_once(), True, min_replicas=2, join="wait"))
+        run_groups(2, script, crash_once(), False, **options)
+    assert_same_weights(run_groups(2, script, crash_once(), True, **options))
 
 
 # ---- where an iteration begins
@@ -84,7 +85,7 @@ def test_a_scheduler_that_the_search_misses_is_told_to_be_registered(is_explicit
             if make_step(model, optimizer, batch(step, group)):
                 scheduler.step(step)
 
-    run_groups(2, script, crash_once(), min_replicas=2)
+    run_groups(2, script, crash_once(), min_replicas=2, find_state=False)
     assert bool(said(caplog, "manager.register() for a scheduler")) != is_explicit
 
 
@@ -133,7 +134,7 @@ def test_a_second_optimizer_that_is_taken_for_an_inner_one_is_told_to_be_wrapped
             optimizer.step()
         return weights_of(net)
 
-    assert_differs_until_it_follows("wrap every module and optimizer", script)
+    assert_differs_until_it_follows("wrap every module and optimizer", script, find_state=False)
 
 
 def test_a_step_with_rate_zero_that_was_meant_to_count_is_pointed_to_should_commit():
