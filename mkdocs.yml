@@ -34,8 +34,8 @@ nav:
           - docs/guides/memory-checkpoints.md
           - docs/guides/stored-checkpoints.md
           - docs/guides/resize.md
-          - docs/guides/convert.md
           - docs/guides/training-loop.md
+          - docs/guides/port.md
           - docs/guides/restart-in-process.md
       - Train with replica groups:
           - docs/guides/sharded.md
@@ -82,7 +82,6 @@ nav:
           - docs/reference/memory-skipped-data.md
           - docs/reference/memory-loaders.md
       - Replica groups:
-          - docs/reference/converted-scripts.md
           - docs/reference/loops.md
           - docs/reference/samplers.md
           - docs/reference/checkpointer.md

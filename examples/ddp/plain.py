@@ -1,6 +1,6 @@
 """Train a classifier with DDP, save it after each epoch, and resume from that file.
 
-plain.py and ported.py differ only in the lines that docs/guides/convert.md shows.
+in_memory.py and replica_groups.py are this script in each of Everstep's two modes.
 """
 
 import argparse

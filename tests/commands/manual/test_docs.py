@@ -111,23 +111,15 @@ def test_every_make_target_of_the_readme_exists() -> None:
     assert {"demo", "test"} <= mentioned <= targets
 
 
-def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
-    call = r"\b(?:es|manager)\.\w+\("
-    _, shown = fences(ROOT / "README.md", "python")
-    example = (ROOT / "examples/ddp/ported.py").read_text()
-    optional = {"manager.register("}
-    assert set(re.findall(call, shown.text)) - optional == set(re.findall(call, example)) - optional
-
-
 def test_the_tutorial_and_the_first_examples_show_the_readmes_way() -> None:
     (tutorial,) = fences(ROOT / "docs/getting-started/tutorial.md", "python")
-    scripts = (tutorial.text, (ROOT / "examples/ddp/ported.py").read_text())
+    scripts = (tutorial.text, (ROOT / "examples/ddp/replica_groups.py").read_text())
     for shown, script in zip(fences(ROOT / "README.md", "python"), scripts, strict=True):
-        calls = set(re.findall(r"\b(?:es|manager|memory)\.\w+\(", shown.text))
+        calls = set(re.findall(r"\b(?:es|manager|memory|sampler)\.\w+\(", shown.text))
         assert all(call in script for call in calls)
-    for name in ("docs/guides/convert.md", "examples/README.md"):
+    for name in ("docs/guides/port.md", "examples/README.md"):
         assert set(re.findall(r"everstep run (--[\w-]+)", (ROOT / name).read_text())) == {
-            "--job-ranks"
+            "--replica-groups"
         }
 
 

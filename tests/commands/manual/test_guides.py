@@ -9,7 +9,7 @@ from tests.commands.manual.reader import ROOT, Reader
 from tests.support.namespaces import why_not
 
 # `make test` runs these. The others are soak tests, or extra tests if they say so.
-ALWAYS = ("docs/getting-started/tutorial.md", "docs/guides/convert.md")
+ALWAYS = ("docs/getting-started/tutorial.md", "docs/guides/port.md")
 # The page on troubleshooting lists symptoms, and has no procedure to follow.
 GUIDES = sorted(
     page.relative_to(ROOT).as_posix()

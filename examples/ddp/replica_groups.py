@@ -1,6 +1,8 @@
 """Train a classifier with DDP, save it after each epoch, and resume from that file.
 
-plain.py and ported.py differ only in the lines that docs/guides/convert.md shows.
+This is plain.py as a native loop, which trains on while a rank is down (`everstep help port`):
+
+    everstep run --replica-groups auto --nproc-per-node 2 examples/ddp/replica_groups.py
 """
 
 import argparse
@@ -8,9 +10,8 @@ import os
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
 
@@ -21,15 +22,18 @@ args = parser.parse_args()
 
 has_gpu = torch.cuda.is_available()
 device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0"))) if has_gpu else "cpu"
-manager = es.init_process_group("nccl" if has_gpu else "gloo")
-rank, world_size = dist.get_rank(), dist.get_world_size()
+if has_gpu:
+    torch.cuda.set_device(device)
+manager = es.Manager(backend="nccl" if has_gpu else "gloo").start()
+manager.leave_with_script()
+world_size = manager.world_size
 
 torch.manual_seed(0)
 points = torch.randn(8192, 16)
 labels = (points @ torch.randn(16, 10) + torch.randn(8192, 10)).argmax(dim=1)
 dataset = TensorDataset(points, labels)
-sampler = DistributedSampler(dataset)
-loader = DataLoader(dataset, batch_size=32, sampler=sampler)
+sampler = es.DistributedSampler(manager, dataset, batch_size=32, global_batch_size=32 * world_size)
+loader = DataLoader(dataset, batch_sampler=sampler)
 
 model = nn.Sequential(nn.Linear(16, 128), nn.ReLU(), nn.Linear(128, 10)).to(device)
 model = es.DistributedDataParallel(manager, model)
@@ -38,7 +42,7 @@ optimizer = es.Optimizer(manager, optimizer)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.98)
 parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 progress = {"steps": 0}
-manager.register("progress", progress)
+es.Checkpointer(manager, "checkpoints")
 
 start_epoch = 0
 if args.checkpoint.exists():
@@ -48,25 +52,23 @@ if args.checkpoint.exists():
     progress.update(saved["progress"])
     start_epoch = saved["epoch"] + 1
 
-for epoch in manager.epochs(start_epoch, args.epochs):
-    sampler.set_epoch(epoch)
+for epoch in sampler.epochs(args.epochs):
+    # A job that starts from the script's own file skips the epochs which that file has completed.
+    if epoch < start_epoch and manager.current_step() == 0:
+        continue
     losses = []
-    for _, (x, y) in manager.enumerate(loader):
+    for batches in sampler.steps(loader):
         optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(model(x.to(device)), y.to(device))
-        loss.backward()
+        for x, y in batches:
+            loss = nn.functional.cross_entropy(model(x.to(device)), y.to(device))
+            loss.backward()
+            losses.append(loss.detach())
         optimizer.step()
-        losses.append(loss.detach())
         progress["steps"] += 1
     scheduler.step()
     total = torch.stack(losses).mean()
-    dist.all_reduce(total)
-    if rank == 0:
-        print(f"epoch {epoch}: loss {total / world_size:.4f}", flush=True)
-        # With the rename, a crash or a reader never meets half a file.
-        unfinished = args.checkpoint.with_suffix(".tmp")
-        state = {name: part.state_dict() for name, part in parts.items()}
-        torch.save({"epoch": epoch, "progress": progress, **state}, unfinished)
-        unfinished.replace(args.checkpoint)
-
-dist.destroy_process_group()
+    manager.allreduce(total, "avg").wait()
+    if manager.is_main:
+        print(f"epoch {epoch}: loss {total:.4f}", flush=True)
+    state = {name: part.state_dict() for name, part in parts.items()}
+    manager.save({"epoch": epoch, "progress": progress, **state}, args.checkpoint)
