@@ -48,7 +48,6 @@ spec:
                     - --term-timeout=110
                     - --rdzv-conf=connect_timeout=600 # the lighthouse's node may still be pulling the image
                     - --local-addr=$(POD_IP)
-                    # For a converted script, which calls es.init_process_group(), add --job-ranks here.
                     - /app/train.py
                   env:
                     - name: JOBSET_UID

@@ -1,6 +1,5 @@
 #!/bin/bash
-# For a converted script:          sbatch --nodes=4 --time=8:00:00 train.sbatch --job-ranks my.py --args
-# For a native loop or a trainer:  sbatch --nodes=4 --time=8:00:00 train.sbatch my.py --args
+# For a native loop or a trainer: sbatch --nodes=4 --time=8:00:00 train.sbatch my.py --args
 #SBATCH --job-name=everstep
 #SBATCH --nodes=2-4
 #SBATCH --gpus-per-node=8

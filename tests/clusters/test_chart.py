@@ -2,21 +2,17 @@
 
 import json
 import re
-import shlex
 import signal
-import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
 
-from everstep.launcher.workers.worker_variables import place_in_job
 from everstep.link.operate import ask, job_status
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import CHART, EXAMPLES, Kubernetes
 from tests.clusters.typed_commands import type_commands
 from tests.commands.manual import guide
-from tests.launcher.config.typed import settings
 
 pytestmark = pytest.mark.extra
 
@@ -60,25 +56,6 @@ def test_the_guide_runs_as_it_is_written(cluster: Kubernetes, tmp_path: Path) ->
             type_commands(step, run)
     cluster.wait("all pods are gone", lambda: not cluster.listed_pods())
     assert any("saved step" in pod.log for pod in cluster.pods("night"))
-
-
-def test_the_guides_values_give_a_converted_script_its_ranks_at_the_first_start(
-    tmp_path: Path,
-) -> None:
-    manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
-    blocks = re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)
-    (tmp_path / "mine.yaml").write_text(next(it for it in blocks if "--job-ranks" in it))
-    command = [EXAMPLES.parent / "build/kubernetes/bin/helm", "template", CHART]
-    rendered = subprocess.check_output([*command, "-f", tmp_path / "mine.yaml"], timeout=60)
-    jobs = [it for it in yaml.safe_load_all(rendered) if it and it["kind"] == "Job"]
-    (agent,) = jobs[2]["spec"]["template"]["spec"]["containers"]
-    environ = {
-        entry["name"]: entry.get("value", "a value of the cluster") for entry in agent["env"]
-    }
-    words = [word.replace("$(POD_IP)", "10.1.2.3") for word in agent["args"]]
-    found = settings(shlex.join(words), environ | {"EVERSTEP_NODE_NAME": "n1"}, devices=8)
-    assert found.has_job_ranks
-    assert place_in_job(found, "2") == (2, 4)
 
 
 def test_a_group_is_back_by_itself_after_a_kill_a_deletion_and_a_power_cut(

@@ -82,7 +82,6 @@ def test_nodes_make_one_job_with_spares_and_room_for_checkpoints(values, request
     [
         ("nodes: 2", "set `stateGiBPerNode`"),
         ("spares: 1", "need `nodes`"),
-        ("nodes: 2\noptions: [--job-ranks]", "set `groups` instead"),
         ("minNodes: 1", "need `nodes`"),
         ("{nodes: 2, minNodes: 3, stateGiBPerNode: 1}", "`minNodes` is above `nodes`"),
         ("bucket: {url: checkpoints}", "must be a URL"),

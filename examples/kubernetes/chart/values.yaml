@@ -6,8 +6,6 @@ imagePullSecrets: []
 # Each word is an item. Put numbers in quotes: Helm makes 1.1 of 1.10.
 command: [/app/train.py]
 # More options of `everstep run`, such as --health-check=...
-# A converted script, which calls es.init_process_group(), needs [--job-ranks].
-# A native loop such as /app/train.py, or a trainer, runs without it.
 options: []
 # More variables, written as in a container's `env`.
 env: []

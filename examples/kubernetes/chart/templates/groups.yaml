@@ -11,9 +11,6 @@
 {{- if .Values.nodes }}
 {{- $jobs = 1 }}
 {{- $nodes = int .Values.nodes }}
-{{- if has "--job-ranks" .Values.options }}
-{{- fail "--job-ranks is for replica groups: remove it, or set `groups` instead of `nodes`" }}
-{{- end }}
 {{- if not (or ($resources.requests).memory ($resources.limits).memory) }}
 {{- $resources = merge $resources (dict "requests" (dict "memory" (include "everstep.memory" .))) }}
 {{- end }}
