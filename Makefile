@@ -170,7 +170,7 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 
 BENCHES := $(addprefix launcher/,rendezvous restart monitor step_watch stragglers inprocess) \
 	$(addprefix memory/,checkpoints restart_cost directory scale) \
-	$(addprefix replica_groups/,converted timeline steady_state node_cost checkpoints comparison sharded) \
+	$(addprefix replica_groups/,timeline steady_state node_cost checkpoints comparison sharded) \
 	$(addprefix replica_groups/,recovery live_recovery failures failover lighthouse scale)
 bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done

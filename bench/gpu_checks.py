@@ -161,24 +161,17 @@ OF_GROUPS = (
     ),
     Check(
         name="throughput",
-        claim="tokens a second of torch's DDP and of a converted script, and through a kill and the rejoin",
+        claim="tokens a second of torch's DDP and of a native loop, and through a kill and the rejoin",
         limit_s=420,
         command=(THROUGHPUT,),
         smaller=words("--size small --seconds 5"),
     ),
-    *(
-        Check(
-            name=name,
-            claim=f"images a second of torch's DDP and of a converted script, with {layer}",
-            limit_s=90,
-            command=words(f"{THROUGHPUT} --model {model} --no-kill --seconds 10"),
-            runs_on="emulated" if layer == "SyncBatchNorm" else "cpu",
-            smaller=words("--size small --seconds 3"),
-        )
-        for name, model, layer in (
-            ("buffers", "batchnorm", "BatchNorm"),
-            ("sync_bn", "sync-batchnorm", "SyncBatchNorm"),
-        )
+    Check(
+        name="buffers",
+        claim="images a second of torch's DDP and of a native loop, with BatchNorm",
+        limit_s=90,
+        command=words(f"{THROUGHPUT} --model batchnorm --no-kill --seconds 10"),
+        smaller=words("--size small --seconds 3"),
     ),
     Check(
         name="overhead",

@@ -87,9 +87,12 @@ def make_samples() -> Any:
     return torch.randint(256, (SAMPLES, TOKENS), generator=torch.Generator().manual_seed(0))
 
 
-def torch_batches(batch_size: int = BATCH_SIZE) -> Iterator[torch.Tensor]:
+def torch_batches(
+    batch_size: int = BATCH_SIZE, rank: int | None = None, world_size: int | None = None
+) -> Iterator[torch.Tensor]:
+    """Return a rank's batches. The rank and the world size default to those of torch's group."""
     samples = make_samples()
-    loader = DataLoader(samples, batch_size, sampler=DistributedSampler(samples))
+    loader = DataLoader(samples, batch_size, sampler=DistributedSampler(samples, world_size, rank))
     return itertools.chain.from_iterable(itertools.repeat(loader))
 
 

@@ -1,11 +1,11 @@
 """Tokens a second on all GPUs of this machine, without a failure and through `kill -9` of a worker.
 
     python bench/replica_groups/throughput.py [--device cuda] [--size full|small] [--seconds 20] [--kills N]
-                               [--model gpt|batchnorm|sync-batchnorm] [--no-kill]
+                               [--model gpt|batchnorm] [--no-kill]
 
 It trains one model twice, with a process for each GPU: with torch's DDP under torchrun, which starts
-all again from a checkpoint, and as a converted script. Each trains for --seconds, then one worker is
-killed. The checkpoint is --seconds old by then. For the models with BatchNorm, a token is an image.
+all again from a checkpoint, and as a native loop. Each trains for --seconds, then one worker is
+killed. The checkpoint is --seconds old by then. For the model with BatchNorm, a token is an image.
 The last line is JSON, with these figures for each:
 
     tokens_per_s               before the kill
@@ -16,7 +16,7 @@ The last line is JSON, with these figures for each:
     steps_made_again           the work that was lost
 
 With --kills it asks instead whether the neighbours survive, since NCCL's kernels use their peers'
-memory. It kills one group of the native loop after another. It fails if another one dies, or
+memory. It kills one group after another. It fails if another one dies, or
 averages wrongly.
 """
 
@@ -116,7 +116,6 @@ def launch(job: Job, way: str, options: argparse.Namespace) -> Steps:
         launcher += ["--nproc-per-node", workers]
     else:
         launcher = ["everstep.cli", "run", "--replica-groups", workers]
-        launcher += ["--job-ranks"] if way == "everstep" else []
         launcher += ["--no-standby"] if options.no_kill else []
         launcher += ["--share-devices"] if options.shares_gpu else []
     worker = [str(WORKER), way, "--device", options.device, "--size", options.size]
@@ -197,7 +196,7 @@ def main() -> None:
     parser.add_argument("--size", choices=["full", "small"], help="full on GPUs, else small")
     parser.add_argument("--seconds", type=float, default=20.0)
     parser.add_argument("--kills", type=int, default=0)
-    parser.add_argument("--model", choices=["gpt", "batchnorm", "sync-batchnorm"], default="gpt")
+    parser.add_argument("--model", choices=["gpt", "batchnorm"], default="gpt")
     parser.add_argument("--no-kill", action="store_true", help="measure only tokens_per_s")
     options = parser.parse_args()
     gpus = torch.cuda.device_count() if options.device == "cuda" else 0
@@ -209,7 +208,7 @@ def main() -> None:
     found["model"] = options.model
     if options.kills:
         with Job(PATIENCE_S) as job:
-            steps = launch(job, "native", options)
+            steps = launch(job, "checked", options)
             found |= kill_in_turn(steps, options.kills)
             log = steps.launcher.log()
         if found["neighbours_died"] or found["wrong_averages"]:

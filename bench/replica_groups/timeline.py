@@ -1,10 +1,15 @@
-"""Shows where a converted script's step spends its time, beside that of torch's DDP.
+"""Shows where a native loop's step spends its time, beside that of torch's DDP.
 
     python bench/replica_groups/timeline.py [--size 27] [--views on] [--batches 4 32] [--seconds 130 40]
                              [--starts 2] [--trace FILE] [--json]
 
-The two jobs of converted.py, with one rank in each group, take turns in short blocks of steps. Each
-batch size gets its `--seconds` after each start. The table has the mean time of each phase:
+One job runs under `everstep run`, with two groups of one rank, and the other under torchrun. Both
+are alive at once, and take turns in short blocks of steps. Timing begins when the launcher's
+standbys have imported torch.
+
+Both jobs start `--starts` times. How much memory malloc returns to the kernel in each step differs
+from process to process, and the page faults that follow can outweigh Everstep's cost. Each batch
+size gets its `--seconds` after each start. The table has the mean time of each phase:
 
     backward      until the last gradient is computed; this includes starting the earlier buckets
     reductions    starting the last bucket, and waiting for all of them
@@ -30,13 +35,13 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from converted import VIEWS, Epochs, both_jobs
 from steady_state import GROUPS, SIZES, TOKENS
 from workers.figures import mean_and_margin
 from workers.machine_load import OtherLoad, describe
 from workers.step_trace import PHASES, Span
+from workers.timeline_jobs import Blocks, both_jobs
 
-NAMES = {"plain": "DDP", "converted": "Everstep"}
+NAMES = {"plain": "DDP", "native": "Everstep"}
 BLOCK_S = 1.0
 PICTURE_COLUMNS = 80
 
@@ -46,7 +51,7 @@ Step = list[list[Span]]
 Pair = dict[str, list[Step]]
 
 
-def trace_block(job: Epochs, steps: int, batch_size: int) -> list[Step]:
+def trace_block(job: Blocks, steps: int, batch_size: int) -> list[Step]:
     job.begin(steps, batch_size=batch_size, is_traced=True)
     by_rank = []
     for rank in range(GROUPS):
@@ -57,7 +62,7 @@ def trace_block(job: Epochs, steps: int, batch_size: int) -> list[Step]:
     return [list(step) for step in zip(*by_rank, strict=True)]
 
 
-def take_turns(jobs: dict[str, Epochs], batch_size: int, seconds: float) -> list[Pair]:
+def take_turns(jobs: dict[str, Blocks], batch_size: int, seconds: float) -> list[Pair]:
     # The first step with a new batch size allocates memory, and does not count.
     warm_up = [step for job in jobs.values() for step in trace_block(job, 1, batch_size)]
     steps = max(1, round(BLOCK_S / elapsed_s(warm_up)))
@@ -72,16 +77,16 @@ def take_turns(jobs: dict[str, Epochs], batch_size: int, seconds: float) -> list
 
 
 @contextlib.contextmanager
-def launchers_timed(jobs: dict[str, Epochs], shares: dict[str, list[float]]) -> Iterator[None]:
+def launchers_timed(jobs: dict[str, Blocks], shares: dict[str, list[float]]) -> Iterator[None]:
     """Append to `shares` the percentage of a core that each job's launcher uses in the block.
 
     A launcher also runs during the other job's turns, so the ratio of the steps hides its cost.
     """
     began_at = time.monotonic()
-    before = {form: job.launchers_cpu_s() for form, job in jobs.items()}
+    before = {form: job.launcher_cpu_s() for form, job in jobs.items()}
     yield
     for form, job in jobs.items():
-        used_s = job.launchers_cpu_s() - before[form]
+        used_s = job.launcher_cpu_s() - before[form]
         shares[form].append(round(100 * used_s / (time.monotonic() - began_at), 2))
 
 
@@ -100,7 +105,7 @@ def steps_of(pairs: list[Pair], form: str) -> list[Step]:
 
 
 def ratio(pairs: list[Pair]) -> float:
-    return round(elapsed_s(steps_of(pairs, "converted")) / elapsed_s(steps_of(pairs, "plain")), 3)
+    return round(elapsed_s(steps_of(pairs, "native")) / elapsed_s(steps_of(pairs, "plain")), 3)
 
 
 def phases(steps: list[Step]) -> dict[str, dict[str, float]]:
@@ -155,7 +160,7 @@ def draw(letters: dict[Span, str], times: list[float]) -> str:
 
 def summarize(batch_size: int, starts: list[list[Pair]]) -> dict[str, Any]:
     pairs = [pair for start in starts for pair in start]
-    extra_ms = [1e3 * (elapsed_s(it["converted"]) - elapsed_s(it["plain"])) for it in pairs]
+    extra_ms = [1e3 * (elapsed_s(it["native"]) - elapsed_s(it["plain"])) for it in pairs]
     return {
         "tokens": batch_size * TOKENS,
         "steps": len(steps_of(pairs, "plain")),
@@ -209,7 +214,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--size", choices=SIZES, default="27", help="millions of parameters")
-    parser.add_argument("--views", choices=VIEWS, default="on", help="gradient_as_bucket_view")
+    parser.add_argument(
+        "--views", choices=["on", "off"], default="on", help="gradient_as_bucket_view"
+    )
     parser.add_argument("--batches", type=int, nargs="+", default=[4, 32], help="batch sizes")
     parser.add_argument("--starts", type=int, default=2)
     parser.add_argument("--seconds", type=float, nargs="+", default=[130, 40], help="for each size")
@@ -227,7 +234,10 @@ def main() -> None:
     found: dict[int, list[list[Pair]]] = {size: [] for size in options.batches}
     shares: dict[str, list[float]] = {form: [] for form in NAMES}
     for _ in range(options.starts):
-        with both_jobs(options.size, 1, options.views) as jobs, launchers_timed(jobs, shares):
+        with (
+            both_jobs(options.size, has_views=options.views == "on") as jobs,
+            launchers_timed(jobs, shares),
+        ):
             for batch_size, seconds in zip(found, options.seconds, strict=True):
                 found[batch_size].append(take_turns(jobs, batch_size, seconds))
     if options.trace:

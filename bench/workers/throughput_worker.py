@@ -28,25 +28,21 @@ SIZES = {
 }
 # The network for images has as many BatchNorm layers as ResNet-50.
 IMAGE_SIZES = {"full": (53, 128, 56), "small": (3, 8, 8)}
-MODELS = ("gpt", "batchnorm", "sync-batchnorm")
+MODELS = ("gpt", "batchnorm")
 BATCH_SIZE = 4
 CHECKPOINT_STEP = 10
 STEPS_MAX = 10**9
 KNOWN_NUMBERS = 1 << 20
 
 
-def image_net(size: str, is_synchronized: bool) -> nn.Module:
+def image_net(size: str) -> nn.Module:
     layers, channels, _ = IMAGE_SIZES[size]
     net = nn.Sequential()
     for _ in range(layers):
         net.extend(
             [nn.Conv2d(channels, channels, 3, padding=1), nn.BatchNorm2d(channels), nn.ReLU()]
         )
-    if is_synchronized and "FAKEGPU_LIBRARY" in os.environ:
-        from tests.support.fakegpu.batch_norm import supply_kernels
-
-        supply_kernels("cuda")
-    return nn.SyncBatchNorm.convert_sync_batchnorm(net) if is_synchronized else net
+    return net
 
 
 class Task:
@@ -61,7 +57,7 @@ class Task:
         if self._has_images:
             _, channels, side = IMAGE_SIZES[size]
             self._shape = (16 * BATCH_SIZE if size == "full" else BATCH_SIZE, channels, side, side)
-            self.net = image_net(size, model == "sync-batchnorm").to(device)
+            self.net = image_net(size).to(device)
         else:
             self._shape = (BATCH_SIZE, SIZES[size]["context"])
             self.net = GPT(**SIZES[size]).to(device)
@@ -112,19 +108,19 @@ def train_with_ddp(task: Task, backend: str, checkpoint: Path) -> None:
         task.report(step, dist.get_world_size())
 
 
-def train_converted(task: Task, backend: str) -> None:
-    gpu = torch.cuda.current_device() if backend == "nccl" else None
-    manager = es.init_process_group(backend, device_id=gpu)
-    model = es.DistributedDataParallel(manager, task.net)
-    optimizer = es.Optimizer(manager, task.optimizer)
-    for _ in manager.steps(STEPS_MAX):
-        optimizer.zero_grad()
-        task.backward(model)
-        if result := optimizer.step():
-            task.report(result.step, result.participants)
+def train_with_everstep(task: Task, backend: str) -> None:
+    with es.Manager(backend=backend) as manager:
+        model = es.DistributedDataParallel(manager, task.net)
+        optimizer = es.Optimizer(manager, task.optimizer)
+        for _ in manager.steps(STEPS_MAX):
+            optimizer.zero_grad()
+            task.backward(model)
+            result = optimizer.step()
+            if result and not result.ran_along:
+                task.report(result.step, result.participants)
 
 
-def train_natively(task: Task, backend: str, device: str) -> None:
+def train_with_checks(task: Task, backend: str, device: str) -> None:
     """Each step also averages ones, which shows a result that is rubbish."""
     with es.Manager(backend=backend, join="run_along") as manager:
         model = es.DistributedDataParallel(manager, task.net)
@@ -141,7 +137,7 @@ def train_natively(task: Task, backend: str, device: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("way", choices=["ddp", "everstep", "native"])
+    parser.add_argument("way", choices=["ddp", "everstep", "checked"])
     parser.add_argument("--model", choices=MODELS, default="gpt")
     parser.add_argument("--size", choices=SIZES, default="full")
     parser.add_argument("--checkpoint", type=Path)
@@ -158,9 +154,9 @@ def main() -> None:
     if options.way == "ddp":
         train_with_ddp(task, backend, options.checkpoint)
     elif options.way == "everstep":
-        train_converted(task, backend)
+        train_with_everstep(task, backend)
     else:
-        train_natively(task, backend, options.device)
+        train_with_checks(task, backend, options.device)
 
 
 if __name__ == "__main__":

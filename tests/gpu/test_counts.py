@@ -1,4 +1,4 @@
-"""A converted script's steady step on GPUs costs no more than docs/reference/benchmarks.md says."""
+"""A native loop's steady step on GPUs costs no more than docs/reference/benchmarks.md says."""
 
 import json
 

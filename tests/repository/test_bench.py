@@ -94,24 +94,11 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 
 
 @pytest.mark.soak
-def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run) -> None:
-    options = ("--size=6", "--ranks=1", "--views=on", "--blocks=11", "--kills=1")
-    found = run("bench/replica_groups/converted.py", *options)
-    (row,) = found["rows"]
-    assert row["plain"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
-    assert row["converted"]["steps_a_second"] > 0
-    lower, higher = sorted(row["ratios_of_starts"])
-    assert lower <= row["processor_ratio"] <= higher
-    assert 0 < row["memory"] < 2
-    assert found["kills"]["lost"] == 0
-
-
-@pytest.mark.soak
 def test_the_timeline_has_each_phase_and_bucket_of_both_jobs(run: Run, tmp_path: Path) -> None:
     trace = tmp_path / "trace.json"
     options = ("--size=1", "--batches=4", "--starts=1", "--seconds=0", f"--trace={trace}")
     (row,) = run("bench/replica_groups/timeline.py", *options)["rows"]
-    assert all(phase["ms"] > 0 for phase in row["phases"]["converted"].values())
+    assert all(phase["ms"] > 0 for phase in row["phases"]["native"].values())
     absent = [name for name, phase in row["phases"]["plain"].items() if not phase["ms"]]
     assert absent == ["confirmation", "set .grad", "vote"]
     assert [len(starts) for starts in row["bucket_starts_ms"].values()] == [2, 2]

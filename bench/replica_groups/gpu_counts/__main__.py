@@ -1,4 +1,4 @@
-"""What a steady step of a converted script costs on GPUs, in counts, beside torch's DDP.
+"""What a steady step of a native loop costs on GPUs, in counts, beside torch's DDP.
 
     .venv-gpu/2.16.0/bin/python -m tests.support.fakegpu bench/replica_groups/gpu_counts [--against REVISION] [--json]
 
@@ -24,7 +24,7 @@ WORKER = Path(__file__).resolve().with_name("worker.py")
 PATIENCE_S = 3600.0
 MODELS = ("resnet", "llama")
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr=127.0.0.1")
-EVERSTEP = ("everstep.cli", "run", "--job-ranks", "--no-standby", "--replica-groups=2")
+EVERSTEP = ("everstep.cli", "run", "--no-standby", "--replica-groups=2")
 LAUNCHERS = {
     "one node": (*EVERSTEP, "--nproc-per-node=1"),
     "several": (*EVERSTEP, "--nproc-per-node=2"),

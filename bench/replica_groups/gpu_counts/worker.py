@@ -111,13 +111,14 @@ def main():
     if layout == "DDP":
         dist.init_process_group("nccl")
         model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=25 / SMALLER)
-        steps = range(WARM_STEPS[layout] + STEPS)
+        rank, steps = dist.get_rank(), range(WARM_STEPS[layout] + STEPS)
     else:
         watch(has_group_peers=layout == "several")
-        manager = es.init_process_group("nccl")
+        manager = es.Manager(backend="nccl").start()
+        manager.leave_with_script()
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, optimizer)
-        steps = manager.steps(WARM_STEPS[layout] + STEPS)
+        rank, steps = manager.rank, manager.steps(WARM_STEPS[layout] + STEPS)
     found = []
     for _ in steps:
         counts.clear()
@@ -133,11 +134,12 @@ def main():
         # The leader also waits for the ballots of its group.
         counts["exchanges"] += layout == "several"
         found.append(counts.copy())
-    if dist.get_rank() == 0:
+    if rank == 0:
         keys = ("waits", "exchanges", "nccl_calls", "hooks_ms")
         medians = {key: statistics.median_low(it[key] for it in found[-STEPS:]) for key in keys}
         Path(report).write_text(json.dumps({key: round(it) for key, it in medians.items()}))
-    dist.destroy_process_group()
+    if layout == "DDP":
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":
