@@ -92,9 +92,9 @@ def test_the_example_of_in_memory_checkpoints_trains(spawn: Spawner, tmp_path: P
     arguments = ["--nproc-per-node=2", "--max-restarts=3", *script, "--epochs=2"]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     assert job.wait(DEADLINE_S) == 0, job.output()
-    progress = torch.load(saved)["progress"]
-    assert progress["steps"] == 256
-    assert progress["losses"][-1].isfinite()
+    state = torch.load(saved)
+    assert state["progress"]["steps"] == 256
+    assert all(weights.isfinite().all() for weights in state["model"].values())
 
 
 # ---- whole jobs
