@@ -278,6 +278,40 @@ def test_a_scheduler_is_left_to_the_optimizer_and_a_scaler_is_copied(tmp_path):
     assert survivor[0] == 0
 
 
+def test_a_counter_that_ends_a_warm_up_is_copied(tmp_path):
+    def script(manager, group):
+        failure = Failure(group, tmp_path)
+        model, optimizer = wrap(manager, make_net())
+        is_warm, count, cold_steps = False, 0, 0
+        for _ in manager.steps(ENDLESS):
+            if not is_warm:
+                count += 1
+                if count >= 4:
+                    is_warm = True
+            cold_steps += not is_warm
+            if failure.is_over(make_step(model, optimizer, X)):
+                break
+        return cold_steps
+
+    assert run_groups(2, script) == [3, 3]
+
+
+def test_an_object_with_state_that_the_loop_creates_is_named(tmp_path, caplog):
+    with es.Manager() as manager:
+        net = make_net()
+        model, optimizer = wrap(manager, net)
+        es.Checkpointer(manager, tmp_path)
+        probe = None
+        for step in manager.steps(5):
+            make_step(model, optimizer, X)
+            if step == 1:
+                probe = torch.nn.Linear(3, 3)
+            if probe is not None:
+                probe.bias.data += 1
+
+    assert len(said(caplog, "the loop creates `probe`", logging.WARNING)) == 1
+
+
 def test_a_number_that_only_the_main_rank_changes_is_named(caplog):
     def script(manager, _):
         model, optimizer = wrap(manager, make_net())
@@ -313,15 +347,16 @@ def train(folder, epochs, stop_at=None, **options):
             for batch in sampler.batches(loader):
                 result = make_step(model, optimizer, batch)
                 average.update(net)
-                count += 1
+                count += bool(result)
                 batches += 1
                 if result and result.step == stop_at:
                     manager.drain()
             lengths.append(batches)
+            manager.allreduce(torch.zeros(1)).wait()
         return (count, lengths, average.updates), average.module.state_dict()
 
 
-@pytest.mark.parametrize("stop_at", [7, *(pytest.param(it, marks=SOAK) for it in (1, 4, 5, 9, 14))])
+@pytest.mark.parametrize("stop_at", [5, 7, *(pytest.param(it, marks=SOAK) for it in (1, 4, 9, 14))])
 def test_a_job_that_was_stopped_ends_as_an_undisturbed_one(tmp_path, stop_at):
     counts, average = train(tmp_path / "undisturbed", 3)
     train(tmp_path / "stopped", 3, stop_at)
@@ -380,8 +415,10 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
         with es.Manager(drain_grace_s=1000) as manager:
             model, optimizer = wrap(manager, make_net())
             es.Checkpointer(manager, tmp_path)
-            begun, total, best = 0, torch.zeros(()), None
+            begun, total, best, rows = 0, torch.zeros(()), None, []
             for step in manager.steps(30):
+                rows += [] if step % 10 else [[]]
+                rows[-1].append(step)
                 begun += 1
                 total += step
                 if step == stuck_at:
@@ -391,12 +428,12 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
                 make_step(model, optimizer, X)
                 if step == 20:
                     best = step
-            return begun, total.item(), best
+            return begun, total.item(), best, list(map(len, rows))
 
     with pytest.raises(Crash):
         run(stuck_at=23)
 
-    assert run(stuck_at=None) == (30, sum(range(30)), 20)
+    assert run(stuck_at=None) == (30, sum(range(30)), 20, [10] * 3)
 
 
 @SOAK

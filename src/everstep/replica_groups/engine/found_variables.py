@@ -61,6 +61,10 @@ _OF_MAIN_RANK = (
     "only the main rank changes `{name}`, so a group that takes over that role has an outdated "
     "value. Assign it on every rank, and test manager.is_main only around what logs or saves"
 )
+_LATE = (
+    "the loop creates `{name}`, so its state starts over in a group that restarts. Create it before "
+    "the loop (`everstep help ema`)"
+)
 _CANNOT_LOAD = (
     "the script's variables cannot be restored: {why}. If the script has been edited, pass that "
     "variable's name in ignore= to es.Manager"
@@ -101,6 +105,8 @@ class FoundVariables(Listener):
         self._pending: PackedCopy | None = None
         # The script has got this copy, and replays the rest of the copy's iteration.
         self._replayed: PackedCopy | None = None
+        # The state has this many committed steps that the variables lack.
+        self._commits_to_replay = 0
 
     def turn_off(self) -> None:
         """Leave the state to a trainer."""
@@ -223,6 +229,7 @@ class FoundVariables(Listener):
         if loop is None or not self._may_search:
             return
         self._replayed = None
+        self._commits_to_replay = 0
         loop.is_copied = loop.is_searched = False
         loop.boundaries += 1
         # Most variables change within the first iterations of a loop or an epoch.
@@ -268,7 +275,7 @@ class FoundVariables(Listener):
         loop = self._open
         assert loop is not None
         began = time.monotonic()
-        self._latest = self._copier(loop).take(moment, self._participant.rank_name)
+        self._latest = self._copier(loop).take(moment, self._step, self._participant.rank_name)
         loop.is_copied = loop.is_searched = True
         loop.next_search_at = began + (time.monotonic() - began) / SHARE_OF_TIME
 
@@ -276,11 +283,30 @@ class FoundVariables(Listener):
     def _refresh(self, loop: _OpenLoop) -> None:
         latest = self._latest
         is_alike = latest is not None and latest.description.moment is loop.moment
-        if latest is not None and is_alike and (refreshed := loop.copier.refresh(latest)):
+        if (
+            latest is not None
+            and is_alike
+            and (refreshed := loop.copier.refresh(latest, self._step))
+        ):
             self._latest = refreshed
             loop.is_copied = True
         else:
             self._search(loop.moment)
+
+    @property
+    def _step(self) -> int:
+        """How many committed steps the script's variables have seen."""
+        return self._participant.known_step() - self._commits_to_replay
+
+    def replays_commit(self) -> bool:
+        """Return whether the script's next step replays a commit that the variables have yet to see.
+
+        Call this once before each vote of an optimizer.
+        """
+        if not (self._commits_to_replay and self._machine.discards_step):
+            return False
+        self._commits_to_replay -= 1
+        return True
 
     def _report(self) -> None:
         """Say which variables a group that restarts would not get right."""
@@ -293,6 +319,8 @@ class FoundVariables(Listener):
             self._warn(text)
         for name in latest.of_main_rank:
             self._warn(_OF_MAIN_RANK.format(name=name))
+        for name in latest.late:
+            self._warn(_LATE.format(name=name))
         if latest.weights and self._join_choice.catches_up:
             self._warn(_FOUND_LATE.format(names=listed(latest.weights)))
 
@@ -330,6 +358,8 @@ class FoundVariables(Listener):
         self._load(loop, pending, is_final=True)
         self._pending = None
         self._replayed = pending if machine.is_replay and pending.description.as_of_save else None
+        if machine.is_replay:
+            self._commits_to_replay = self._participant.known_step() - pending.description.step
         if is_epoch:
             loop.copier.found.begin_epoch()
         self._search(loop.moment)

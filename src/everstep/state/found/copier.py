@@ -20,7 +20,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.state.found import messages
-from everstep.state.found.changes import Visit
+from everstep.state.found.changes import LIST_ITEMS_MAX, Visit
 from everstep.state.found.copy_format import Description, Moment, PackedCopy
 from everstep.state.found.found_state import FoundState, Resume
 from everstep.state.found.kinds import Kind
@@ -51,13 +51,14 @@ class Copy:
     values: dict[str, Any]
     # The loop assigns these places, and they still had the values that are given here.
     unchanged: list[tuple[Path, object]]
-    passed: Passed
     # These variables were left out for their size. True marks one that has a copy of the weights.
     too_large: dict[str, bool]
     # The names of the variables that have a copy of the weights.
     weights: list[str]
     # The names of the numbers that the loop assigns only under a test of `is_main`.
     of_main_rank: list[str]
+    # The names of the objects with state that the loop has made, and that only the script can make.
+    late: list[str]
 
     def pack(self) -> bytes:
         return PackedCopy.of(self.description, self.values).to_bytes()
@@ -78,12 +79,12 @@ class Copier:
         All loops of a script share `first_starts`, which has the first fingerprint of each place.
         """
         script = Script(calling_module())
-        self.found = FoundState(objects, script, Rules(script), ignore)
+        self.found = FoundState(objects, script, Rules(script), ignore, lists_objects=False)
         self._search = self.found.search
         self._registered_memory = registered_memory
         self._first_starts = first_starts
-        self._schedulers: list[object] = []
-        self.found.loaders = lambda: self._schedulers
+        # What the registered objects covered at the latest search.
+        self._passed: Passed | None = None
 
     def begin(self) -> None:
         """Take the marks. Raise ConfigError for a wrong name, and if the search cannot work."""
@@ -114,7 +115,9 @@ class Copier:
             if visit.same_as is not None or place.is_view:
                 return False
             if visit.kind is Kind.MODULE:
-                return bool(passed.outline_of(place.value).parameters)
+                return any(
+                    id(it) not in passed.ids for it in passed.outline_of(place.value).parameters
+                )
             if visit.is_open or visit.kind not in (Kind.ARRAY, Kind.CONTAINER):
                 return False
             others = (it for it in _tensors_of(place.value) if id(it) not in passed.ids)
@@ -131,16 +134,13 @@ class Copier:
 
     # ---- copying
 
-    def take(self, moment: Moment, rank_name: str) -> Copy:
+    def take(self, moment: Moment, step: int, rank_name: str) -> Copy:
         """Search for the variables that have changed, and copy them."""
         found = self.found
         selection = found.select(is_final=moment is Moment.END)
-        if schedulers := [it for it in found.schedulers.values() if isinstance(it, LRScheduler)]:
-            # The search does not open these from now on.
-            self._schedulers += schedulers
-            selection = found.select(is_final=moment is Moment.END)
+        self._passed = selection.walk.passed
         visits = self._wanted(selection)
-        has_weights = self._weights_test(selection.passed)
+        has_weights = self._weights_test(self._passed)
         weights = {name for name, it in visits.items() if has_weights(it)}
         too_large = _largest({name: selection.state[name] for name in visits})
         kept = {name: it for name, it in visits.items() if name not in too_large}
@@ -153,6 +153,7 @@ class Copier:
         description = Description(
             record=record,
             moment=moment,
+            step=step,
             rank_name=rank_name,
             starts={name: starts.get(name) for name in kept if name not in weights},
             as_of_save=frozenset(
@@ -163,31 +164,31 @@ class Copier:
             description,
             values,
             unchanged=[(it.place.path, copy.copy(it.place.value)) for it in selection.unchanged],
-            passed=selection.passed,
             too_large={_variable_of(visits[name]): name in weights for name in too_large},
             weights=sorted({_variable_of(kept[name]) for name in weights & kept.keys()}),
             of_main_rank=sorted(map(_variable_of, filter(self._is_of_main_rank, kept.values()))),
+            late=_late_with_state(selection),
         )
 
     def _wanted(self, selection: Selection) -> dict[str, Visit]:
         """Return the saved places that another rank may take over, by their entries' names."""
         guards = self._search.guards
-        flags = {
-            it.place.site.key
-            for it in (*selection.saved, *selection.unchanged)
-            if guards.is_guard(it.place)
-        }
+        places = (it.place for it in (*selection.saved, *selection.unchanged))
+        flags = list(filter(guards.is_guard, places))
+        others = (it.place for it in selection.walk.visits)
+        schedulers = {it.path for it in others if issubclass(type(it.value), LRScheduler)}
         entries = (it for it in selection.entries if it.form in (Form.DATA, Form.STATE))
         return {
             entry.name: visit
             for entry, visit in zip(entries, selection.saved, strict=True)
             if not (
                 entry.is_generator
+                or any(entry.path[: len(it)] == it for it in schedulers)
                 or (
                     visit.place.is_view and entry.path[0].startswith(SCOPE) and len(entry.path) == 2
                 )
-                or visit.place.site.key in flags
-                or guards.is_set_behind(visit.place, flags)
+                or any(visit.place is it for it in flags)
+                or guards.is_set_with(visit.place, flags)
                 or self._is_registered(visit)
             )
         }
@@ -208,9 +209,9 @@ class Copier:
             )
         )
 
-    def refresh(self, earlier: Copy) -> Copy | None:
+    def refresh(self, earlier: Copy, step: int) -> Copy | None:
         """Copy the same places again, without a search. Return None if that will not do."""
-        resolver = Resolver(self._search, {}, earlier.passed)
+        resolver = Resolver(self._search, {}, self._passed)
         for path, value in earlier.unchanged:
             place = resolver.place_of(path)
             if (
@@ -228,7 +229,8 @@ class Copier:
             if place is None or not _is_alike(place.value, old.content):
                 return None
             values[entry.name] = _frozen(Tagged(old.tag, place.value))
-        return dataclasses.replace(earlier, values=values)
+        description = msgspec.structs.replace(earlier.description, step=step)
+        return dataclasses.replace(earlier, description=description, values=values)
 
     # ---- loading
 
@@ -297,6 +299,13 @@ def _variable_of(visit: Visit) -> str:
     return messages.variable_of(visit.place.path)
 
 
+def _late_with_state(selection: Selection) -> list[str]:
+    paths = {it.path for it in selection.entries if it.form is Form.LATE and it.has_state}
+    lost = (it.place for it in selection.lost if it.place.path in paths)
+    # The engine sends the state of a wrapped module or a scheduler whenever the script makes it.
+    return messages.variables_of(it.path for it in lost if not isinstance(it.value, LRScheduler))
+
+
 def _largest(values: dict[str, object]) -> set[str]:
     """Return the names of the largest values, without which the others are within BYTES_MAX."""
     sizes = {name: messages.size_of(it) for name, it in values.items()}
@@ -322,8 +331,19 @@ def _frozen(found: Any) -> Tagged:
     if isinstance(value, torch.Tensor):
         value = value.detach().clone() if value.nbytes <= SMALL_BYTES_MAX else value.detach()
     elif not isinstance(value, numpy.ndarray) or value.nbytes <= SMALL_BYTES_MAX:
-        value = copy.copy(value)
+        value = _nested_copy(value)
     return Tagged(found.tag, value)
+
+
+def _nested_copy(value: Any) -> Any:
+    """Copy the containers within a value too. Of a long list, only the last items may still change."""
+    value = copy.copy(value)
+    if isinstance(value, list | dict):
+        is_list = isinstance(value, list)
+        for key in range(len(value))[-LIST_ITEMS_MAX:] if is_list else value:
+            if isinstance(value[key], list | dict | set):
+                value[key] = _nested_copy(value[key])
+    return value
 
 
 def _is_alike(value: object, old: object) -> bool:

@@ -38,6 +38,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 
     record: Record
     moment: Moment
+    # The job had committed this many steps at that moment.
+    step: int
     # The rank that has made the copy. Its name stays the same when it is started again.
     rank_name: str
     # The fingerprint of the value with which each entry's place began. Copies of the weights have

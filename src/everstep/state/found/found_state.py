@@ -64,7 +64,11 @@ class FoundState:
         rules: Rules,
         ignore: Iterable[str] = (),
         restore: Iterable[str] = (),
+        *,
+        lists_objects: bool = True,
     ) -> None:
+        """Without `lists_objects`, this keeps none of the script's schedulers and optimizers alive."""
+        self._lists_objects = lists_objects
         self.search = search = Search(objects, script, rules, ignore, restore)
         # The caller may replace this. It returns the loaders whose positions the loop restores.
         self.loaders: Callable[[], list[object]] = list
@@ -153,6 +157,8 @@ class FoundState:
         self, *, may_end: bool = False, is_start: bool = False, is_save: bool = False
     ) -> Walk:
         walk = self.search.walk(self.loaders(), may_end=may_end, is_start=is_start, is_save=is_save)
+        if not self._lists_objects:
+            return walk
         is_first = not self._changes.marks
         objects = [it for it in walk.visits if it.same_as is None]
         self.optimizers = _by_name(it for it in objects if it.kind is Kind.OPTIMIZER)

@@ -21,7 +21,7 @@ import ast
 import dataclasses
 import re
 import types
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -129,11 +129,19 @@ class Guards:
             for it in assignments
         )
 
-    def is_set_behind(self, place: Place, guards: Collection[str]) -> bool:
-        """Return whether the loop assigns this place only under tests of guards with these keys."""
-        assignments = self._rules.after_setup(place.site)
-        return bool(assignments) and all(
-            any(_mentions(it.context.conditions, key) for key in guards) for it in assignments
+    def is_set_with(self, place: Place, guards: Sequence[Place]) -> bool:
+        """Return whether the loop assigns this place only in the blocks that these guards end."""
+        if not guards:
+            return False
+        blocks = [
+            (guard.site.key, set(it.context.conditions))
+            for guard in guards
+            for it in self._rules.after_setup(guard.site)
+        ]
+        tests = [it.context.conditions for it in self._rules.after_setup(place.site)]
+        return bool(tests) and all(
+            any(_mentions(own, key) and conditions.issubset(own) for key, conditions in blocks)
+            for own in tests
         )
 
     def _is_only_set_by(self, block: Sequence[ast.stmt], chain: Chain, guard: Assignment) -> bool:

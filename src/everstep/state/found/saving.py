@@ -24,7 +24,6 @@ from everstep.state.found.fingerprints import (
 from everstep.state.found.guards import MadeObjects
 from everstep.state.found.kinds import Kind, is_scheduler
 from everstep.state.found.new_optimizers import recipe_of
-from everstep.state.found.passed import Passed
 from everstep.state.found.places import Place
 from everstep.state.found.record import Entry, Form, Path, Reuse
 from everstep.state.found.rules import SETTINGS
@@ -43,7 +42,7 @@ _DATA_KINDS = (Kind.CONSTANT, Kind.ARRAY, Kind.CONTAINER)
 class Selection:
     """The entries of one save."""
 
-    passed: Passed
+    walk: Walk
     entries: list[Entry] = dataclasses.field(default_factory=list)
     state: dict[str, object] = dataclasses.field(default_factory=dict)
     # These are the saved places, and those that the loop assigns but has not changed so far.
@@ -64,7 +63,7 @@ class Selector:
         self._changes = search.changes
         self._rules = search.rules
         self._changed = search.changes.find_changed(walk.visits, walk.passed)
-        self._selection = Selection(walk.passed)
+        self._selection = Selection(walk)
         self._with_changed_inputs: set[Path] = set()
 
     def select(self) -> Selection:
