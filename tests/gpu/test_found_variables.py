@@ -13,7 +13,7 @@ pytestmark = EMULATED
 
 def test_found_tensors_are_restored_on_their_devices_and_in_place(tmp_path):
     def train(steps):
-        with es.Manager() as manager:
+        with es.Manager(backend="nccl") as manager:
             net = torch.nn.Linear(4, 1, device="cuda")
             model, optimizer = wrap(manager, net)
             es.Checkpointer(manager, tmp_path)
