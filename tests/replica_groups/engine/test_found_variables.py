@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 from tqdm import tqdm
 
@@ -186,7 +187,7 @@ def test_a_group_that_joins_a_job_of_one_keeps_its_own_seed():
         assert list(threads.map(run, range(2))) == [0, 1]
 
 
-def test_a_block_behind_a_flag_runs_again_and_only_once(tmp_path):
+def test_a_block_behind_a_flag_runs_again_and_only_once(tmp_path, caplog):
     def script(manager, group):
         failure = Failure(group, tmp_path)
         net = make_net()
@@ -207,6 +208,7 @@ def test_a_block_behind_a_flag_runs_again_and_only_once(tmp_path):
     (one, output), (other, other_output) = run_groups(2, script)
 
     assert one == other == 10
+    assert said(caplog, "`scale` changes only in a block that a flag guards", logging.WARNING)
     assert_same_weights([output, other_output])
 
 
@@ -254,6 +256,22 @@ def test_registering_the_average_avoids_the_pause_and_a_running_loss_causes_none
     assert_same_weights(run_groups(2, averaging, tmp_path, how))
 
     assert not said(caplog, "pause while a group rejoins", logging.WARNING)
+
+
+def test_a_flat_average_is_copied_although_the_groups_have_used_different_seeds(tmp_path):
+    def script(manager, group):
+        failure = Failure(group, tmp_path)
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(manager, net)
+        average = parameters_to_vector(net.parameters()).detach()
+        for _ in manager.steps(ENDLESS):
+            result = make_step(model, optimizer, X)
+            average.lerp_(parameters_to_vector(net.parameters()).detach(), 0.01)
+            if failure.is_over(result):
+                return average
+        return None
+
+    assert_same_weights(run_groups(2, script))
 
 
 def test_a_scheduler_is_left_to_the_optimizer_and_a_scaler_is_copied(tmp_path):
@@ -416,6 +434,7 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
             model, optimizer = wrap(manager, make_net())
             es.Checkpointer(manager, tmp_path)
             begun, total, best, rows = 0, torch.zeros(()), None, []
+            rare, counts = torch.zeros(2), [0, 0]
             for step in manager.steps(30):
                 rows += [] if step % 10 else [[]]
                 rows[-1].append(step)
@@ -428,12 +447,16 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
                 make_step(model, optimizer, X)
                 if step == 20:
                     best = step
-            return begun, total.item(), best, list(map(len, rows))
+                if step == 21:
+                    rare.add_(1)
+                if step == 22:
+                    counts[1] += 1
+            return begun, total.item(), best, rare.tolist(), counts, list(map(len, rows))
 
     with pytest.raises(Crash):
         run(stuck_at=23)
 
-    assert run(stuck_at=None) == (30, sum(range(30)), 20, [10] * 3)
+    assert run(stuck_at=None) == (30, sum(range(30)), 20, [1, 1], [0, 1], [10] * 3)
 
 
 @SOAK

@@ -65,6 +65,16 @@ _LATE = (
     "the loop creates `{name}`, so its state starts over in a group that restarts. Create it before "
     "the loop (`everstep help ema`)"
 )
+_BEHIND_GUARD = (
+    "`{name}` changes only in a block that a flag guards. A group that restarts gets neither, and "
+    "runs that block when its condition holds. If that gives another value, keep both in a dict, "
+    "and pass that to manager.register() (`everstep help ema`)"
+)
+_BEGAN_DIFFERENTLY = (
+    "this group keeps its own {names}, since the groups began with different values. If such a "
+    "value is the job's, give it the same first value on all ranks. Otherwise pass its name in "
+    "ignore= to es.Manager"
+)
 _CANNOT_LOAD = (
     "the script's variables cannot be restored: {why}. If the script has been edited, pass that "
     "variable's name in ignore= to es.Manager"
@@ -319,6 +329,8 @@ class FoundVariables(Listener):
             self._warn(text)
         for name in latest.of_main_rank:
             self._warn(_OF_MAIN_RANK.format(name=name))
+        for name in latest.behind_guard:
+            self._warn(_BEHIND_GUARD.format(name=name))
         for name in latest.late:
             self._warn(_LATE.format(name=name))
         if latest.weights and self._join_choice.catches_up:
@@ -378,7 +390,7 @@ class FoundVariables(Listener):
                 runtime.log.info("%s", restored)
             if own:
                 names = listed(variables_of(it.path for it in own))
-                runtime.log.info("not restored, since each rank began with its own: %s", names)
+                runtime.log.warning("%s", _BEGAN_DIFFERENTLY.format(names=names))
 
     def _own_entries(self, copier: Copier, packed: PackedCopy) -> list[Entry]:
         if packed.description.rank_name == self._participant.rank_name:

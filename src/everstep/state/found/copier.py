@@ -9,6 +9,7 @@ than its donor, and no check of a repeated step follows. So these places keep th
 - What the engine owns: the registered objects, and torch's schedulers.
 """
 
+import collections
 import copy
 import dataclasses
 from collections.abc import Callable, Collection, Iterable
@@ -23,7 +24,7 @@ from everstep.state.found import messages
 from everstep.state.found.changes import LIST_ITEMS_MAX, Visit
 from everstep.state.found.copy_format import Description, Moment, PackedCopy
 from everstep.state.found.found_state import FoundState, Resume
-from everstep.state.found.kinds import Kind
+from everstep.state.found.kinds import Kind, values_of
 from everstep.state.found.passed import SCOPE, Passed
 from everstep.state.found.record import Entry, Form, Path
 from everstep.state.found.restoring import Resolver
@@ -36,6 +37,7 @@ from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.nested import tensors_in
 from everstep.state.objects import Objects
 from everstep.state.sharded import local_of
+from everstep.torch_private.tensors import writes_to
 
 # A rank's variables may take this many bytes. They count toward the limit of a state's plain values.
 BYTES_MAX = 512 << 20
@@ -49,8 +51,8 @@ class Copy:
 
     description: Description
     values: dict[str, Any]
-    # The loop assigns these places, and they still had the values that are given here.
-    unchanged: list[tuple[Path, object]]
+    # These places had not changed. Each has what `_glance_at` has returned for its value.
+    unchanged: dict[Path, object]
     # These variables were left out for their size. True marks one that has a copy of the weights.
     too_large: dict[str, bool]
     # The names of the variables that have a copy of the weights.
@@ -59,6 +61,8 @@ class Copy:
     of_main_rank: list[str]
     # The names of the objects with state that the loop has made, and that only the script can make.
     late: list[str]
+    # The names of the numbers that depend on how often a guarded block has run.
+    behind_guard: list[str]
 
     def pack(self) -> bytes:
         return PackedCopy.of(self.description, self.values).to_bytes()
@@ -83,6 +87,9 @@ class Copier:
         self._search = self.found.search
         self._registered_memory = registered_memory
         self._first_starts = first_starts
+        # The loop has written to these places. Unless that has changed them, it would cause a search
+        # in every step.
+        self._rewritten: set[Path] = set()
         # What the registered objects covered at the latest search.
         self._passed: Passed | None = None
 
@@ -109,6 +116,9 @@ class Copier:
         # A sum or a count for each class may happen to have the shape of a bias.
         largest = max(shapes, key=torch.Size.numel, default=None)
         telling = {it for it in shapes if it.numel() > 1 and (len(it) > 1 or it == largest)}
+        # `parameters_to_vector` makes a tensor of this shape.
+        if len(shapes) > 1:
+            telling.add(torch.Size([sum(map(torch.Size.numel, shapes))]))
 
         def has_weights(visit: Visit) -> bool:
             place = visit.place
@@ -139,7 +149,15 @@ class Copier:
         found = self.found
         selection = found.select(is_final=moment is Moment.END)
         self._passed = selection.walk.passed
-        visits = self._wanted(selection)
+        guards = self._search.guards
+        places = (it.place for it in (*selection.saved, *selection.unchanged))
+        flags = list(filter(guards.is_guard, places))
+        left_to_blocks = [
+            it
+            for it in selection.saved
+            if any(it.place is flag for flag in flags) or guards.is_set_with(it.place, flags)
+        ]
+        visits = self._wanted(selection, {it.place.path for it in left_to_blocks})
         has_weights = self._weights_test(self._passed)
         weights = {name for name, it in visits.items() if has_weights(it)}
         too_large = _largest({name: selection.state[name] for name in visits})
@@ -163,18 +181,20 @@ class Copier:
         return Copy(
             description,
             values,
-            unchanged=[(it.place.path, copy.copy(it.place.value)) for it in selection.unchanged],
+            unchanged={
+                it.place.path: _glance_at(it.place.value)
+                for it in (*selection.unchanged, *selection.other_unchanged)
+                if it.place.path not in self._rewritten and not it.place.path[0].startswith(SCOPE)
+            },
             too_large={_variable_of(visits[name]): name in weights for name in too_large},
             weights=sorted({_variable_of(kept[name]) for name in weights & kept.keys()}),
             of_main_rank=sorted(map(_variable_of, filter(self._is_of_main_rank, kept.values()))),
             late=_late_with_state(selection),
+            behind_guard=sorted(map(_variable_of, filter(self._accumulates, left_to_blocks))),
         )
 
-    def _wanted(self, selection: Selection) -> dict[str, Visit]:
+    def _wanted(self, selection: Selection, without: set[Path]) -> dict[str, Visit]:
         """Return the saved places that another rank may take over, by their entries' names."""
-        guards = self._search.guards
-        places = (it.place for it in (*selection.saved, *selection.unchanged))
-        flags = list(filter(guards.is_guard, places))
         others = (it.place for it in selection.walk.visits)
         schedulers = {it.path for it in others if issubclass(type(it.value), LRScheduler)}
         entries = (it for it in selection.entries if it.form in (Form.DATA, Form.STATE))
@@ -187,11 +207,14 @@ class Copier:
                 or (
                     visit.place.is_view and entry.path[0].startswith(SCOPE) and len(entry.path) == 2
                 )
-                or any(visit.place is it for it in flags)
-                or guards.is_set_with(visit.place, flags)
+                or entry.path in without
                 or self._is_registered(visit)
             )
         }
+
+    def _accumulates(self, visit: Visit) -> bool:
+        assignments = self._search.rules.after_setup(visit.place.site)
+        return any(it.is_increment or it.chain in chains_in(it.value) for it in assignments)
 
     def _is_of_main_rank(self, visit: Visit) -> bool:
         assignments = self._search.rules.after_setup(visit.place.site)
@@ -212,13 +235,11 @@ class Copier:
     def refresh(self, earlier: Copy, step: int) -> Copy | None:
         """Copy the same places again, without a search. Return None if that will not do."""
         resolver = Resolver(self._search, {}, self._passed)
-        for path, value in earlier.unchanged:
+        for path, glance in earlier.unchanged.items():
             place = resolver.place_of(path)
-            if (
-                place is None
-                or type(place.value) is not type(value)
-                or _differs(place.value, value)
-            ):
+            if place is None or _glance_at(place.value) != glance:
+                if place is not None and type(place.value) not in SCALARS:
+                    self._rewritten.add(path)
                 return None
         values = dict(earlier.values)
         for entry in earlier.description.record.entries:
@@ -350,6 +371,15 @@ def _is_alike(value: object, old: object) -> bool:
     return type(value) is type(old) or (type(value) in SCALARS and type(old) in SCALARS)
 
 
-def _differs(value: object, old: object) -> bool:
-    """Compare a scalar, or a container with an empty one. NaN equals itself."""
-    return repr(value) != repr(old) if type(value) in SCALARS else bool(value)
+def _glance_at(value: Any, *, is_item: bool = False) -> object:
+    """Return something that differs if the value has changed, without waiting for a GPU."""
+    if type(value) in SCALARS:
+        return repr(value)
+    if isinstance(value, torch.Tensor):
+        return id(value), writes_to(value)
+    if isinstance(value, numpy.ndarray) and value.nbytes <= SMALL_BYTES_MAX:
+        return value.tobytes()
+    if isinstance(value, list | dict | set | collections.deque):
+        items = () if is_item or len(value) > LIST_ITEMS_MAX else values_of(value)
+        return len(value), [_glance_at(it, is_item=True) for it in items]
+    return id(value)

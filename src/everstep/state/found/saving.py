@@ -48,6 +48,8 @@ class Selection:
     # These are the saved places, and those that the loop assigns but has not changed so far.
     saved: list[Visit] = dataclasses.field(default_factory=list)
     unchanged: list[Visit] = dataclasses.field(default_factory=list)
+    # These hold other data than a scalar, which has not changed so far.
+    other_unchanged: list[Visit] = dataclasses.field(default_factory=list)
     # These hold late objects that a resume from this save would not have.
     lost: list[Visit] = dataclasses.field(default_factory=list)
     # These began without a value and hold a resource. A resume might fail for lack of it.
@@ -154,6 +156,8 @@ class Selector:
         is_assigned = place.is_carried and self._search.script.is_assigned_in_loop(place.site)
         if is_small and is_assigned and not self._belongs_to_job(visit) and _can_be_saved(value):
             self._selection.unchanged.append(visit)
+        elif place.is_carried and type(value) not in SCALARS and not place.is_view:
+            self._selection.other_unchanged.append(visit)
 
     def _belongs_to_job(self, visit: Visit) -> bool:
         place = visit.place
