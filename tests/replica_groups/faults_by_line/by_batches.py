@@ -1,64 +1,52 @@
-"""A converted script with `manager.enumerate()`, which accumulates two batches in each step."""
+"""An exact run that accumulates batches, and registers nothing. A joiner catches up."""
 
-import json
-import os
+import functools
 import sys
-from pathlib import Path
 
 import torch
-import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 import everstep as es
 from tests.replica_groups.faults_by_line import parts
 
-epochs = int(sys.argv[1]) // parts.STEPS_PER_EPOCH
-manager = es.init_process_group("gloo", min_replicas=1)
-rank, world_size = dist.get_rank(), dist.get_world_size()
-os.makedirs("run", exist_ok=True)
-data = parts.dataset(world_size).tensors[0]
-sampler = DistributedSampler(data)
-net, average, progress = parts.Net(), parts.Average(), {"steps": 0, "epochs": 0}
-if rank == 0:
-    net.load_state_dict(torch.load("pretrained.pt"))
+
+def train_epoch():
+    total = 0
+    for batches in sampler.steps(loader):
+        for batch in batches:
+            model(batch).backward()
+        if optimizer.step():
+            scheduler.step()
+            total += 1
+        optimizer.zero_grad()
+    return total
+
+
+manager = es.Manager().start()
+manager.leave_with_script()
+net = parts.Net()
+net.load_state_dict(torch.load("pretrained.pt"))
 model = es.DistributedDataParallel(manager, net)
 optimizer = es.Optimizer(manager, parts.optimizer_of(net))
 scheduler = parts.scheduler_of(optimizer)
-manager.register("average", average)
-manager.register("progress", progress)
-objects = {"model": net, "average": average, "scheduler": scheduler, "optimizer": optimizer}
-if path := parts.newest_checkpoint():
-    saved = torch.load(path)
-    for name, part in objects.items():
-        part.load_state_dict(saved[name])
-    progress.update(saved["progress"])
+sizes = {"batch_size": 2, "global_batch_size": parts.GLOBAL_BATCH_SIZE}
+sampler = es.DistributedSampler(manager, parts.SAMPLES, exact=True, **sizes)
+loader = DataLoader(parts.SAMPLES, batch_sampler=sampler)
+es.Checkpointer(manager, "run", every_steps=2, keep=100)
+steps, best, history = 0, 0.0, []
 
-for epoch in manager.epochs(progress["epochs"], epochs):
-    sampler.set_epoch(epoch)
-    progress["epochs"] += 1
-    loader = DataLoader(data, parts.BATCH_SIZE // 2, sampler=sampler)
-    for i, batch in manager.enumerate(loader):
-        (model(batch) / 2).backward()
-        if i % 2 == 0:
-            continue
-        optimizer.step()
-        optimizer.zero_grad()
-        dist.all_reduce(torch.ones(1))
-        scheduler.step()
-        average.update(net)
-        progress["steps"] += 1
-    predictions = [None] * world_size
-    dist.all_gather_object(predictions, [0.5] * (1 + rank))
-    if rank == 0:
-        state = {name: part.state_dict() for name, part in objects.items()}
-        parts.save({**state, "progress": progress}, f"run/step-{progress['steps']}.pt")
+for epoch in sampler.epochs(int(sys.argv[1]) // parts.STEPS_PER_EPOCH):
+    total = train_epoch()
+    steps += total
+    score = manager.evaluate(parts.VALIDATION, functools.partial(parts.measure, epoch)).item()
+    history.append((epoch, score, total))
+    if score > best:
+        manager.save(parts.state_of(model=net, epoch=epoch), "run/best.pt")
+        best = score
 
 net.fold()
-predictions = [None] * world_size
-dist.all_gather_object(predictions, [0.5] * (1 + rank))
-if rank == 0:
-    state = {name: part.state_dict() for name, part in objects.items()}
-    torch.save({**state, "progress": progress}, "export.pt")
-    Path("export.json").write_text(json.dumps({"predictions": len(predictions)}))
-dist.barrier()
-dist.destroy_process_group()
+state = parts.state_of(model=net, scheduler=scheduler, steps=steps, best=best, history=history)
+parts.save(state, f"end-{manager.rank}.pt")
+if manager.is_main:
+    torch.save(state, "export.pt")
+print("done")

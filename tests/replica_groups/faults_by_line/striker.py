@@ -10,6 +10,7 @@ import errno
 import functools
 import json
 import os
+import re
 import runpy
 import signal
 import sys
@@ -22,6 +23,7 @@ from everstep.core.lighthouse.state.job_config import JobConfig
 STRUCK = Path("struck")
 BACK = Path("back")
 WITHIN_A_LINE = ("<lambda>", "<dictcomp>")
+LOOP_HEAD = re.compile(r" in (manager|sampler)\.")
 
 
 def trace_again(trace, *_):
@@ -49,7 +51,7 @@ def main():
     own_rank = group * ranks + int(os.environ["LOCAL_RANK"]) % ranks
     visits = collections.Counter()
     lines = Path(script).read_text().splitlines()
-    loop_lines = [n for n, text in enumerate(lines, 1) if " in manager." in text]
+    loop_lines = [n for n, text in enumerate(lines, 1) if LOOP_HEAD.search(text)]
     has_struck_before = STRUCK.exists()
 
     def wait_for_rejoin():

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.replica_groups.faults_by_line import reverted_fixes
-from tests.replica_groups.faults_by_line.trial import GROUPING, Trial, faults_of
+from tests.replica_groups.faults_by_line.trial import SCRIPTS, Trial, faults_of
 
 SAMPLE = 2
 # With --every-line the soak has this many parts for each script, so that a release check that is
@@ -35,7 +35,8 @@ def undisturbed(tmp_path_factory, pytestconfig):
         trials = []
         for is_resumed, folder in ((False, first), (True, first / "resumed")):
             trial = Trial(script, is_resumed, ranks)
-            assert not trial.findings(folder, trial.run(folder, first)), log_of(folder)
+            codes = trial.run(folder, first)
+            assert not trial.findings(folder, first, codes), log_of(folder)
             trials += faults_of(trial, folder)
         random.Random(pytestconfig.getoption("--seed")).shuffle(trials)
         return first, trials
@@ -62,7 +63,7 @@ def findings_of(trials, first_run, tmp_path):
         codes.update(zip(waiting, pool.map(run, waiting), strict=True))
     found = {}
     for trial in trials:
-        if findings := trial.findings(folder_of(trial), codes[trial]):
+        if findings := trial.findings(folder_of(trial), first_run, codes[trial]):
             found[str(folder_of(trial))] = findings
         else:
             shutil.rmtree(folder_of(trial))
@@ -73,7 +74,7 @@ def one_of_each_kind_and_location(shuffled_trials):
     return list({(it.kind, it.location): it for it in shuffled_trials}.values())
 
 
-@pytest.mark.parametrize("script", GROUPING)
+@pytest.mark.parametrize("script", SCRIPTS)
 def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
     first_run, trials = undisturbed(script, 1)
     assert not findings_of(trials[:SAMPLE], first_run, tmp_path)
@@ -81,7 +82,7 @@ def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("script", GROUPING)
+@pytest.mark.parametrize("script", SCRIPTS)
 def test_a_fault_at_every_line_finds_nothing(script, ranks, part, undisturbed, tmp_path):
     first_run, trials = undisturbed(script, ranks)
     chosen = one_of_each_kind_and_location(trials) if part == "sample" else trials[part::PARTS]
@@ -89,7 +90,7 @@ def test_a_fault_at_every_line_finds_nothing(script, ranks, part, undisturbed, t
 
 
 def fault_at(text, kind, **more):
-    trial = Trial("by_steps", kind=kind, **more)
+    trial = Trial("registered", kind=kind, **more)
     (line,) = (n for n, it in enumerate(trial.path.read_text().splitlines(), 1) if text in it)
     return dataclasses.replace(trial, line=line)
 
@@ -99,7 +100,7 @@ def fault_at(text, kind, **more):
     [
         pytest.param(
             # The third call of the state function is for the other group's first copy.
-            fault_at("dict(progress)", "kill", visit=3, is_resumed=True, is_slow_to_start=True),
+            fault_at("dict(progress)", "kill", visit=3, is_slow_to_start=True),
             reverted_fixes.any_group_begins_the_history,
             "'origin': 0.0",
             marks=pytest.mark.soak,
@@ -124,4 +125,4 @@ def test_a_bug_is_found_when_its_fix_is_reverted(
     first_run, _ = undisturbed(trial.script, 1)
     assert not findings_of([trial], first_run, tmp_path)
     codes = trial.run(tmp_path, first_run, without_fix, within_s=60.0)
-    assert finding in "\n".join(trial.findings(tmp_path, codes)), log_of(tmp_path)
+    assert finding in "\n".join(trial.findings(tmp_path, first_run, codes)), log_of(tmp_path)

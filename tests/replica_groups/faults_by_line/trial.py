@@ -1,7 +1,6 @@
 """Runs one script with one fault, and checks its files and its exit code."""
 
 import ast
-import contextlib
 import dataclasses
 import functools
 import json
@@ -9,25 +8,16 @@ import shutil
 from collections import Counter
 from pathlib import Path
 
-import torch
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
-
-from everstep.state.manifest import Limits, build, decode
-from tests.replica_groups.faults_by_line import forked_run, parts
-from tests.support.kit.forks import Forked
-from tests.support.ports import reserved_port
+from tests.replica_groups.faults_by_line import nodes, parts, saved_files
+from tests.replica_groups.faults_by_line.striker import LOOP_HEAD
 
 HERE = Path(__file__).parent
-GROUPING = {
-    "by_epochs": "--job-ranks",
-    "by_batches": "--job-ranks",
-    "by_steps": "--job-ranks",
-    "native": "--replica-groups=auto",
-}
+SCRIPTS = ("by_epochs", "by_batches", "by_steps", "registered")
+# Failures do not change the batches of these.
+WITH_FIXED_BATCHES = ("by_batches", "by_steps")
 KINDS = ("kill", "sigterm", "passing", "lasting")
-# A first run makes this many steps, and a resumed one as many again.
+# An undisturbed first run makes this many steps, and a resumed one as many again.
 STEPS = 3 * parts.STEPS_PER_EPOCH
-ORIGIN = 7.0
 DEADLINE_S = 150.0
 
 
@@ -64,6 +54,8 @@ class Trial:
 
     @property
     def is_within_loop(self):
+        if self._function == "train_epoch":
+            return True
         first, last = self._loop.lineno, self._loop.end_lineno
         return first <= self.line <= last and (self.line, self.visit) != (first, 1)
 
@@ -84,10 +76,8 @@ class Trial:
 
     @property
     def _does_job_need_this_line(self):
-        """A converted job needs rank 0 before and after its loop. A native one begins without it."""
-        if self.script == "native" and self.line <= self._loop.lineno:
-            return False
-        return self.rank < self.ranks and not self.is_within_loop
+        """The job needs its main rank after the loop. It begins and trains without any one group."""
+        return self.rank < self.ranks and self.line > self._loop.end_lineno
 
     @property
     def _fails_only_its_own_node(self):
@@ -99,36 +89,33 @@ class Trial:
     @property
     def is_within_callback(self):
         """Only Everstep calls this line, so the script does not need it under torchrun."""
-        return self.path.read_text().splitlines()[self.line - 2].startswith("def ")
+        return self._function == "progress_to_copy"
 
-    def run(self, folder, first_run=None, sabotage=None, within_s=DEADLINE_S):
+    @property
+    def _function(self):
+        functions = (it for it in _nodes_in(self.path) if type(it) is ast.FunctionDef)
+        return next((it.name for it in functions if it.lineno < self.line <= it.end_lineno), None)
+
+    def run(self, folder, first_run, sabotage=None, within_s=DEADLINE_S):
         """Return the nodes' exit codes, with None for a node that has not ended."""
         folder.mkdir(exist_ok=True)
-        net = parts.Net()
-        net.origin += ORIGIN
-        torch.save(net.state_dict(), folder / "pretrained.pt")
+        saved_files.write_pretrained(folder / "pretrained.pt")
         if self.is_resumed:
             shutil.copytree(first_run / "run", folder / "run")
         fault = [self.kind, self.rank, self.line, self.visit] if self.kind else []
-        command = list(map(str, [HERE / "striker.py", self.path, self.steps, *fault]))
-        environment = {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
-        if self.has_long_steps:
-            environment["LONG_STEPS"] = "1"
-        if self.is_slow_to_start:
-            environment["SLOW_START"] = "1"
-        options = [GROUPING[self.script], "--nproc-per-node=2"]
-        with contextlib.ExitStack() as stack:
-            if self.ranks > 1:
-                endpoint = f"--rdzv-endpoint=127.0.0.1:{stack.enter_context(reserved_port())}"
-                options += ["--nnodes=2", "--rdzv-backend=c10d", endpoint]
-                environment["TWO_NODES"] = "1"
-            arguments = (folder, folder / "log", environment, [*options, *command], sabotage)
-            nodes = [
-                stack.enter_context(Forked(forked_run.run, *arguments)) for _ in range(self.ranks)
-            ]
-            return [node.pipe.recv() if node.pipe.poll(within_s) else None for node in nodes]
+        arguments = ["--nproc-per-node=2", HERE / "striker.py", self.path, self.steps, *fault]
+        switches = {
+            "LONG_STEPS": self.has_long_steps,
+            "SLOW_START": self.is_slow_to_start,
+            "TWO_NODES": self.ranks > 1,
+        }
+        environment = {name: "1" for name, is_on in switches.items() if is_on}
+        with nodes.started(
+            folder, self.ranks, arguments, environment=environment, sabotage=sabotage
+        ) as job:
+            return nodes.exit_codes(job, within_s)
 
-    def findings(self, folder, codes):
+    def findings(self, folder, first_run, codes):
         """Return what a user would hold against this run."""
         found = []
         if None in codes:
@@ -139,10 +126,10 @@ class Trial:
         if self._fails_only_its_own_node:
             if Counter(codes) != Counter({0: self.ranks - 1, 1: 1}):
                 found.append(f"another rank has failed after its loop: exit codes {codes}")
-            found += self._flaws_of_export(folder)
+            found += self._flaws_of_results(folder, first_run)
         elif has_succeeded and None not in codes:
-            found += [f"exit code 0, but {it}" for it in self._flaws_of_export(folder)]
-        elif self.kind != "lasting" and not self._has_ended_without_rank_0(folder):
+            found += [f"exit code 0, but {it}" for it in self._flaws_of_results(folder, first_run)]
+        elif self.kind != "lasting":
             found.append(f"a passing fault needs a person: exit codes {codes}")
         if self.kind == "lasting" and 0 in codes:
             if self.is_within_callback:
@@ -150,101 +137,41 @@ class Trial:
                     found.append("the state cannot be copied, and the log does not say so")
             elif self._does_job_need_this_line:
                 found.append(f"a line always raises, and the exit codes are {codes}")
-        return found + _flaws_of_checkpoints(folder) + _flaws_of_final_states(folder)
+        return found + saved_files.flaws_of_checkpoints(folder)
 
-    def _has_ended_without_rank_0(self, folder):
-        """Whether the others have finished the loop while rank 0 was down, and kept the weights."""
-        is_in_rank_0s_group = self.rank < self.ranks
-        is_told = "the end of its last iteration" in (folder / "log").read_text()
-        kept = map(_read_checkpointers, folder.glob("everstep-final-*/step-*"))
-        ages = [saved["model"]["age"].item() for saved in kept]
-        return is_in_rank_0s_group and is_told and ages == [self.steps]
+    def _flaws_of_results(self, folder, first_run):
+        undisturbed = first_run / "resumed" if self.is_resumed else first_run
+        reference = undisturbed / "export.pt" if self.script in WITH_FIXED_BATCHES else None
+        return saved_files.flaws_of_results(folder, self.steps, reference)
 
-    def _flaws_of_export(self, folder):
-        if not (folder / "export.pt").exists() or not (folder / "export.json").exists():
-            return ["the export is missing"]
-        json.loads((folder / "export.json").read_text())
-        saved = torch.load(folder / "export.pt")
-        counts = _counts_in(saved) | {"folds": saved["model"]["folds"].item()}
-        expected = dict.fromkeys(counts, self.steps) | {"origin": ORIGIN, "folds": 1}
-        return [] if counts == expected else [f"the export has {counts}"]
+
+@functools.cache
+def _nodes_in(script):
+    """Return the nodes of the script's syntax tree, the outer ones first."""
+    return list(ast.walk(ast.parse(script.read_text())))
 
 
 @functools.cache
 def _loop_in(script):
-    loops = [it for it in ast.walk(ast.parse(script.read_text())) if type(it) is ast.For]
-    return next(it for it in loops if "manager." in ast.unparse(it.iter))
+    loops = (it for it in _nodes_in(script) if type(it) is ast.For)
+    return next(it for it in loops if LOOP_HEAD.search(f" in {ast.unparse(it.iter)}"))
 
 
-@functools.cache
 def _end_of_manager_in(script):
     """Return the last line that the script runs with an open Manager."""
-    source = script.read_text()
-    for node in ast.walk(ast.parse(source)):
-        if ast.unparse(node).startswith(("with es.Manager(", "dist.destroy_process_group(")):
-            return node.end_lineno
-    return len(source.splitlines())
-
-
-def _counts_in(saved):
-    """Return how many updates each object of a saved state has had."""
-    scheduler = saved.get("scheduler") or saved["optimizer"]["schedulers"]["LambdaLR 0"]
-    progress = saved["progress"]
-    return {
-        "epochs": progress["epochs"] * parts.STEPS_PER_EPOCH
-        if "epochs" in progress
-        else progress["steps"],
-        "weights": saved["model"]["age"].item(),
-        "average": saved["average"]["updates"].item(),
-        "counter": saved["progress"]["steps"],
-        "scheduler": scheduler["last_epoch"],
-        "origin": saved["model"]["origin"].item(),
-    }
-
-
-def _flaws_of_checkpoints(folder):
-    flaws = []
-    for path in folder.glob("run/step-*"):
-        number = path.name.removeprefix("step-").removesuffix(".pt")
-        # A Checkpointer's folder counts once it has this file.
-        if not number.isdecimal() or (path.is_dir() and not (path / ".metadata").exists()):
-            continue
-        counts = _counts_in(_read_checkpointers(path) if path.is_dir() else torch.load(path))
-        if counts != dict.fromkeys(counts, int(number)) | {"origin": ORIGIN}:
-            flaws.append(f"{path.name} has {counts}")
-    return flaws
-
-
-def _flaws_of_final_states(folder):
-    flaws = []
-    for metadata in folder.glob("everstep-final-*/step-*/.metadata"):
-        path = metadata.parent
-        model = _read_checkpointers(path)["model"]
-        counts = {"weights": model["age"].item(), "origin": model["origin"].item()}
-        # The job counts one step for each epoch before the one at which a script has resumed.
-        if counts["weights"] < int(path.name.removeprefix("step-")) or counts["origin"] != ORIGIN:
-            flaws.append(f"the final state {path.name} has {counts}")
-    return flaws
-
-
-def _read_checkpointers(path):
-    file = path.parent.parent / "converted.pt"
-    dcp_to_torch_save(path, file)
-    saved = torch.load(file, weights_only=False)
-    plain = build(decode(saved.pop("everstep.tree"), Limits()))
-    return plain | {name: saved[name] for name in ("model", "average")}
+    blocks = (it.end_lineno for it in _nodes_in(script) if type(it) is ast.With)
+    return next(blocks, len(script.read_text().splitlines()))
 
 
 def faults_of(undisturbed, folder):
     """Return a trial for each fault at each line that the undisturbed run in `folder` has passed."""
     trials = []
-    lines = undisturbed.path.read_text().splitlines()
     # The other rank is the last one, which is in the other group.
     for rank in (0, 2 * undisturbed.ranks - 1):
         for line, count in json.loads((folder / f"visits-{rank}.json").read_text()).items():
-            visits = {(count + 1) // 2}
+            visits = {count // 2 + 1}
             # At its first visit, the head of the loop joins the job.
-            if " in manager." in lines[int(line) - 1]:
+            if int(line) == _loop_in(undisturbed.path).lineno:
                 visits.add(1)
             # Everstep calls this function, each time for another purpose.
             if dataclasses.replace(undisturbed, line=int(line)).is_within_callback:

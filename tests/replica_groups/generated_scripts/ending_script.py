@@ -14,7 +14,6 @@ import types
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
@@ -66,8 +65,6 @@ class Script:
             time.sleep(EXIT_GRACE_S + 3 if ENDING.place == "neighbour" else 0)
             strike("export", True)
             append("exports", self.best if ENDING.keeps_best else self.net.weight.item())
-        if ENDING.has_barrier:
-            dist.barrier()
         strike("other rank", is_last_rank)
 
 
@@ -90,32 +87,22 @@ def train(manager, script):
         (-model(DATA[:1])).sum().backward()
         return optimizer.step() and script.after_step()
 
-    if ENDING.loop in ("steps", "converted steps"):
+    if ENDING.loop == "steps":
         for _ in manager.steps(PLANNED * BATCHES):
             if step():
                 break
-    elif ENDING.loop == "sampler":
+    else:
         loader = DataLoader(DATA, batch_sampler=sampler)
         for _ in sampler.epochs(PLANNED):
             if [step() for _ in sampler.batches(loader)][-1]:
                 break
-    else:
-        for _ in manager.epochs(PLANNED):
-            if [step() for _ in manager.enumerate(range(BATCHES))][-1]:
-                return
-
-
-def converted():
-    manager = es.init_process_group("gloo", min_replicas=1)
-    rank, size = dist.get_rank(), dist.get_world_size()
-    script = Script(new_net(), lambda: rank == 0)
-    train(manager, script)
-    script.export(rank == size - 1)
-    dist.destroy_process_group()
 
 
 def native():
-    with es.Manager(min_replicas=ENDING.groups) as manager:
+    manager = es.Manager()
+    if ENDING.leaves_with_script:
+        manager.start().leave_with_script()
+    with contextlib.nullcontext() if ENDING.leaves_with_script else manager:
         script = Script(new_net(), lambda: manager.is_main)
         train(manager, script)
         is_last_rank = manager.rank == manager.world_size - 1
@@ -197,7 +184,4 @@ def transformers():
     script.export(not trainer.is_world_process_zero())
 
 
-if ENDING.loop.startswith("converted"):
-    converted()
-else:
-    {"lightning": lightning, "transformers": transformers}.get(ENDING.loop, native)()
+{"lightning": lightning, "transformers": transformers}.get(ENDING.loop, native)()

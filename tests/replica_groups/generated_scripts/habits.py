@@ -3,14 +3,15 @@
 import dataclasses
 import random
 
-LOOPS = ("steps", "epochs", "enumerate", "only enumerate", "sampler", "exact", "shards")
-LOADERS = ("plain", "subclass", "generator", "prefetcher", "stream", "stream without its buffer")
+LOOPS = ("steps", "sampler", "exact", "shards")
 
 
 @dataclasses.dataclass(frozen=True)
 class Habits:
     loop: str
-    loader: str = "plain"
+    # Otherwise Everstep has to find the script's counts, and its average of the weights.
+    registers: bool = False
+    has_average: bool = True
     # `zero_grad()` comes "first", "between" the two passes, or "last".
     zero_grad: str = "first"
     # An iteration's gradients are accumulated over this many batches.
@@ -24,19 +25,19 @@ class Habits:
     # A validation with collectives comes "never", "within" the epochs or "between" them.
     validates: str = "never"
     reduces_loss: bool = False
-    # The script leaves each epoch early, or skips one of its batches.
+    # The script leaves each epoch early.
     breaks: bool = False
-    continues: bool = False
 
     @classmethod
     def of(cls, seed):
         choose = random.Random(seed).choice
         loop = LOOPS[seed % len(LOOPS)]
-        has_epochs = loop in ("epochs", "enumerate", "sampler", "exact")
-        has_own_loader = "enumerate" in loop or loop == "epochs"
+        has_epochs = loop in ("sampler", "exact")
         return cls(
             loop=loop,
-            loader=choose(LOADERS) if "enumerate" in loop else "plain",
+            # Variables are found only within `manager.steps()` and `sampler.epochs()`.
+            registers=loop == "shards" or choose((False, False, False, True)),
+            has_average=choose((False, True)),
             zero_grad=choose(("first", "between", "last")),
             accumulates=1 if loop == "exact" else choose((1, 1, 2)),
             has_no_sync=choose((False, True)),
@@ -47,5 +48,4 @@ class Habits:
             validates=choose(("never", "within", "between")),
             reduces_loss=choose((False, True)),
             breaks=has_epochs and choose((False, False, True)),
-            continues=has_own_loader and choose((False, False, True)),
         )

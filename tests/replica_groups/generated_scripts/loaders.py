@@ -1,16 +1,8 @@
-"""A loader of each kind that `manager.enumerate()` knows. All give the same batches in each run."""
+"""A stream with a state of its own. It gives the same batches in each run."""
 
 import random
 
-import torch
-from torch.utils.data import DataLoader
-
 BUFFER = 3
-
-
-class OwnDataLoader(DataLoader):
-    def __iter__(self):
-        yield from super().__iter__()
 
 
 class ShuffledStream:
@@ -38,29 +30,3 @@ class ShuffledStream:
 
     def load_state_dict(self, state):
         self._loaded = {"read": state["read"], "buffer": list(state["buffer"])}
-
-
-def prefetched(batches):
-    ahead = []
-    for batch in batches:
-        yield from ahead
-        ahead = [batch]
-    yield from ahead
-
-
-def make_loader(kind, samples, batch_size):
-    batches = list(samples.split(batch_size))
-    match kind:
-        case "plain":
-            return DataLoader(samples, batch_size)
-        case "subclass":
-            return OwnDataLoader(samples, batch_size)
-        case "generator":
-            return (batch for batch in batches)
-        case "prefetcher":
-            return prefetched(batches)
-    return ShuffledStream(batches, saves_buffer=kind == "stream")
-
-
-def shuffled(samples, epoch):
-    return samples[torch.randperm(len(samples), generator=torch.Generator().manual_seed(epoch))]

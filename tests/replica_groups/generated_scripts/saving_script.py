@@ -1,11 +1,10 @@
-"""A converted script that saves by step number, and whose rank 0 alone keeps the best model.
+"""A script that saves by step number, and keeps the weights of its best model in a variable.
 
 Its Saving comes as JSON. Each step adds 1 to the last weight of the model, and the rest is frozen.
 """
 
 import copy
 import json
-import logging
 import os
 import signal
 import sys
@@ -14,14 +13,13 @@ import types
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
+from torch.utils.data import DataLoader
 
 import everstep as es
-from tests.replica_groups.generated_scripts.loaders import make_loader
 
 SAVING = types.SimpleNamespace(**json.loads(sys.argv[1]))
 SCORES = (5, 9, 4, 1)
-BATCHES = 8
+STEPS_PER_EPOCH = 8
 
 
 def is_first_time(name):
@@ -30,11 +28,32 @@ def is_first_time(name):
     return is_first
 
 
-def save(state, path):
-    torch.save(state, f"{path}.new")
-    os.replace(f"{path}.new", path)
+def strike(place):
+    if (manager.rank, place) == (SAVING.victim, SAVING.place) and is_first_time("killed"):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def note(name, weights):
     with open("saves", "a") as file:
-        print(path, round(state["weights"]["head"][-1].item()), file=file)
+        print(name, round(weights["head"][-1].item()), file=file)
+
+
+class Witness:
+    """Tells the test of each version of a file, in the process that writes it."""
+
+    def __init__(self, name, weights):
+        self.name = name
+        self.weights = weights
+
+    def __reduce__(self):
+        if self.name == "best" and epoch == 1:
+            strike("save")
+        note(self.name, self.weights)
+        return int, ()
+
+
+def save(name, state):
+    manager.save(state | {"witness": Witness(name, state["weights"])}, f"{name}.pt")
 
 
 class Net(torch.nn.Module):
@@ -48,57 +67,57 @@ class Net(torch.nn.Module):
         return self.head[-1] + 0 * x.sum()
 
 
-manager = es.init_process_group("gloo", min_replicas=1)
-rank = dist.get_rank()
-if rank > 0:
-    logging.disable()
+def await_events():
+    """Let the victim rejoin in the third epoch, and the stop arrive in the fourth."""
+    runtime = manager._engine.participant.session.runtime
+    is_alone = manager.num_participants() == 1 and runtime.group_rank == 0
+    if progress["steps"] == 19 and is_alone and is_first_time("awaited"):
+        while not runtime.replica.does_proposal_await_boundary:
+            time.sleep(0.02)
+    if SAVING.is_resumed and progress["steps"] == 26 and not Path("resumed").exists():
+        Path("stop").touch()
+        while not runtime.view().is_departing:
+            time.sleep(0.02)
+        time.sleep(0.5)
+
+
+manager = es.Manager().start()
+manager.leave_with_script()
 net = Net()
 model = es.DistributedDataParallel(manager, net)
 optimizer = es.Optimizer(manager, torch.optim.SGD([net.head], lr=1.0))
+samples = torch.arange(4.0 * STEPS_PER_EPOCH)
+sampler = es.DistributedSampler(manager, samples, batch_size=1, global_batch_size=4)
+loader = DataLoader(samples, batch_sampler=sampler)
 progress = {"steps": 0}
-manager.register("progress", progress)
-
-best = {"score": 0, "weights": copy.deepcopy(net.state_dict())}
-if rank == 0 and SAVING.reloads_best and Path("best.pt").exists():
-    best = torch.load("best.pt")
-if SAVING.registers == "only the weights":
-    manager.register("best", best["weights"])
-elif SAVING.registers == "on all ranks" or rank == 0:
+best = {"score": 0, "weights": copy.deepcopy(net.state_dict()) if SAVING.copies_at_start else None}
+if SAVING.reloads_best and Path("best.pt").exists():
+    saved = torch.load("best.pt", weights_only=False)
+    best = {name: saved[name] for name in best}
+if SAVING.registers:
+    manager.register("progress", progress)
     manager.register("best", best)
 if SAVING.is_resumed:
     es.Checkpointer(manager, "checkpoints")
-runtime = manager._engine.participant.session.runtime
 
-for epoch in manager.epochs(len(SCORES)):
-    samples = torch.arange(BATCHES) + 100.0 * rank
-    for index, batch in manager.enumerate(make_loader(SAVING.loader, samples, 1)):
+for epoch in sampler.epochs(len(SCORES)):
+    for batches in sampler.steps(loader):
         optimizer.zero_grad()
-        (-model(batch)).backward()
-        progress["steps"] += bool(optimizer.step())
-        if rank == 0:
-            save({"weights": net.state_dict()}, f"{progress['steps']}.pt")
-        if (rank, epoch, index) == (SAVING.victim, 2, 0) and is_first_time("killed"):
-            os.kill(os.getpid(), signal.SIGKILL)
-        if (epoch, index) == (2, 3) and manager.num_participants() == 1 and runtime.group_rank == 0:
-            while not runtime.replica.does_proposal_await_boundary:
-                time.sleep(0.02)
-        if SAVING.is_resumed and (epoch, index) == (3, 1) and not Path("resumed").exists():
-            Path("stop").touch()
-            while not runtime.view().is_departing:
-                time.sleep(0.02)
-            time.sleep(0.5)
-    if rank == 0 and SCORES[epoch] > best["score"]:
+        for batch in batches:
+            (-model(batch)).backward()
+        if optimizer.step():
+            progress["steps"] += 1
+            save(progress["steps"], {"weights": net.state_dict()})
+        if epoch == 2:
+            strike("step")
+        await_events()
+    if SCORES[epoch] > best["score"]:
         best["score"] = SCORES[epoch]
-        best["weights"].update(copy.deepcopy(net.state_dict()))
-        save(best, "best.pt")
+        best["weights"] = copy.deepcopy(net.state_dict())
+        save("best", best)
 
-with open(f"after-loop-{rank}", "a") as file:
-    print(os.getpid(), file=file)
-if rank == 0:
-    save(best, "export.pt")
-    if SAVING.upload != "works" and is_first_time("failed"):
-        if SAVING.upload == "loses the copy":
-            # The agent of a node that replaces this one has an empty file too.
-            os.truncate(os.environ["EVERSTEP_FINAL_STATE"].split(":")[0], 0)
+note(f"end-{manager.rank}", best["weights"])
+if manager.is_main:
+    note("export", best["weights"])
+    if SAVING.does_upload_fail and is_first_time("failed"):
         raise ConnectionError("the upload has failed")
-dist.destroy_process_group()

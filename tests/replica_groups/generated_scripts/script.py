@@ -8,7 +8,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import everstep as es
-from tests.replica_groups.generated_scripts.loaders import make_loader, shuffled
 
 EPOCHS = 3
 # Each group has this many batches in an epoch.
@@ -50,12 +49,15 @@ class Script:
         self.trainees = [Trainee(manager, habits, name) for name in "ab"[: habits.optimizers]]
         first = self.trainees[0]
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(first.optimizer, 0.9)
-        self.average = copy.deepcopy(first.net[0]).requires_grad_(False)
-        manager.register("average", self.average)
+        self.average = None
+        if habits.has_average:
+            self.average = copy.deepcopy(first.net[0]).requires_grad_(False)
         self.counts = dict.fromkeys(("heads", "batches", "steps", "validations", "tails"), 0)
-        manager.register("counts", self.counts)
-        # This is not registered: the index of each batch, if the loop has given it a wrong one.
-        self.wrong_batches = []
+        self.counts |= {"steps in epoch": 0, "steps in all epochs": 0, "best": 0.0}
+        if habits.registers:
+            manager.register("counts", self.counts)
+            if habits.has_average:
+                manager.register("average", self.average)
         self.sampler = None
         self.has_step_aborted = False
 
@@ -70,12 +72,6 @@ class Script:
                 shards = [it.split(BATCH_SIZE) for it in DATA.repeat(2, 1).chunk(6)]
                 for index, batch in enumerate(es.ShardedLoader(manager, shards, list)):
                     self.iterate(index, batch)
-            case "only enumerate":
-                self.iterate_own_loader(0)
-            case "epochs" | "enumerate":
-                for epoch in manager.epochs(EPOCHS):
-                    with self.epoch():
-                        self.iterate_own_loader(epoch)
             case "sampler" | "exact":
                 self.train_with_sampler()
             case "sampler in range":
@@ -89,6 +85,7 @@ class Script:
     @contextlib.contextmanager
     def epoch(self):
         self.counts["heads"] += 1
+        self.counts["steps in epoch"] = 0
         if self.habits.schedule == "head":
             self.scheduler.step()
         self.loss = None
@@ -100,21 +97,8 @@ class Script:
             self.validate()
         if self.habits.schedule == "tail":
             self.scheduler.step()
+        self.counts["steps in all epochs"] += self.counts["steps in epoch"]
         self.counts["tails"] += 1
-
-    def iterate_own_loader(self, epoch):
-        habits = self.habits
-        samples = shuffled(DATA, epoch)[self.group :: GROUPS]
-        expected = list(make_loader(habits.loader, samples, BATCH_SIZE))
-        enumerated = enumerate if habits.loop == "epochs" else self.manager.enumerate
-        for index, batch in enumerated(make_loader(habits.loader, samples, BATCH_SIZE)):
-            if not torch.equal(batch, expected[index]):
-                self.wrong_batches.append((epoch, index))
-            if habits.continues and index == 2:
-                continue
-            self.iterate(index, batch, epoch)
-            if habits.breaks and index == 3:
-                break
 
     def train_with_sampler(self):
         is_exact = self.habits.loop == "exact"
@@ -137,8 +121,7 @@ class Script:
     def iterate(self, index, drawn, epoch=0):
         """Train on a batch, or on an exact step's batches. Return whether that has made a step."""
         habits = self.habits
-        # No checkpoint has gradients, so a script must clear them even after its `continue`.
-        is_first = index % habits.accumulates == 0 or (habits.continues and index == 3)
+        is_first = index % habits.accumulates == 0
         is_last = (index + 1) % habits.accumulates == 0
         self.counts["batches"] += 1
         # With two optimizers, only the first accumulates.
@@ -180,8 +163,10 @@ class Script:
 
     def after_step(self):
         self.point()
-        self.average.weight.lerp_(self.trainees[0].net[0].weight.detach(), 0.5)
+        if self.habits.has_average:
+            self.average.weight.lerp_(self.trainees[0].net[0].weight.detach(), 0.5)
         self.counts["steps"] += 1
+        self.counts["steps in epoch"] += 1
         if self.habits.schedule == "step":
             self.scheduler.step()
 
@@ -192,6 +177,8 @@ class Script:
                 self.point()
                 self.manager.allreduce(net(batch).sum()).wait()
         net.train()
+        score = self.manager.evaluate(list(DATA.chunk(3)), lambda batch: net(batch).sum().abs())
+        self.counts["best"] = max(self.counts["best"], score.item())
         self.counts["validations"] += 1
 
     def result(self):
@@ -201,7 +188,6 @@ class Script:
             "job": self.manager.current_step(),
             "schedule": self.scheduler.last_epoch,
             "rate": self.trainees[0].optimizer.param_groups[0]["lr"],
-            "average": self.average.weight.flatten().tolist(),
+            "average": self.average.weight.flatten().tolist() if self.habits.has_average else [],
             "weights": torch.cat([it.detach().flatten() for it in weights]).tolist(),
-            "wrong batches": self.wrong_batches,
         }

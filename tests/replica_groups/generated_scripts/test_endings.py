@@ -1,6 +1,5 @@
 """However a script ends, a failure there does no harm. The test checks only the files."""
 
-import contextlib
 import dataclasses
 import json
 import random
@@ -10,12 +9,10 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from tests.replica_groups.faults_by_line import forked_run
-from tests.support.kit.forks import Forked
-from tests.support.ports import reserved_port
+from tests.replica_groups.faults_by_line import nodes
 
 SCRIPT = Path(__file__).with_name("ending_script.py")
-LOOPS = ("converted epochs", "steps", "sampler", "converted steps")
+LOOPS = ("steps", "sampler")
 TRAINERS = ("lightning", "transformers")
 LAST = 6
 DEADLINE_S = 250.0
@@ -36,7 +33,7 @@ class Ending:
     keeps_best: bool = False
     saves_in_loop: bool = False
     has_checkpointer: bool = False
-    has_barrier: bool = False
+    leaves_with_script: bool = False
     exports_within_block: bool = False
 
     @classmethod
@@ -56,27 +53,19 @@ class Ending:
             keeps_best=choose((False, False, True)),
             saves_in_loop=place == "last save" or choose((False, True)),
             has_checkpointer=choose((False, True)),
-            has_barrier=loop.startswith("converted") and choose((False, True)),
+            leaves_with_script=choose((False, True)),
             exports_within_block=choose((False, True)),
         )
 
     def run(self, folder):
         """Return the nodes' exit codes."""
-        grouping = "--job-ranks" if self.loop.startswith("converted") else "--replica-groups=auto"
-        options = [grouping, f"--nnodes={self.groups}", f"--nproc-per-node={self.ranks}"]
-        # A lone node would make a group of each process.
-        options += ["--replica-groups=1", "--num-replica-groups=1"] * (self.groups == 1)
-        options += ["--max-restarts=auto"] * (self.groups == 1)
-        environment = {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
-        with contextlib.ExitStack() as stack:
-            port = stack.enter_context(reserved_port())
-            options += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
-            command = [*options, str(SCRIPT), json.dumps(dataclasses.asdict(self))]
-            arguments = (folder, folder / "log", environment, command, None)
-            nodes = [
-                stack.enter_context(Forked(forked_run.run, *arguments)) for _ in range(self.groups)
-            ]
-            return [node.pipe.recv() if node.pipe.poll(DEADLINE_S) else None for node in nodes]
+        options = [f"--nproc-per-node={self.ranks}"]
+        if self.groups == 1:
+            # A lone node would make a group of each process.
+            options += ["--replica-groups=1", "--num-replica-groups=1", "--max-restarts=auto"]
+        arguments = [*options, SCRIPT, json.dumps(dataclasses.asdict(self))]
+        with nodes.started(folder, self.groups, arguments) as job:
+            return nodes.exit_codes(job, DEADLINE_S)
 
 
 def weights_in(path):
@@ -103,8 +92,9 @@ def check_ending(ending, folder):
     assert max(steps) == LAST, story
     assert steps.count(1) == ending.groups * ending.ranks, story
     assert steps.count(LAST) <= ending.groups * ending.ranks, story
-    # No whole file is replaced by a worse one without a warning.
-    has_warned = log.count("had their initial values") == 1
+    # No whole file is replaced by a worse one. Only a trainer's variables may start over, with a
+    # warning.
+    has_warned = ending.loop in TRAINERS and log.count("had their initial values") == 1
     assert saves == sorted(saves), story
     assert exports == sorted(exports) or has_warned, story
     # Code 0 means that the work was done. Otherwise the weights are on the disk.
@@ -131,9 +121,11 @@ def check_ending(ending, folder):
 @pytest.mark.parametrize(
     "ending",
     [
-        Ending("sampler", "export", "kill", stops_early=True, has_checkpointer=True),
-        Ending("converted epochs", "last save", "kill", saves_in_loop=True),
-        Ending("converted epochs", "other rank", keeps_best=True, has_barrier=True),
+        Ending(
+            "sampler", "export", "kill", stops_early=True, keeps_best=True, has_checkpointer=True
+        ),
+        Ending("steps", "last save", "kill", saves_in_loop=True),
+        Ending("sampler", "other rank", keeps_best=True, leaves_with_script=True),
     ],
     ids=lambda ending: ending.place,
 )
@@ -149,7 +141,7 @@ def test_that_holds_for_any_ending(seed, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", ["kill", "error"])
-@pytest.mark.parametrize("loop", ["converted epochs", "steps"])
+@pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("exports_within_block", [False, True])
 def test_the_main_rank_finishes_although_its_neighbour_fails(
     loop, fault, exports_within_block, tmp_path

@@ -45,7 +45,7 @@ def lose_power(_manager):
     raise Crash
 
 
-@pytest.mark.parametrize("seed", seeds(quick=1, soak=40))
+@pytest.mark.parametrize("seed", seeds(quick=1, soak=70))
 def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_path):
     habits = Habits.of(seed)
     undisturbed, points = run_alone(habits, tmp_path / "undisturbed")
@@ -63,7 +63,8 @@ def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_
 
 @pytest.mark.parametrize("loop", [*LOOPS, "sampler in range"])
 def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_path):
-    habits = Habits(loop, validates="within", reduces_loss=True)
+    registers = loop in ("shards", "sampler in range")
+    habits = Habits(loop, registers, validates="within", reduces_loss=True)
     undisturbed, points = run_alone(habits, tmp_path / "undisturbed")
     # The stop comes before the last step or after it, in the last epoch or in an earlier one.
     for point in (points - 5, points - 3, (points - 1) * 2 // 3 - 2):
@@ -116,16 +117,19 @@ class Rejoin:
         return script.result()
 
 
-@pytest.mark.parametrize("seed", seeds(quick=1, soak=40))
+@pytest.mark.parametrize("seed", seeds(quick=1, soak=70))
 def test_a_group_that_rejoins_has_each_update_once(seed):
     habits = Habits.of(seed)
     choose = random.Random(seed)
     undisturbed = Rejoin(habits)
     dies_at, is_ready_at = sorted(choose.sample(range(1, undisturbed.points * 2 // 3), 2))
-    job = Rejoin(habits, dies_at, is_ready_at, join=choose.choice(("wait", "run_along")))
+    # The second is the default under `everstep run --replica-groups auto`.
+    job = Rejoin(habits, dies_at, is_ready_at, join=choose.choice((None, "run_along")))
     survivor, *rejoined = job.results
     assert rejoined in ([survivor], []), (habits, dies_at, is_ready_at)
     expected = undisturbed.results[0]
+    if habits.loop in ("sampler", "exact"):
+        assert survivor["steps in all epochs"] == survivor["steps"]
     if habits.loop == "exact":
         assert undisturbed.are_exact == {True}
         # The sampler cannot know whether a script breaks by the job's step or by its own count.
@@ -137,5 +141,5 @@ def test_a_group_that_rejoins_has_each_update_once(seed):
         assert survivor["job"] == survivor["steps"] * habits.optimizers
         assert survivor["heads"] == survivor["tails"] == expected["heads"] in (0, EPOCHS)
     else:
-        counted = expected.keys() - {"weights", "average"}
+        counted = expected.keys() - {"weights", "average", "best"}
         assert {it: survivor[it] for it in counted} == {it: expected[it] for it in counted}
