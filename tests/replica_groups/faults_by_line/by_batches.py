@@ -44,7 +44,6 @@ for epoch in sampler.epochs(int(sys.argv[1]) // parts.STEPS_PER_EPOCH):
         manager.save(parts.state_of(model=net, epoch=epoch), "run/best.pt")
         best = score
 
-net.fold()
 state = parts.state_of(model=net, scheduler=scheduler, steps=steps, best=best, history=history)
 parts.save(state, f"end-{manager.rank}.pt")
 if manager.is_main:

@@ -40,7 +40,6 @@ with es.Manager() as manager:
             best = score
             manager.save(parts.state_of(model=net, epoch=epoch), "run/best.pt")
 
-    net.fold()
     state = parts.state_of(model=net, scheduler=scheduler, average=average, steps=steps)
     state |= {"best": best, "history": history}
     parts.save(state, f"end-{rank}.pt")

@@ -38,7 +38,7 @@ with es.Manager() as manager:
             average.update_parameters(net)
             progress["steps"] += 1
 
-    net.fold()
+net.fold()
 state = parts.state_of(model=net, scheduler=scheduler, average=average, **progress)
 parts.save(state, f"end-{rank}.pt")
 if manager.is_main:

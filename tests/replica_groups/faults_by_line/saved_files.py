@@ -16,7 +16,7 @@ def write_pretrained(path):
     torch.save(net.state_dict(), path)
 
 
-def flaws_of_results(folder, planned_steps, reference):
+def flaws_of_results(folder, planned_steps, folds, reference):
     """Check the export, and what each rank had at its end.
 
     If failures do not change the script's batches, `reference` is an undisturbed run's export.
@@ -27,7 +27,7 @@ def flaws_of_results(folder, planned_steps, reference):
     model = export["model"]
     steps = model["age"].item()
     counts = _counts_in(export) | {"folds": model["folds"].item()}
-    expected = dict.fromkeys(counts, steps) | {"origin": ORIGIN, "folds": 1}
+    expected = dict.fromkeys(counts, steps) | {"origin": ORIGIN, "folds": folds}
     flaws = [] if counts == expected else [f"the export has {counts}"]
     if "history" in export:
         flaws += _flaws_of_epochs(folder, export, planned_steps // parts.STEPS_PER_EPOCH)

@@ -142,7 +142,8 @@ class Trial:
     def _flaws_of_results(self, folder, first_run):
         undisturbed = first_run / "resumed" if self.is_resumed else first_run
         reference = undisturbed / "export.pt" if self.script in WITH_FIXED_BATCHES else None
-        return saved_files.flaws_of_results(folder, self.steps, reference)
+        folds = self.path.read_text().count("net.fold()")
+        return saved_files.flaws_of_results(folder, self.steps, folds, reference)
 
 
 @functools.cache
