@@ -70,15 +70,16 @@ class Net(torch.nn.Module):
 def await_events():
     """Let the victim rejoin in the third epoch, and the stop arrive in the fourth."""
     runtime = manager._engine.participant.session.runtime
-    is_alone = manager.num_participants() == 1 and runtime.group_rank == 0
-    if progress["steps"] == 19 and is_alone and is_first_time("awaited"):
-        while not runtime.replica.does_proposal_await_boundary:
-            time.sleep(0.02)
-    if SAVING.is_resumed and progress["steps"] == 26 and not Path("resumed").exists():
+    if runtime.group_rank > 0:
+        return
+    is_alone = manager.num_participants() == 1
+    awaits_victim = progress["steps"] == 19 and is_alone and is_first_time("awaited")
+    awaits_stop = SAVING.is_resumed and progress["steps"] == 26 and not Path("resumed").exists()
+    if awaits_stop:
         Path("stop").touch()
-        while not runtime.view().is_departing:
-            time.sleep(0.02)
-        time.sleep(0.5)
+    # A proposal for the next boundary admits a group, or ends the job.
+    while (awaits_victim or awaits_stop) and not runtime.replica.does_proposal_await_boundary:
+        time.sleep(0.02)
 
 
 manager = es.Manager().start()
