@@ -8,6 +8,7 @@ Without a fault, each rank writes down how often it has come to each line.
 import collections
 import errno
 import functools
+import itertools
 import json
 import os
 import re
@@ -22,6 +23,8 @@ from everstep.core.lighthouse.state.job_config import JobConfig
 
 STRUCK = Path("struck")
 BACK = Path("back")
+# The others wait this long for a restarted group, which may never reach its loop.
+RESTART_S = 10.0
 WITHIN_A_LINE = ("<lambda>", "<dictcomp>")
 LOOP_HEAD = re.compile(r" in (manager|sampler)\.")
 
@@ -53,6 +56,7 @@ def main():
     lines = Path(script).read_text().splitlines()
     loop_lines = [n for n, text in enumerate(lines, 1) if LOOP_HEAD.search(text)]
     has_struck_before = STRUCK.exists()
+    waits = itertools.count()
 
     def wait_for_rejoin():
         """Make the steps long, so that a group that was struck is back before the job's end."""
@@ -60,8 +64,13 @@ def main():
             return
         if has_struck_before:
             BACK.touch()
-        else:
-            time.sleep(0.05 if BACK.exists() else 0.5)
+            return
+        # A group that got SIGTERM needs the others for a step before it can leave.
+        if next(waits) == 2:
+            deadline = time.monotonic() + RESTART_S
+            while not BACK.exists() and time.monotonic() < deadline:
+                time.sleep(0.02)
+        time.sleep(0.4)
 
     def on_line(frame, event, _):
         if event != "line":

@@ -183,4 +183,7 @@ def faults_of(undisturbed, folder):
                 for kind in KINDS
             ]
     in_loop = [it for it in trials if it.is_within_loop]
-    return trials + [dataclasses.replace(it, has_long_steps=True) for it in in_loop]
+    # An early fault leaves steps in which the group can catch up.
+    return trials + [
+        dataclasses.replace(it, has_long_steps=True, visit=min(it.visit, 3)) for it in in_loop
+    ]
