@@ -66,7 +66,7 @@ def main():
             BACK.touch()
             return
         # A group that got SIGTERM needs the others for a step before it can leave.
-        if next(waits) == 2:
+        if next(waits) == 2 and group != int(fault[1]) // ranks:
             deadline = time.monotonic() + RESTART_S
             while not BACK.exists() and time.monotonic() < deadline:
                 time.sleep(0.02)
