@@ -18,7 +18,6 @@ from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
 from everstep.core.status.explanation import headline, span
 from everstep.core.status.group_tracker import GroupState
-from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.operate import job_status
@@ -91,7 +90,7 @@ def _cells_of(group: Mapping[str, Any], summary: Summary) -> tuple[str, ...]:
     """Return the group's cells, in the order of COLUMNS."""
     name = "all workers" if group["name"] == WORLD else group["name"]
     in_state_for = span(summary["at"] - group["since"])
-    step = f"{as_script_counts(summary, group['step']):,}" if group["step"] is not None else ""
+    step = f"{group['step']:,}" if group["step"] is not None else ""
     # Without a maximum, as with `--max-restarts auto`, the count stands alone and 0 is left blank.
     restarts = str(group["restarts"] or "")
     if group["restarts_max"]:
@@ -190,7 +189,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 summary["job"],
                 day_and_time(started_at) if started_at else "",
                 summary["headline"],
-                f"{as_script_counts(summary, summary['step']):,}" if has_steps else "",
+                f"{summary['step']:,}" if has_steps else "",
                 f"{at_most}{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if has_measured_time else "",
                 summary["script"],

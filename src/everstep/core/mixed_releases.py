@@ -14,6 +14,13 @@ from everstep import __version__
 PREVIOUS_RELEASE = "0.10"
 # This stands for the release of a peer that does not name it. Those releases all came before 0.10.
 UNNAMED_RELEASE = "0.9 or older"
+# This is the one kind of job of the previous release that a lighthouse does not serve.
+CONVERTED_JOB_REFUSAL = (
+    f"the lighthouse runs Everstep {__version__}, which serves no converted script: none with "
+    "es.init_process_group(), --job-ranks or manager.epochs(). Give this job a lighthouse of its "
+    f"own release, {PREVIOUS_RELEASE}. Or upgrade it, and use in-memory checkpoints or the native "
+    "loop (`everstep help port`)"
+)
 
 
 def _major_and_minor(release: str) -> list[str]:

@@ -35,7 +35,6 @@ from everstep.launcher.hosting.embedded import (
     with_token,
 )
 from everstep.launcher.hosting.failover import Access, access_to_lighthouse
-from everstep.launcher.lasting_saves import LastingSaves
 from everstep.launcher.loaded_modules import installed_at
 from everstep.launcher.reports.network_log import log_network
 from everstep.launcher.reports.notifier import Notifier
@@ -79,7 +78,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         # Record in the settings what this node has turned out to host, such as the lighthouse.
         settings = dataclasses.replace(settings, endpoints=access.endpoints)
         if settings.has_automatic_groups:
-            why = "--job-ranks" if settings.has_job_ranks else "--replica-groups auto"
+            why = "--replica-groups auto"
             return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
         # Run a job without replica groups, or the groups that the command line names.
         if settings.replica_groups:
@@ -97,11 +96,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         )
         if not isinstance(code, RestartAsGroups):
             return code
-        settings = dataclasses.replace(settings, has_job_ranks=code.wants_job_ranks)
-        option = "--job-ranks" if code.wants_job_ranks else "--replica-groups auto"
         why = (
-            f"this script trains copies of one model, so its workers restart (pass {option} to "
-            "start only once)"
+            "this script trains copies of one model, so its workers restart (pass "
+            "--replica-groups auto to start only once)"
         )
         return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 
@@ -209,7 +206,6 @@ def _run_agent(
     assignment_client: AssignmentClient | None = None,
 ) -> int | RestartAsGroups:
     """Run an Agent. Return its exit code, unless the job must restart as replica groups."""
-    lasting_saves = LastingSaves(settings)
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     if settings.replica_groups:
         log_network(lighthouse_url, settings.environment, has_token=bool(settings.token))
@@ -227,7 +223,6 @@ def _run_agent(
             monitor,
             Path(folder),
             notifier,
-            lasting_saves,
             access.resign,
             assignment_client,
         )

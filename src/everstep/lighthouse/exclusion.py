@@ -5,7 +5,6 @@ The machine's agents exclude it themselves, as they do when a script asks for it
 
 from collections.abc import Sequence
 
-from everstep.core.needs import Needs
 from everstep.core.rendezvous.exclusions import EXCLUDED_MAX
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status.conditions import ConditionKind
@@ -17,10 +16,10 @@ MACHINES_SHOWN_MAX = 8
 _ADD_SPARE = "Start a spare first, with the same `everstep run` command on another machine"
 
 
-def exclude_node(machine: str, status: Status, orders: Orders, needs: Needs) -> str:
+def exclude_node(machine: str, status: Status, orders: Orders, min_replicas: int) -> str:
     """Send the orders, and return the answer for the operator. Raises LookupError to refuse.
 
-    `needs` applies to a job with replica groups.
+    `min_replicas` applies to a job with replica groups.
     """
     links = orders.registry.specs()
     if machine in status["excluded_nodes"] or any(
@@ -57,7 +56,7 @@ def exclude_node(machine: str, status: Status, orders: Orders, needs: Needs) -> 
         outcome = "it is a spare, so the training continues"
     elif any(node.is_of_replica_group for node in here.values()):
         leaving = {group for link, (group, _) in links.items() if link not in others}
-        _check_groups(machine, leaving, status, needs, spares=len(spares))
+        _check_groups(machine, leaving, status, min_replicas, spares=len(spares))
         outcome = "its groups leave at a step boundary, and the others continue"
     else:
         is_only_change = len(here) == 1 and len(staying) == len(links)
@@ -82,7 +81,7 @@ def _known(nodes: Sequence[NodeSpec]) -> str:
 
 
 def _check_groups(
-    machine: str, leaving: set[str], status: Status, needs: Needs, spares: int
+    machine: str, leaving: set[str], status: Status, min_replicas: int, spares: int
 ) -> None:
     """Raise LookupError if the job cannot train on without the groups that are `leaving`."""
     holders = {
@@ -93,9 +92,9 @@ def _check_groups(
         return
     if not staying:
         raise _refusal(machine, "no group on another node has the job's state. Add a group first")
-    if not spares and not needs.are_met_by(staying):
-        who = "group 0" if needs.lack_zero_in(staying) else f"{needs.groups:,} groups"
-        raise _refusal(machine, f"the job's steps need {who}, and it has no spare. {_ADD_SPARE}")
+    if not spares and len(staying) < min_replicas:
+        why = f"the job's steps need {min_replicas:,} groups, and it has no spare"
+        raise _refusal(machine, f"{why}. {_ADD_SPARE}")
 
 
 def _check_world(

@@ -27,7 +27,6 @@ from everstep.core.messages import (
     Persist,
     Send,
     SendToNodes,
-    TakeOverGroupZero,
     Waiting,
 )
 from everstep.core.types import Log, OrderedSet
@@ -135,8 +134,6 @@ class Job[MachineT: JobMachine]:
         self._executor = executor
         self._on_crash = on_crash
         self._on_event = on_event
-        # The server sets this, since the numbers of nodes belong to another state machine.
-        self.on_take_over: Callable[[TakeOverGroupZero], None] = lambda _: None
         self._driver: Driver[Any] = Driver(machine, self._enqueue, on_crash=self._handle_crash)
         # The effects that are still to be performed. A future comes from `wait_durable`, and is
         # resolved when it reaches the front.
@@ -253,8 +250,6 @@ class Job[MachineT: JobMachine]:
             case Publish(published):
                 self._on_event(published)
                 self._log_event(published.line.event, published.line.fields)
-            case TakeOverGroupZero():
-                self.on_take_over(effect)
             case Log(event, fields):
                 self._log_event(event, fields)
             case _:

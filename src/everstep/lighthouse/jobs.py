@@ -249,10 +249,6 @@ class Jobs:
         match request:
             case "kill":
                 return orders.kill(name, status, is_forced=is_forced)
-            case "restart" if not name and (size := self.rendezvous.take_in_spares(job_id)):
-                for group in orders.registry.groups():
-                    self.streams.note_restart(job_id, group, Reason.RESTART)
-                return f"all ranks stop, an es.Checkpointer saves, and the job restarts with {size} nodes"
             case "restart":
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name, Reason.RESTART)
@@ -309,7 +305,7 @@ class Jobs:
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     answer += f"; but the job is currently waiting: {waits}"
             case "exclude-node":
-                return exclude_node(name, status, orders, job.machine.needs())
+                return exclude_node(name, status, orders, job.machine.min_replicas())
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may rejoin"
@@ -421,7 +417,6 @@ class Jobs:
         job = Job(
             job_id, machine, self._server, self._handle_crash, publish, journal, self._executor
         )
-        job.on_take_over = functools.partial(self.rendezvous.take_over_group_zero, job_id)
         self._jobs[job_id] = job
         job.start()
         # After a crash of the job, its agents are still connected, and do not report their workers

@@ -101,9 +101,6 @@ class DistributedDataParallel(TorchsWrapper):
         _check_module(module, manager.backend)
         refuse_shards_across_groups(module.parameters())
         _warn_of_ignored_parameters(engine, module)
-        if engine.has_world:
-            # In a converted script, every rank holds the whole model.
-            ranks = ranks or "copies"
         if name == "model":
             name = engine.default_name(name, module)
         engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
@@ -154,9 +151,7 @@ class DistributedDataParallel(TorchsWrapper):
 
     @cached_property
     def process_group(self) -> Any:  # type: ignore[override]
-        """The default group after `es.init_process_group()`, and else `manager.process_group`."""
-        if self._engine.has_world:
-            return torch.distributed.group.WORLD
+        """The same as `manager.process_group`."""
         return self._manager.process_group
 
     @property

@@ -14,7 +14,6 @@ import datetime
 import functools
 import itertools
 import logging
-import secrets
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
 #
 # Each row begins with a header of this length, which keeps the data behind it aligned for every
 # dtype. The sender sets the header's first byte to 1. If it is 0 in the sum, the sender has failed.
-# Within `try_whole`, the header's second half holds a random number that stands for the sender.
 _HEADER_BYTES = 16
 
 SHARD_WITHIN_A_GROUP = (
@@ -98,9 +96,6 @@ class MembersGroup(torch.distributed.ProcessGroup):
         self._has_warned = False
         self._is_nccl = "nccl" in backend.lower()
         self._whole_call: _WholeCall | None = None
-        # Before a converted script's loop, a rank may die and be back for the next collective. This
-        # number tells the new process from the old one.
-        self._sender_id = secrets.randbits(63)
         register_group(self, self._name)
         engine.while_running(allow_get_rank)
 
@@ -286,8 +281,6 @@ class MembersGroup(torch.distributed.ProcessGroup):
         """Start to gather a table. The wait passes it to `copy_results`."""
         members, my_rank = self._begin_step()
         table = _make_rows(len(members), source, my_rank, min_bytes)
-        if self._whole_call is not None:
-            table[my_rank, :_HEADER_BYTES].view(torch.int64)[1] = self._sender_id
 
         def check_and_copy() -> None:
             self._check_same_senders(table)

@@ -1,7 +1,7 @@
 """Patches `dist.all_gather_object` and torch's other object collectives to survive a failure.
 
-The patches take effect on `manager.process_group`, and on the groups of a converted script. Each
-such collective sends the sizes first, and then the bytes. A member may die between the two, and
+The patches take effect on `manager.process_group`. Each such
+collective sends the sizes first, and then the bytes. A member may die between the two, and
 torch would then unpickle bytes that do not belong to their size. A process group sees only single
 collectives, and cannot make its caller begin again. So the patch runs torch's function through
 `try_whole`, which interrupts it and returns False if a sender changes. A gather is then repeated.
@@ -18,19 +18,13 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from everstep.replica_groups.members_group import MembersGroup
-from everstep.replica_groups.world.functions import broadcast_objects, scatter_objects
-from everstep.replica_groups.world.world_group import WorldGroup
 from everstep.signatures import signature_of
 from everstep.torch_private.c10d_functions import replace_body
 from everstep.torch_private.patches import Undo
 
 # A library may have replaced the names in `dist` by wrappers of its own, which call these.
 _GATHERS: list[Callable[..., Any]] = [c10d.all_gather_object, c10d.gather_object]
-# The values are the rules of `es.init_process_group()` for a source that is down.
-_FROM_ONE_SOURCE: dict[Callable[..., Any], Callable[..., None]] = {
-    c10d.broadcast_object_list: broadcast_objects,
-    c10d.scatter_object_list: scatter_objects,
-}
+_FROM_ONE_SOURCE: list[Callable[..., Any]] = [c10d.broadcast_object_list, c10d.scatter_object_list]
 
 
 def keep_object_collectives_whole() -> Undo:
@@ -50,8 +44,6 @@ def _run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     elif function in _GATHERS:
         while not group.try_whole(torchs_call):
             pass
-    elif isinstance(group, WorldGroup):
-        _FROM_ONE_SOURCE[function](group, **arguments)
     else:
         # Without its source the call changes nothing, and the step aborts.
         group.try_whole(torchs_call)

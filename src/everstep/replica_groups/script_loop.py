@@ -1,17 +1,15 @@
-"""The objects that `manager.steps()`, `epochs()`, `enumerate()` and `is_main` return.
+"""The objects that `manager.steps()` and `is_main` return.
 
-The iterators report each iteration to the engine, which may then save a checkpoint or admit a
-joining group. In a restarted group, they begin at the job's current position.
+The iterator reports each iteration to the engine, which may then save a checkpoint or admit a
+joining group. In a restarted group, it begins at the job's current position.
 """
 
 import logging
-import threading
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 
 from everstep.core.loop.kinds import STEPS, Start
 from everstep.errors import ConfigError
-from everstep.replica_groups.data.own_loader import OwnLoader
-from everstep.replica_groups.engine.api import EngineApi, Unit
+from everstep.replica_groups.engine.api import EngineApi
 
 # An iteration may end without a committed step: it accumulates gradients, or its step aborts. This
 # many such iterations in a row mean a mistake in the script.
@@ -23,7 +21,8 @@ log = logging.getLogger("everstep")
 class Steps:
     """The steps that the job has still to make, as `manager.steps(count)` returns them."""
 
-    def __init__(self, count: int, engine: EngineApi) -> None:
+    def __init__(self, count: int, engine: EngineApi, name: str) -> None:
+        self._name = name or f"steps({count})"
         self._count = count
         self._engine = engine
 
@@ -32,7 +31,7 @@ class Steps:
 
     def __iter__(self) -> Iterator[int]:
         with self._engine.within(STEPS):
-            yield from self._engine.follow_loop(STEPS, f"steps({self._count})", self._steps())
+            yield from self._engine.follow_loop(STEPS, self._name, self._steps())
 
     def _steps(self) -> Generator[int]:
         # `begin_work` begins a step. If necessary, it first joins the job and gets its state,
@@ -76,41 +75,6 @@ class Steps:
             if not counts.did_last_step_commit:
                 engine.begin_work()
         return engine.counts.step
-
-
-class Iterations:
-    """A range of epochs or steps, which a group that rejoins enters where the job is."""
-
-    def __init__(self, engine: EngineApi, numbers: range, unit: Unit, name: str) -> None:
-        self._name = name
-        self._engine = engine
-        self._numbers = numbers
-        self._unit = unit
-
-    def __len__(self) -> int:
-        return len(self._numbers)
-
-    def __iter__(self) -> Iterator[int]:
-        return self._engine.iterate_range(self._numbers, self._unit, self._name)
-
-
-class Batches[T]:
-    """A loader's batches with their indices, from the job's current one on."""
-
-    def __init__(self, engine: EngineApi, loader: Iterable[T], start: int) -> None:
-        self._engine = engine
-        self._loader = loader
-        self._start = start
-        self._thread = threading.current_thread()
-
-    def __len__(self) -> int:
-        return len(self._loader)  # type: ignore[arg-type]
-
-    def __iter__(self) -> Iterator[tuple[int, T]]:
-        reader = OwnLoader(self._loader)
-        # `shown` advances the script's progress bar, if the loader is wrapped in one.
-        for index, batch in reader.shown(self._engine.iterate_batches(reader, self._thread)):
-            yield self._start + index, batch
 
 
 class IsMain:

@@ -32,13 +32,13 @@ from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
+from everstep.settings.removed import refuse
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import (
     LIGHTHOUSE_ERROR,
     Grouping,
     group_and_rank,
     grouping,
-    names_of_place_in_group,
 )
 
 GROUP_RANKS_MAX = 10_000
@@ -173,7 +173,7 @@ class LighthouseSettings:
       process, the timeout is at least `stuck_initial_s`.
     - `stuck_kill_timeout_s`: when a group that was evicted for that reason is killed. With None
       that is after six times its timeout, and at least ten minutes. It is a minute if the
-      others cannot train without the group, and at once if a converted script needs it.
+      others cannot train without the group.
     - `state_dir`: the directory that stores the jobs' state. Without it or `state`, that state is
       lost when the process exits.
     - `state`: with `etcd://HOST:PORT/PREFIX`, the jobs' state is stored in etcd. This lighthouse
@@ -393,11 +393,13 @@ def own_group(
             f"group_rank={rank} and group_size={size} must be used together: pass both, or neither"
         )
     if rank is None or size is None:
-        rank_name, size_name = names_of_place_in_group(env)
-        if not (env.get(rank_name) and env.get(size_name)):
+        # An agent of release 0.10 sets this under `--job-ranks`, where RANK covers all groups.
+        if env.get("EVERSTEP_GROUP_SIZE"):
+            refuse("--job-ranks")
+        if not (env.get("RANK") and env.get("WORLD_SIZE")):
             return GroupSettings()
-        rank = count_in(env, rank_name)
-        size = count_in(env, size_name)
+        rank = count_in(env, "RANK")
+        size = count_in(env, "WORLD_SIZE")
     store = None
     has_agent_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     if has_agent_store and env.get("MASTER_ADDR") and env.get("MASTER_PORT"):

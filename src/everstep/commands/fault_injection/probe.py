@@ -220,9 +220,8 @@ class Probe:
             return
         self._digest_after = _digest(parameters)
         is_sharded = any(hasattr(it, "to_local") for it in parameters)
-        # RANK and WORLD_SIZE cover one group, unless these variables of Everstep's are set.
-        group_rank = int(os.environ.get("EVERSTEP_RANK_IN_GROUP") or os.environ.get("RANK", "0"))
-        group_size = int(os.environ.get("EVERSTEP_GROUP_SIZE") or os.environ.get("WORLD_SIZE", "1"))
+        group_rank = int(os.environ.get("RANK", "0"))
+        group_size = int(os.environ.get("WORLD_SIZE", "1"))
         step = Step(
             at=time.monotonic(),
             node=self._node,

@@ -145,8 +145,6 @@ def overview(
         pause = state.paths.pause_of(peer.member.replica_id)
         row = _row(peer, _peer_state(peer, state, joiners), pause, now)
         row["recovery"] = recoveries.status(peer.member)
-        if peer.member in joiners and peer.member.replica_id in state.waiting_for_epoch:
-            row |= _wait_for_epoch(state, peer.member.replica_id)
         rows.append(row)
     return {
         "epoch": state.quorums.epoch,
@@ -164,17 +162,6 @@ def overview(
         "ended": state.quorums.ended,
         "expected_groups": max((peer.hello.expected_replicas for peer in peers), default=0),
     }
-
-
-def _wait_for_epoch(state: JobState, group: str) -> dict[str, object]:
-    """Return the entries that say why this group is not admitted in mid-epoch."""
-    loop = next((holder.heartbeat.loop for holder in state.connected_holders()), None)
-    is_last_epoch = loop is not None and loop.epoch + 1 >= loop.epochs
-    what = "it is waiting for the start of the next epoch"
-    if is_last_epoch:
-        what = "it cannot rejoin mid-epoch, and this is the last epoch"
-    reason = state.waiting_for_epoch[group]
-    return {"kept_out_for": f"{what}: {reason}", "cannot_rejoin": is_last_epoch}
 
 
 def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[str, object]:
@@ -200,7 +187,6 @@ def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[s
         "releases": list(peer.hello.releases),
         # Why the lighthouse keeps the group out, or why the group has stopped trying to join.
         "kept_out_for": peer.kept_out_for or beat.stays_out_for or (pause.why if pause else ""),
-        "cannot_rejoin": False,
         # Whether the group is catching up.
         "runs_along": beat.is_learner,
         "spent_ms": msgspec.structs.asdict(beat.spent),

@@ -67,8 +67,4 @@ def waits(
 def _why_waiting(state: JobState, history_start: HistoryStart, now: float) -> str:
     if state.suspicions.round is not None:
         return operator_advice.describe_missed(state, now) or state.suspicions.round.why_undecided
-    return (
-        state.describe_unmet_needs()
-        or history_start.why_nothing_begins(now)
-        or history_start.why_waiting
-    )
+    return history_start.why_nothing_begins(now) or history_start.why_waiting

@@ -1,4 +1,4 @@
-"""Describes the loops that a script may use, such as `manager.epochs()` or a sampler's batches.
+"""Describes the loops that a script may use, such as `manager.steps()` or a sampler's batches.
 
 Each of these iterators reports a `Start` to the worker's LoopMachine before it yields. The machine
 decides whether that is a *boundary*: a place where a restarted group can join, or a resume begin.
@@ -18,10 +18,6 @@ class LoopKind:
     precedence: int
     # An iteration may take hours, so a stop does not wait for its end.
     is_epoch: bool = False
-    # The loop counts as `range` does, so its count is a part of the job's state. Its scripts were
-    # written for torch's DDP, where all ranks make the same passes and reduce after each step. So
-    # their reductions wait for the vote on the next step, and need none of their own.
-    is_range: bool = False
     # The start of an iteration may be reported several times, as a loader with workers does.
     repeats_starts: bool = False
 
@@ -34,10 +30,6 @@ SAMPLER_EPOCHS = LoopKind("draws", 1, is_epoch=True, repeats_starts=True)
 DRAWS = LoopKind("draws", 1, repeats_starts=True)
 # `manager.steps()` in a `with es.Manager()` block, which yields the job's step.
 STEPS = LoopKind("steps", 2)
-# `manager.epochs()`, `manager.enumerate()`, and `manager.steps()` in a converted script.
-RANGE_EPOCHS = LoopKind("range", 3, is_epoch=True, is_range=True)
-RANGE_BATCHES = LoopKind("range", 3, is_range=True)
-RANGE_STEPS = LoopKind("range", 3, is_range=True)
 
 
 class Start(NamedTuple):
@@ -46,11 +38,7 @@ class Start(NamedTuple):
     kind: LoopKind
     # The step or the epoch. A batch has the number of its epoch.
     number: int = 0
-    # For a batch: which call of `manager.enumerate()` in the epoch yields it, counted from 1, and
-    # its index in that call.
+    # This is 1 for a batch within a sampler's `epochs()`, which orders it after its epoch's start.
     call: int = 0
-    batch: int = 0
     # The name of the sampler whose `epochs()` counts `number`, or of the ShardedLoader.
     sampler: str = ""
-    # This is the first iteration of its loop in this process.
-    is_first: bool = False

@@ -7,7 +7,7 @@ import dataclasses
 
 from everstep.core.member.learners import DropOutCounts, DropOutReason
 from everstep.core.member.tree_wait import TreeWait
-from everstep.core.messages import Donor, SetupHost
+from everstep.core.messages import Donor
 
 
 @dataclasses.dataclass
@@ -40,9 +40,6 @@ class Joining:
     # come. The training thread waits for the count to grow, since two answers may be equal.
     donor: Donor = dataclasses.field(default_factory=Donor)
     donors_named: int = 0
-    # Who combines the collectives before a converted script's loop, as the lighthouse last
-    # answered. Only a group's leader asks.
-    setup_host: SetupHost = dataclasses.field(default_factory=SetupHost)
 
     def note_donor(self, donor: Donor) -> None:
         self.donor = donor

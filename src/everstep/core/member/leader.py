@@ -192,9 +192,9 @@ class Leader(Replica):
 
     # ---- what this rank's training thread calls
 
-    def next_move(self, *, at_vote: bool = False, awaits_needed: bool = False) -> Move:
+    def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
-        move = super().next_move(at_vote=at_vote, awaits_needed=awaits_needed)
+        move = super().next_move(at_vote=at_vote)
         reports = self._reports
         if self._has_to_apply:
             return Apply()

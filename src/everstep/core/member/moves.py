@@ -119,10 +119,6 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     holds_joiners: bool = False
     # The script's iteration continues after this step, and the job should not end before it (T4e).
     holds_end: bool = False
-    # The script is within `manager.enumerate()`, where some joiners cannot enter (T4f).
-    is_mid_epoch: bool = False
-    # This is an optimizer's step, which waits for the groups that the script needs (T7).
-    awaits_needed: bool = False
 
 
 class VoteCast(msgspec.Struct, frozen=True):

@@ -10,11 +10,10 @@ import dataclasses
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
-from everstep.core.needs import Needs
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A joiner waits this many steps at most for an iteration of the script to begin. The limit does not
-# apply if the ballot has `holds_joiners`, or if the joiner waits for an epoch.
+# apply if the ballot has `holds_joiners`.
 JOINER_WAIT_STEPS_MAX = 200
 
 
@@ -59,30 +58,22 @@ class Proposals:
             return False
         return not newest.members or has_joiners(newest, quorum)
 
-    def awaits_epoch(self, quorum: Quorum) -> bool:
-        """Return whether the newest proposal has a joiner that cannot enter in mid-epoch."""
-        newest = self.newest
-        return newest is not None and any(
-            member.waits_for_epoch and not quorum.is_member(member.id) for member in newest.members
-        )
-
     def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         `quorum` is the current one, and `learners` has the ranks of groups that are catching up.
 
-        The member puts a proposal off, by voting for the current quorum, in five cases:
+        The member puts a proposal off, by voting for the current quorum, in four cases:
 
         - The proposal keeps only learners, so nobody would hold the state. The proposal
           waits until one of them has become a full member (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
-        - The proposal has joiners, and the ballot has `holds_joiners`, as in the middle of an epoch
-          of `manager.epochs()`. This wait has no limit (T4d).
+        - The proposal has joiners, and the ballot has `holds_joiners`, as between two
+          boundaries of `manager.steps()`. This wait has no limit (T4d).
         - The proposal ends the job, and `holds_end` defers that until the iteration is over. The
           members' grace for leaving limits this wait (T4e).
-        - The script is in mid-epoch, and a joiner waits for the start of an epoch (T4f).
         """
         if ballot.holds_joiners:
             self.may_hold_joiners = True
@@ -94,8 +85,6 @@ class Proposals:
             return quorum.id
         if ballot.holds_end and not proposal.members:
             return quorum.id
-        if ballot.is_mid_epoch and self.awaits_epoch(quorum):
-            return quorum.id
         if ballot.holds_joiners:
             return quorum.id if has_joiners(proposal, quorum) else newest
         if ballot.ends_iteration or self.have_joiners_waited_too_long:
@@ -104,16 +93,6 @@ class Proposals:
             return newest
         self.joiners_waited_steps += 1
         return quorum.id
-
-    def meeting(self, needs: Needs) -> Quorum | None:
-        """Return the newest proposal if it has all groups that the script needs (T7)."""
-        newest = self.newest
-        return newest if newest is not None and needs.are_met_by(newest.group_names) else None
-
-    def have_leavers(self, quorum: Quorum) -> bool:
-        """Return whether the newest proposal lacks a member of `quorum`."""
-        newest = self.newest
-        return newest is not None and not all(map(newest.is_member, quorum.member_ids))
 
     def agreed_in(self, ended: VoteEnded, quorum: Quorum) -> Quorum | None:
         """Return the proposal that all members of `quorum` have voted for, or None (T4)."""

@@ -28,20 +28,8 @@ class StopAssigning(msgspec.Struct, frozen=True):
     why: str
 
 
-class MoveToGroupZero(msgspec.Struct, frozen=True):
-    """The node of this group is to run group 0, which the script needs and no node has."""
-
-    group: int
-
-
-class TakeInSpares(msgspec.Struct, frozen=True):
-    """The operator restarts a job of a fixed size, so that its spares become groups too."""
-
-
 class NewRun(msgspec.Struct, frozen=True):
     """The job is started again after all its agents have gone, perhaps with another script."""
 
 
-RendezvousEvent = (
-    NodeMessage | LinkClosed | AdmitNode | StopAssigning | MoveToGroupZero | TakeInSpares | NewRun
-)
+RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopAssigning | NewRun

@@ -42,8 +42,7 @@ def describe_attempt(
     return AttemptProgress(
         ran_s=now - group.started_at,
         steps=group.steps if counts_steps(group, exited) else None,
-        # The step alone would not do: a converted script that resumes forgets its earlier steps.
-        position=(*exited.note.place, group.reached) if group.steps else NOWHERE,
+        position=(group.reached,) if group.steps else NOWHERE,
         has_own_error=exited.error is not None and exited.error.kind is not ErrorKind.TRANSIENT,
         has_new_count=(has_new_count or has_skipped) and not is_stuck,
         has_highest_count=(has_highest_count or has_skipped) and not is_stuck,
@@ -55,13 +54,11 @@ def attempt_to_report(
     progress: AttemptProgress, exited: WorkerExited, policy: BudgetPolicy
 ) -> FailedAttempt | None:
     """Return the report for the no-progress check, or None if the user's options replace it."""
-    # A group that has twice failed to rejoin mid-epoch is reported whatever the options say.
-    cannot_rejoin = any(note.cannot_rejoin for note in exited.notes)
     # `is_automatic` is `--max-restarts auto`, and `no_progress_cycles` is the value of
     # `--ft-max-no-progress-cycles`.
     is_as_under_torchrun = progress.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:
-        return FailedAttempt(cannot_rejoin=True) if cannot_rejoin else None
+        return None
     error = exited.error
     attempt = FailedAttempt(
         position=progress.position,
@@ -69,8 +66,7 @@ def attempt_to_report(
         error=error.type_and_line if error is not None and progress.has_own_error else "",
         no_progress_s=policy.no_progress_s,
         has_own_budget=not policy.is_automatic,
-        # A new job needs no correction for a group that only cannot enter in mid-epoch.
-        needs_correction=error is not None and error.needs_correction and not cannot_rejoin,
+        needs_correction=error is not None and error.needs_correction,
     )
     if progress.steps is None:
         return _without_manager(attempt, progress, exited, policy)
@@ -82,16 +78,14 @@ def attempt_to_report(
         is_of_main=_is_of_main(exited),
         is_mistake=exited.has_mistake,
         has_passed_error=error is not None and error.note.has_passed_save_point,
-        cannot_rejoin=cannot_rejoin,
     )
 
 
 def _is_of_main(exited: WorkerExited) -> bool:
     """Return whether the failed worker was the job's main rank."""
     note = exited.note if exited.error is None else exited.error.note
-    # In a converted script (`needs_group_zero`), rank 0 has that role from the start. In the native
-    # loop, group 0 takes itself for the main group until it has made a step.
-    has_role = note.needs_group_zero or bool(exited.steps) or note.ended_at is not None
+    # Group 0 takes itself for the main group until it has made a step.
+    has_role = bool(exited.steps) or note.ended_at is not None
     return note.is_main and has_role
 
 

@@ -111,7 +111,8 @@ def _default_row(
         "can_restart": bool(report.get("can_restart")),
         # This key says that the group is no longer restarted.
         "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
-        "cannot_rejoin": member is not None and bool(member.get("cannot_rejoin")),
+        # The commands of release 0.10 read this key.
+        "cannot_rejoin": False,
         "why": _why(record, job),
         **as_entries(next_advice),
         # The group's timeline: when it entered each state.

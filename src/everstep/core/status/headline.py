@@ -16,7 +16,6 @@ from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.conditions import KINDS, Condition, ConditionKind
 from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.job_anomalies import about_divergence
-from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.core.status.speed_conditions import speed_conditions
 from everstep.core.status.usual_speed import DEGRADED_SHARE
@@ -78,8 +77,8 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
         else {**agents["stragglers"], "limits": wording.limits(watched)},
         "speed_share": speed_share,
         "last_step": last_step if has_last_step else None,
-        "script_step": as_script_counts(summary, summary["step"]),
-        "script_last_step": as_script_counts(summary, last_step) if has_last_step else None,
+        # Programs that follow the manual of release 0.10 read this name for "step".
+        "script_step": summary["step"],
         "done_in_s": done_in_s,
         "ending": ending,
     }

@@ -40,7 +40,6 @@ class Saves:
         self.folder = ""
         self._failure: _Failure | None = None
         self._longest_save_s = 0.0
-        self._why_nobody_saves = ""
         # Checkpoints that came due before the first heartbeat are not checked. Their writer may
         # have told an earlier lighthouse of them.
         self._first_heartbeat_at: float | None = None
@@ -60,7 +59,6 @@ class Saves:
         self.folder = beat.saves_to or self.folder
         # A group that waits to join does not know whether the job saves.
         if beat.steps:
-            self._why_nobody_saves = beat.why_nobody_saves
             self._adopt_inherited(beat, now)
         # An age of 0 means that the member knows of none.
         if beat.saved_s_ago:
@@ -98,9 +96,6 @@ class Saves:
 
     def failure(self, now: float) -> str:
         """Return why the job's newest checkpoint was not written, or "" if none is missing."""
-        return self._failure_of_writer(now) or self._why_nobody_saves
-
-    def _failure_of_writer(self, now: float) -> str:
         if self._inherited is not None:
             return self._inherited[1]
         failure = self._failure

@@ -166,9 +166,6 @@ class TrainingStats:
                 self._usual_speed.note_step(beat.step, now)
             self._step = beat.step
             self._stepped_at = now
-        if self._position.has_replay_advanced():
-            # A replay commits nothing, but a job that computes its steps has not stalled.
-            self._stepped_at = now
         if beat.step == self._step:
             # The members' clocks may differ, or be set. The job's beginning must not move.
             began_at = self._job_time.began_at or beat.job_time.began_at

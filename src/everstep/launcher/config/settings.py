@@ -89,8 +89,6 @@ class JobSettings:
     replica_groups_max: int = 0
     # The CUDA_VISIBLE_DEVICES of each of `replica_groups`. It is empty if the GPUs are not split.
     devices: tuple[tuple[str, ...], ...]
-    # RANK and WORLD_SIZE cover all groups, without a worker of this node having to ask for that.
-    has_job_ranks: bool = False
 
     # True with `--replica-groups auto`: each node, or on a single node each worker, is a group.
     # In that case this file fills the other fields as for a job without replica groups, and
@@ -209,7 +207,6 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         else groups_scheduled(options, placement, groups),
         devices=split_devices(options, len(groups), machine.devices),
         has_automatic_groups=options.replica_groups == AUTO,
-        has_job_ranks=options.job_ranks,
         restart_policy=policy,
         has_automatic_restarts=options.max_restarts == AUTO,
         job_id=_job_id(options, endpoints, groups, machine.environ),

@@ -36,7 +36,6 @@ from everstep.launcher.workers.interpreter import (
     WorkerNotStarted,
 )
 from everstep.net.memory_file import free_memory_bytes
-from everstep.settings.worker_environment import GROUP_SIZE
 
 # This is long, since thousands of interpreters may load from a shared file system at once.
 IMPORT_TIMEOUT_S = 600.0
@@ -198,9 +197,6 @@ class StandbyPool:
         differing = differing_variables(standby.environment, wanted)
         has_users_modules = bool(self._settings.users_modules)
         if VISIBLE_DEVICES in differing and (has_users_modules or standby.plan.modules):
-            return False
-        has_job_ranks = GROUP_SIZE in wanted
-        if has_users_modules and has_job_ranks and differing & {"RANK", "WORLD_SIZE"}:
             return False
         return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
 

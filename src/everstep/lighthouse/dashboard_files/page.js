@@ -143,15 +143,11 @@ const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why
 // This many stragglers, and this many groups with problems, get a paragraph.
 const SHOWN_MAX = 5;
 
-// The epoch has the script's own number, as in core/status/loop_position.py.
-function epochAndBatch({ loop }) {
+function epochInWords({ loop }) {
   if (!loop || loop.epoch >= loop.epochs) return null;
-  const batch = loop.batches ? Math.min(loop.batch + 1, loop.batches) : loop.batch + 1;
   const laterEpochs = loop.epochs - 1 - loop.epoch;
   return h("span", {}, "epoch ", h("b", {}, formatCount(loop.epoch)),
-    laterEpochs ? ` (${formatCount(laterEpochs)} more to go)` : " (the last)",
-    (loop.batches > 0 || loop.batch > 0) && `, batch ${formatCount(batch)}`,
-    loop.batches > 0 && ` of ${formatCount(loop.batches)}`);
+    laterEpochs ? ` (${formatCount(laterEpochs)} more to go)` : " (the last)");
 }
 
 function headline(summary) {
@@ -163,11 +159,11 @@ function headline(summary) {
     isStale(summary) && h("span", {}, `last seen at ${clock(summary.at, Date.now() / 1000)}`),
     summary.wanted > 0 && !summary.ending && !isOffline && !(summary.is_degraded && summary.training < summary.wanted) &&
       h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups training"),
-    epochAndBatch(summary),
+    epochInWords(summary),
     summary.step_s_ago !== null &&
-      h("span", {}, "step ", h("b", {}, formatCount(summary.script_step)),
+      h("span", {}, "step ", h("b", {}, formatCount(summary.step)),
         summary.counts_from_restart && " since the restart",
-        summary.script_last_step && ` of ${formatCount(summary.script_last_step)}`),
+        summary.last_step && ` of ${formatCount(summary.last_step)}`),
     isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}${formerly}`) : ""),
     summary.done_in_s !== null && !isOffline &&
@@ -223,7 +219,7 @@ function row(group, summary) {
     h("td", { class: isStale(summary) ? "dim" : toneOf(group.state) }, group.state),
     h("td", { "data-name": "for" }, duration(summary.at - group.since)),
     h("td", { "data-name": "step", class: "number" },
-      group.step === null ? "" : formatCount(group.step + summary.uncounted_steps)),
+      group.step === null ? "" : formatCount(group.step)),
     h("td", { "data-name": "restarts", class: "number" },
       group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts ?? 0)),
     h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, summary.at)} ${group.failure} `,
@@ -463,7 +459,7 @@ function showJobs({ jobs, count: total }) {
       h("td", { "data-name": "started" }, summary.started_at ? dayAndTime(summary.started_at) : ""),
       h("td", { class: toneOfJob(summary) }, headlineOf(summary)),
       h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
-      h("td", { "data-name": "step" }, formatCount(summary.script_step)),
+      h("td", { "data-name": "step" }, formatCount(summary.step)),
       h("td", {}, isStepping(summary) && summary.steps_per_s !== null ? speed(summary.steps_per_s) : ""),
       h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : (summary.is_goodput_upper_bound ? "≤" : "") + percent(summary.goodput)),
       h("td", { "data-name": "lost" }, summary.goodput === null ? "" : exactDuration(summary.lost_s)),

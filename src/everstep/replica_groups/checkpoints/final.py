@@ -29,7 +29,7 @@ from everstep.storage.file_system import RETRY_S, Storage
 
 _PLAN = "plan.json"
 _WHERE_IT_IS = (
-    "{what} is in {path}. An es.Checkpointer on that directory resumes from it. "
+    "the state of step {step} is in {path}. An es.Checkpointer on that directory resumes from it. "
     "To get one file, run: python -m torch.distributed.checkpoint.format_utils dcp_to_torch {path} "
     "{path}.pt"
 )
@@ -49,8 +49,6 @@ class _Plan(msgspec.Struct, frozen=True):
     writer: str
     ranks: int
     key_paths: dict[str, dcp_format.KeyPath]
-    # The epoch at which the script resumed from its own checkpoint, or 0.
-    resumed_epoch: int = 0
 
 
 def write(folder: Path, paths: list[str]) -> str:
@@ -98,7 +96,7 @@ def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> 
     name = files.data_name(facts.rank)
     receipt = Receipt(files.VERSION, name, storage.write(f"{step}/{name}", fill))
     if facts.rank == 0:
-        plan = _Plan(writer, facts.writers, copy.key_paths, facts.resumed_epoch)
+        plan = _Plan(writer, facts.writers, copy.key_paths)
         storage.put(f"{step}/{_PLAN}", msgspec.json.encode(plan))
     storage.put(f"{step}/{files.receipt_name(writer, facts.rank)}", msgspec.json.encode(receipt))
 
@@ -130,11 +128,8 @@ def complete(folder: Path) -> str:
     with contextlib.suppress(OSError):
         for name in (*proof.files, METADATA):
             (folder / name).symlink_to(Path(step, name))
-    what = f"the state of step {number}"
-    if epoch := plan.resumed_epoch:
-        what = f"the state from {number - epoch} steps after the script's resume at epoch {epoch}"
     return _WHERE_IT_IS.format(
-        what=what, path=folder if (folder / METADATA).exists() else folder / step
+        step=number, path=folder if (folder / METADATA).exists() else folder / step
     )
 
 

@@ -56,7 +56,7 @@ class Guesses(Listener):
             return
         kind = engine.loop.machine.kind
         # A native loop or a trainer has several optimizers, as for a GAN.
-        if kind is not NO_LOOP and not kind.is_range:
+        if kind is not NO_LOOP:
             from everstep.replica_groups.engine.loop.guessed_loop.rhythm import Rhythm
 
             self._has_rhythm = True

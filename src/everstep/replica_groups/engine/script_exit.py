@@ -49,8 +49,7 @@ def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
         return
     error = SCRIPT_END.error
     is_own_exit = isinstance(error, SystemExit) and not isinstance(error, EverstepError)
-    # `ranges.world` is set only in a converted script.
-    if error is not None and is_failure(error) and is_own_exit and engine.ranges.world is None:
+    if error is not None and is_failure(error) and is_own_exit:
         # A script may exit with 99 to be requeued. It has not finished, but relies on the last
         # checkpoint, which an error would prevent.
         engine.end(None)

@@ -10,8 +10,6 @@ A failure is handled by a round instead (failure_rounds.py). These are rules G4 
 docs/internals/protocol.md.
 """
 
-import msgspec
-
 from everstep.core.events import EventKind, of_member, of_quorum
 from everstep.core.lighthouse.membership.handover import Handover
 from everstep.core.lighthouse.state import backends, releases
@@ -97,12 +95,6 @@ class Proposer:
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
         has_leavers = len(staying) < len(current.members)
-        # A joiner whose script cannot enter in mid-epoch waits for the next epoch (T4f). It must
-        # hold up neither other joiners nor the job's end.
-        ready = {m.id: m for m in joiners.values() if not m.waits_for_epoch}
-        # But the members learn only from a proposal that a group which they need is back (T7).
-        if not staying or (ready and self._state.unmet_needs() is None):
-            joiners = ready
         if joiners and staying and has_leavers and self._may_hold_joiners(current):
             # The leavers cannot wait for as long as the joiners may have to, so they go first.
             return staying
@@ -114,7 +106,7 @@ class Proposer:
     def _may_hold_joiners(self, current: Quorum) -> bool:
         """Return whether the members may put off a proposal with joiners without a limit (T4d).
 
-        They do so in the middle of an epoch of `manager.epochs()`, for example.
+        They do so until their loop comes to a boundary, which may be an epoch away.
         """
         peers = map(self._state.roster.of, current.member_ids)
         return any(peer is not None and peer.heartbeat.may_hold_joiners for peer in peers)
@@ -142,16 +134,8 @@ class Proposer:
             if is_still_busy or peer.defers_join:
                 continue
             # `with_has_rejoined` notes in the Member whether its group rejoins after a failure.
-            address = self._state.ending.with_has_rejoined(peer.address)
-            waits = self._must_wait_for_epoch(peer, current)
-            added[member] = msgspec.structs.replace(address, waits_for_epoch=waits)
+            added[member] = self._state.ending.with_has_rejoined(peer.address)
         return added
-
-    def _must_wait_for_epoch(self, joiner: Peer, current: Quorum) -> bool:
-        """Return whether the joiner needs a new epoch, and the members can reach one (T4f)."""
-        needed = max(self._state.config.min_replicas, joiner.hello.min_replicas)
-        cannot_enter = joiner.member.replica_id in self._state.waiting_for_epoch
-        return cannot_enter and len(current.members) >= needed
 
     def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:
         """Return whether the joiner runs the job's release of Everstep. A test overrides this."""

@@ -224,11 +224,6 @@ class StuckMemberDetector:
         )
         floor_s = KILL_FLOOR_S if can_continue() else AWAITED_KILL_FLOOR_S
         grace_s = kill_limit_s(limit, self._kill_timeout_s, floor_s) - limit
-        # A converted script has had its own timeout, and now all others would wait for the kill.
-        needs = laggard.beat.needs
-        others = self._quorum.group_names - {member.replica_id} if self._quorum else frozenset()
-        if needs is not None and self._kill_timeout_s is None and not needs.are_met_by(others):
-            return Stuck(member, place + why_evicted, why_killed=why_evicted)
         return Stuck(member, place + why_evicted, grace_s=grace_s, why_killed=why_killed(stood_s))
 
     def take_charge(self, member: MemberId) -> float | None:
@@ -256,9 +251,6 @@ class StuckMemberDetector:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
-        # A script with a timeout of its own may have to wait a whole epoch to join again (G3d).
-        if laggard.beat.patience_s:
-            return None
         # A newcomer is evicted only if newcomers alone cause the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
@@ -284,8 +276,7 @@ class StuckMemberDetector:
         Usually that is the learned limit. A member that may be at work which takes longer than a
         step gets at least `initial_s`.
         """
-        floor_s = max(self._floor_s, beat.patience_s)
-        usual = self._timeout_s or self._learned.seconds(FACTOR, floor_s)
+        usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         # In its first steps, it may still be importing, compiling or loading its first batches.
         is_warming_up = beat.steps < STEPS_ENOUGH
         # In an evaluation, the limit applies to each forward pass.

@@ -38,7 +38,6 @@ from everstep.replica_groups.engine.divergence.findings import (
 from everstep.replica_groups.engine.divergence.first_difference import (
     differing_columns,
     first_difference,
-    text_digest,
 )
 from everstep.replica_groups.engine.divergence.optimizer_settings import (
     settings_of,
@@ -47,7 +46,6 @@ from everstep.replica_groups.engine.divergence.optimizer_settings import (
 from everstep.replica_groups.engine.divergence.rounding import differs_by_rounding
 from everstep.replica_groups.engine.divergence.watched import WatchedParameters
 from everstep.replica_groups.engine.divergence.weight_digest import Digest
-from everstep.replica_groups.engine.state.rank_values import RankValues
 from everstep.replica_groups.engine.state.registry import Registry
 from everstep.state.inspection.parameter_bytes import is_dense, local_values, values_in_memory
 
@@ -61,7 +59,6 @@ _WORD_BYTES = 8
 _SETTINGS_MASK = (1 << 62) - 1
 # This stands for None when members exchange step numbers.
 _NO_STEP = -1
-_SKIPPED_LAST_BATCH = "skipped its last batch"
 
 
 class ScriptDifference(NamedTuple):
@@ -69,7 +66,6 @@ class ScriptDifference(NamedTuple):
 
     # The ranks whose script differs from the majority's.
     odd_ranks: list[int]
-    skipped_last_batch: list[MemberId]
     description: str
 
 
@@ -101,8 +97,6 @@ class Comparison:
         self.levels_without_majority = levels_without_majority
         self._registry = registry
         self._parameters = WatchedParameters(registry, within, host)
-        # The script's other registered values are compared along with the settings.
-        self.rank_values = RankValues(Registry())
         # The step at which this member began to compare.
         self._first_step: int | None = None
         # The digests that a device is computing, by step.
@@ -262,10 +256,7 @@ class Comparison:
     def settings(self) -> int:
         """Return a digest of the optimizers' settings, such as their learning rates."""
         # The hash of numbers, unlike that of strings, is the same in every process.
-        return (
-            hash((*settings_of(self._registry.optimizers), self.rank_values.digest))
-            & _SETTINGS_MASK
-        )
+        return hash(tuple(settings_of(self._registry.optimizers))) & _SETTINGS_MASK
 
     # ---- after a vote has shown a difference
 
@@ -360,12 +351,7 @@ class Comparison:
         return max(self._equal_at, earlier_step if self._first_step <= earlier_step else _NO_STEP)
 
     def find_odd_scripts(
-        self,
-        group: ProcessGroupWithVotes,
-        members: Sequence[MemberId],
-        operation: str,
-        *,
-        has_skipped_last_batch: bool,
+        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
     ) -> ScriptDifference:
         """Find the ranks whose script differs from the majority's.
 
@@ -380,17 +366,12 @@ class Comparison:
         ]
         names = [member.replica_id for member in members]
         own.append(f"{operation} next")
-        # A further entry needs no further collective.
-        if has_skipped_last_batch:
-            own.append(_SKIPPED_LAST_BATCH)
         rows, what = first_difference(group, own, names)
-        skipped = text_digest(_SKIPPED_LAST_BATCH)
         by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
         # In a tie, `most_common` returns the row that it saw first, which is the oldest member's.
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
         return ScriptDifference(
             odd_ranks=[rank for rank, row in enumerate(rows) if row != common],
-            skipped_last_batch=[members[rank] for rank, row in enumerate(rows) if skipped in row],
             description=what,
         )
 

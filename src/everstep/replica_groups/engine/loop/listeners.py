@@ -17,7 +17,7 @@ from everstep.replica_groups.engine.reductions.step_result import EndedAttempt, 
 class Order(enum.IntEnum):
     """Listeners get each event in this order, and otherwise in the order of their addition."""
 
-    # These tell the loop's machine more about the script, or end a group that has lost its place.
+    # These tell the loop's machine more about the script.
     LOOP = enum.auto()
     # These keep, save or check the job's state.
     STATE = enum.auto()
@@ -77,9 +77,6 @@ class Listener:
 
     def loading_fails(self, error: Exception) -> None:
         """A sampler or loader has raised while it drew a batch."""
-
-    def batch_begins(self, index: int, length: int) -> None:
-        """`manager.enumerate()` is about to yield. `length` is the loader's, or 0 if unknown."""
 
     def batches_end(self) -> None:
         """An epoch's batches have run out, and the script's own lines for its end follow."""

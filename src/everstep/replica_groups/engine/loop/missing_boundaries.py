@@ -3,23 +3,15 @@
 Groups join at a *boundary*: the start of an iteration that follows a step, with no gradients
 accumulated. A loop has none if the script prefetches its batches, or leaves gradients over for the
 next iteration. The worker then guesses the boundaries from the script's calls (../guesses.py).
-A converted script's loop (`is_range`) only gets a warning.
 """
 
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 from everstep.replica_groups.engine.loop.listeners import DecidedStep, Listener, Order
-from everstep.replica_groups.engine.participant import Participant
 from everstep.replica_groups.engine.reductions.sample_sources import SampleSources
 
 # One iteration may leave gradients over by chance, as the last one of an epoch does.
 MISSED_MAX = 2
-
-_HAS_NO_BOUNDARIES = (
-    "each iteration of this loop begins with gradients left over from the previous one, so a "
-    "restarted group cannot rejoin there. Call optimizer.step() after the iteration's last "
-    "backward()"
-)
 
 
 class MissingBoundaries(Listener):
@@ -27,12 +19,10 @@ class MissingBoundaries(Listener):
 
     order = Order.LOOP
 
-    def __init__(self, loop: LoopMachine, participant: Participant, samples: SampleSources) -> None:
+    def __init__(self, loop: LoopMachine, samples: SampleSources) -> None:
         self._loop = loop
-        self._participant = participant
         self._samples = samples
         self._commits_since_boundary = 0
-        self._has_warned = False
 
     def at_boundary(self) -> None:
         self._commits_since_boundary = 0
@@ -48,8 +38,5 @@ class MissingBoundaries(Listener):
             self._commits_since_boundary += 1
             most = 1 if self._samples.have_drawn else JOINER_WAIT_STEPS_MAX
             has_missed |= self._commits_since_boundary > most
-        if has_missed and not loop.kind.is_range:
+        if has_missed:
             loop.loop_has_no_boundaries()
-        elif has_missed and not self._has_warned and self._participant.is_main():
-            self._has_warned = True
-            self._participant.session.runtime.log.warning(_HAS_NO_BOUNDARIES)

@@ -16,16 +16,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from everstep.errors import ConfigError
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
-from everstep.replica_groups.engine.state.live_state import LiveState
+from everstep.replica_groups.engine.state.live_state import ENGINE_PART, LiveState
 from everstep.replica_groups.engine.state.registry import Part
 from everstep.replica_groups.engine.state.wrapped_modules import WrappedModules
-from everstep.state.packing import pack, unpack
 from everstep.torch_private.tensors import writes_unnoticed
-
-# An object with more numbers than this is not a counter that the script's control flow depends on.
-COUNTER_ELEMENTS_MAX = 1024
 
 
 class _Copy(NamedTuple):
@@ -45,15 +40,9 @@ class ObjectCopies:
         self._registry = live_state.registry
         self._modules = modules
         self._copies: dict[str, _Copy] = {}
-        # Untrained tensors of the wrapped modules, each with its value.
-        self._of_modules: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def take(self, runtime: MemberRuntime, *, with_modules: bool = False) -> None:
-        """Copy the state of each object that the script's own code may change.
-
-        `with_modules` adds what no optimizer trains in the wrapped modules. A forward pass may change
-        that, as MoCo's does with its key encoder and its queue.
-        """
+    def take(self, runtime: MemberRuntime) -> None:
+        """Copy the state of each object that the script's own code may change."""
         parts = self._registry.parts
         trained = {
             parameter.untyped_storage()
@@ -62,17 +51,6 @@ class ObjectCopies:
             for parameter in group["params"]
             if type(parameter) is torch.nn.Parameter
         }
-        if with_modules:
-            wrapped = [
-                it for name, it in self._registry.modules.items() if name in self._modules.names
-            ]
-            tensors = [it for module in wrapped for it in (*module.parameters(), *module.buffers())]
-            with runtime.copying("state"):
-                self._of_modules = [
-                    (tensor, tensor.detach().to("cpu", copy=True))
-                    for tensor in tensors
-                    if not _is_among(tensor.detach(), trained)
-                ]
         # A `Part` is one registered object. `recovered` is the state from a donor or a checkpoint,
         # which may also have objects that the script has yet to register.
         for name in filter(self._may_change, {**parts, **self._live_state.recovered}):
@@ -90,9 +68,6 @@ class ObjectCopies:
 
     def restore(self, runtime: MemberRuntime) -> None:
         """Load the copies. The script may be between a forward pass and its backward pass."""
-        with runtime.copying("state"):
-            for tensor, value in self._of_modules:
-                tensor.data.copy_(value)
         for name, (part, state, values) in self._copies.items():
             # A part that has been replaced since has got its state from the job.
             if part is not None and self._registry.parts[name] is not part:
@@ -108,33 +83,11 @@ class ObjectCopies:
 
     def drop(self) -> None:
         self._copies = {}
-        self._of_modules = []
-
-    def pack_counters(self) -> bytes:
-        """Return the state of the script's counters and other small objects."""
-        values = {}
-        for name, part in self._registry.parts.items():
-            is_large = isinstance(part.owner, torch.nn.Module | torch.optim.Optimizer)
-            if not is_large and self._may_change(name):
-                state = dict(part.save())
-                if sum(tensor.numel() for tensor in _tensors_in(state)) <= COUNTER_ELEMENTS_MAX:
-                    values[name] = state
-        try:
-            return pack(values) if values else b""
-        except ConfigError:
-            # `LiveState.check` reports a value that cannot be saved, with its name.
-            return b""
-
-    def load_counters(self, packed: bytes) -> None:
-        if packed:
-            values = unpack(packed)
-            self._live_state.load_parts(values, values)
 
     def _may_change(self, name: str) -> bool:
         """Return whether the script's own lines may change this part."""
-        # The parts "everstep" and "world" are Everstep's own. The sources are its samplers and
-        # loaders.
-        others = {"everstep", "world", *self._modules.names, *self._live_state.positions.sources}
+        # The sources are Everstep's samplers and loaders.
+        others = {ENGINE_PART, *self._modules.names, *self._live_state.positions.sources}
         return name not in others and name.rpartition(".")[0] not in others
 
 

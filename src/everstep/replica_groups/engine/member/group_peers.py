@@ -1,8 +1,7 @@
 """How the training thread of a rank talks to its group peers: the other ranks of its replica group.
 
 The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
-tensors is built only when it is needed, as for copies of a module, or for a converted script's
-collectives.
+tensors is built only when it is needed, as for copies of a module.
 
 All ranks of a group enter a new quorum together. They do so in the Stepper's loop, `Stepper._drive`
 (stepper.py). Suppose that rank 0 waits for rank 1 in `gather`, while rank 1 waits in that loop for

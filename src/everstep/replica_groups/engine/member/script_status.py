@@ -1,8 +1,7 @@
 """Adds the script's progress, loss and checkpoints to the heartbeats that go to the lighthouse.
 
-Most fields are for `everstep status` and the dashboard. But the lighthouse also acts on four: it
-passes `loop` on to rejoining groups, names the setup's host from `setup_at`, tells all members of
-`is_preempted`, and uses `is_rolled_back` in the choice between duplicate jobs.
+Most fields are for `everstep status` and the dashboard. But the lighthouse also acts on two: it
+tells all members of `is_preempted`, and uses `is_rolled_back` in the choice between duplicate jobs.
 """
 
 import threading
@@ -40,10 +39,11 @@ class ScriptStatus:
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
         self._expects_save_since: float | None = None
-        # These are the heartbeat's fields of the same names.
-        self.why_nobody_saves = ""
-        self._setup_at = ""
         self._loop: LoopProgress | None = None
+
+    @property
+    def final_step(self) -> int:
+        return self._final_step
 
     def note_final_step(self, step: int) -> None:
         """Note the step after which the script's loop ends. 0 means that it is not known."""
@@ -51,11 +51,6 @@ class ScriptStatus:
 
     def note_loop(self, loop: LoopProgress | None) -> None:
         self._loop = loop
-
-    @property
-    def resumed_epoch(self) -> int:
-        """The epoch at which the script has resumed from its own checkpoint, or 0."""
-        return 0 if self._loop is None else self._loop.resumed_epoch
 
     def note_loss(self, step: int, loss: float) -> None:
         self._losses.note(Loss(step, loss), time.monotonic())
@@ -74,10 +69,6 @@ class ScriptStatus:
     def note_folder(self, saves_to: str) -> None:
         """Note the folder of the script's Checkpointer."""
         self._saves_to = saves_to
-
-    def note_setup_address(self, address: str) -> None:
-        """Note the address of this group's SetupServer (engine/setup/host.py)."""
-        self._setup_at = address
 
     def note_rollback(self) -> None:
         """Note that this process has resumed from a checkpoint chosen by `everstep rollback`."""
@@ -110,8 +101,6 @@ class ScriptStatus:
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,
-            why_nobody_saves=self.why_nobody_saves,
-            setup_at=self._setup_at,
             loop=self._loop,
             is_preempted=saves.has_agent_signalled() and is_handled_by_script(),
         )

@@ -9,7 +9,7 @@ import msgspec
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.messages import Donor, GroupNumber, SetupHost
+from everstep.core.messages import Donor, GroupNumber
 from everstep.core.types import FailureRound, Lineage, MemberId, Quorum
 
 
@@ -33,7 +33,6 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     donors_named: int
     is_departing: bool
     group_number: GroupNumber | None
-    setup_host: SetupHost
     has_left: bool
     others_stay: bool
     preempted: MemberId | None
@@ -72,7 +71,6 @@ def view_of(machine: Replica | Follower) -> MemberView:
         donors_named=machine.joining.donors_named,
         is_departing=machine.is_departing,
         group_number=machine.group_number,
-        setup_host=machine.joining.setup_host,
         has_left=machine.departure.has_left,
         others_stay=machine.departure.others_stay,
         preempted=machine.departure.preempted,

@@ -16,7 +16,6 @@ hashed as they are, and become Contributions only when somebody asks for them.
 import array
 import ctypes
 import dataclasses
-import enum
 import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -48,8 +47,7 @@ class Contribution:
     # previous batch instead (same_batches.py).
     digest: int = 0
     # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
-    # Without one of Everstep's samplers, `slots` is 0. A converted script then puts its batch index
-    # plus one into `slot`, so that the header needs no further column.
+    # Without one of Everstep's samplers, `slots` is 0.
     slot: int = 0
     slots: int = 0
     # How many batches it has drawn, and their size. A ShardedLoader knows no size. It sends
@@ -63,9 +61,6 @@ class Contribution:
     # how many of the two have ended, and `further` is how many of its batches are from the second.
     ended: int = 0
     further: int = 0
-
-    def with_batch_index(self, index: int) -> Contribution:
-        return self if self.slots else dataclasses.replace(self, slot=max(0, index + 1))
 
     @property
     def columns(self) -> tuple[int, ...]:
@@ -84,27 +79,10 @@ _SLOTS = 2
 _WEIGHT = 5
 # How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
-# No slot needs its highest limb, so that limb carries the member's Flags.
-_FLAGS = (_SLOT + 1) * _LIMBS - 1
+# No slot needs its highest limb. That limb is 1 if the member asks for an *entry vote*: an extra vote
+# at the next boundary, which lets groups join.
+_ASKS_FOR_ENTRY = (_SLOT + 1) * _LIMBS - 1
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
-
-
-class Flags(enum.IntFlag):
-    """What a member tells the others along with its contribution."""
-
-    # It asks for an *entry vote*: an extra vote at the next boundary, which lets groups join.
-    ASKS_FOR_ENTRY = enum.auto()
-    # The others are facts about a converted script (converted/).
-    HAS_SAVED = enum.auto()
-    HAS_SAVED_AFTER_STEP = enum.auto()
-    HAS_SAVED_AFTER_LOOP = enum.auto()
-    READS_IS_MAIN = enum.auto()
-    ZERO_HAS_UNREGISTERED = enum.auto()
-    OTHER_HAS_UNREGISTERED = enum.auto()
-
-
-NO_FLAGS = Flags(0)
-_FLAG_VALUES = frozenset(range(2 * max(Flags)))
 
 
 class Contributions(Mapping[MemberId, Contribution]):
@@ -277,15 +255,11 @@ class StepHeader:
         # These are empty until the header has been reduced.
         self.contributions = Contributions()
         self._digest = b""
-        # Whether every member has asked for an entry vote, and the flags that any member has set.
+        # Whether every member has asked for an entry vote.
         self.do_all_ask_for_entry = False
-        self.flags = NO_FLAGS
-
-    def set_flags(self, flags: Flags) -> None:
-        self._own_row[_FLAGS] |= flags
 
     def ask_for_entry_vote(self) -> None:
-        self.set_flags(Flags.ASKS_FOR_ENTRY)
+        self._own_row[_ASKS_FOR_ENTRY] = 1
 
     # ---- appended to a bucket
 
@@ -299,15 +273,12 @@ class StepHeader:
     def read(self, room: torch.Tensor) -> None:
         content = bytes_of(room.cpu())
         numbers = array.array(_TYPE_CODES[room.dtype], content)
-        column = numbers[_FLAGS::ROW_NUMBERS]
+        column = numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS]
         self.do_all_ask_for_entry = False
-        self.flags = NO_FLAGS
-        if any(column) and _FLAG_VALUES.issuperset(column):
-            sent = [Flags(int(value)) for value in set(column)]
-            self.do_all_ask_for_entry = all(Flags.ASKS_FOR_ENTRY in flags for flags in sent)
-            self.flags = functools.reduce(Flags.__or__, sent)
-            # The flags are not part of the contributions, nor of the lineage.
-            numbers[_FLAGS::ROW_NUMBERS] = array.array(numbers.typecode, [0]) * len(column)
+        if any(column) and {0, 1}.issuperset(column):
+            self.do_all_ask_for_entry = all(column)
+            # The requests are not part of the contributions, nor of the lineage.
+            numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS] = array.array(numbers.typecode, [0]) * len(column)
             content = numbers.tobytes()
         self._digest = xxhash.xxh3_128_digest(content)
         self.contributions = Contributions(self._members, content, room.dtype)

@@ -5,12 +5,11 @@ that must follow the steps, such as the samplers.
 """
 
 import dataclasses
-from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from everstep.core.member.attempts import Beginning
 from everstep.core.types import MemberId, QuorumId
-from everstep.replica_groups.engine.reductions.header import NO_FLAGS, Contributions, Flags
+from everstep.replica_groups.engine.reductions.header import Contributions
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,7 +60,3 @@ class EndedAttempt(NamedTuple):
     begun: Beginning
     # The quorum that has made its last reduction.
     reduced_in: QuorumId | None
-    # The members of its last backward pass.
-    reduced_by: Collection[MemberId]
-    # The flags that any member has set in its headers.
-    flags: Flags = NO_FLAGS

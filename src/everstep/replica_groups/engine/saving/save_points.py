@@ -6,9 +6,7 @@ saving, which matters when the lighthouse decides whether more restarts are usef
 (core/lighthouse/no_progress.py).
 
 `machine.kind` describes the loop whose iteration has started last. It `is_epoch` at the start of an
-epoch, and stays so throughout if the script iterates its own loader directly. It `is_range` in
-`manager.epochs()` and `manager.enumerate()`. `position.call` counts the epoch's calls of
-`manager.enumerate()`, so it is 0 at the epoch's start.
+epoch, and stays so throughout if the script iterates its own loader directly.
 """
 
 import math
@@ -21,7 +19,7 @@ from everstep.replica_groups.engine.state.live_state import LiveState
 
 
 class SavePoints(Listener):
-    """Follows the checkpoints, `manager.epochs()` and a sampler's `epochs()`."""
+    """Follows the checkpoints, and a sampler's `epochs()`."""
 
     order = Order.REPORTS
 
@@ -40,9 +38,7 @@ class SavePoints(Listener):
     def step_decided(self, step: DecidedStep) -> None:
         if self._has_run_whole_epoch or not step.result.committed:
             return
-        # A group that joins at the start of an epoch passes no boundary there.
-        is_at_start = self._machine.kind.is_range and not self._machine.position.call
-        self._has_trained_from_start |= self._has_seen_start or is_at_start
+        self._has_trained_from_start |= self._has_seen_start
         # Loading a checkpoint sets `saved_at` too, but that comes before the first step.
         self._first_step_at = min(self._first_step_at, time.monotonic())
         saved_at = self._live_state.checkpoints.saved_at

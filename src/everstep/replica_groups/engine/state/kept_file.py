@@ -42,12 +42,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     writers: int
     # Where this rank's part lies within each sharded tensor.
     boxes: dict[str, Box]
-    # The names of the parts that a rerun gives back to this rank alone.
+    # A converted script of release 0.10 sets these two, if the file has only the parts that belong
+    # to rank 0. Its agent has the file written by the release that is installed by then.
     own_parts: tuple[str, ...] = ()
-    # The file has nothing but those parts.
     is_partial: bool = False
-    # The script has resumed by itself at this epoch, so `step` is not its number of updates.
-    resumed_epoch: int = 0
 
 
 class KeptFile:

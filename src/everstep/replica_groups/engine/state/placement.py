@@ -135,7 +135,7 @@ class Placement:
     ) -> dict[TensorsOfRegion, torch.Tensor]:
         """Return the part's regions, except those whose storage is known to have another use."""
         used = {address for address, name in self._overwritten.items() if name != part.name}
-        for other in (self._registry.parts | self._registry.own_parts).values():
+        for other in self._registry.parts.values():
             used.update(map(_address_of, _weights_of(other.owner)))
         regions = _regions_of(own)
         covered = collections.Counter[int]()

@@ -58,10 +58,6 @@ class Registry:
 
     def __init__(self) -> None:
         self.parts: dict[str, Part] = {}
-        # The script keeps torchrun's ranks, so some of its state may belong to one of them.
-        self.has_ranks = False
-        # Only some ranks have registered these parts, so they are not in the job's state.
-        self.own_parts: dict[str, Part] = {}
         # These two have the owners whose weights are equal in all groups.
         self.modules: Mapping[str, torch.nn.Module] = {}
         self.optimizers: Mapping[str, torch.optim.Optimizer] = {}
@@ -76,10 +72,11 @@ class Registry:
     def add(self, part: Part, *, may_replace: bool = False) -> None:
         if part.name in self.parts and not may_replace:
             raise ConfigError(_NAME_IS_TAKEN.format(part.name))
-        # A part that replaces one of `own_parts` stays out of the job's state too.
-        parts = self.own_parts if part.name in self.own_parts else self.parts
-        parts[part.name] = part
-        self._note_change()
+        self.parts[part.name] = part
+        self.changes += 1
+        owners = [(each.name, each.owner) for each in self.parts.values() if each.is_compared]
+        self.modules = {name: it for name, it in owners if isinstance(it, torch.nn.Module)}
+        self.optimizers = {name: it for name, it in owners if isinstance(it, torch.optim.Optimizer)}
 
     def default_name(self, name: str, wrapped: object, *, may_replace: bool) -> str:
         """Return `name` for the first object, and then "NAME_2", "NAME_3" and so on.
@@ -100,17 +97,6 @@ class Registry:
         candidates = (f"{name}_{number}" for number in itertools.count(2))
         numbered.append(next(it for it in candidates if it not in self.parts))
         return numbered[-1]
-
-    def leave_to_rank(self, name: str) -> None:
-        """Take a part that only some ranks have registered out of the job's state."""
-        self.own_parts[name] = self.parts.pop(name)
-        self._note_change()
-
-    def _note_change(self) -> None:
-        self.changes += 1
-        owners = [(each.name, each.owner) for each in self.parts.values() if each.is_compared]
-        self.modules = {name: it for name, it in owners if isinstance(it, torch.nn.Module)}
-        self.optimizers = {name: it for name, it in owners if isinstance(it, torch.optim.Optimizer)}
 
     def check_not_replaced(self, name: str, owner: object) -> None:
         """Raise ConfigError if another object than `owner` has since been given this name."""

@@ -19,7 +19,6 @@ from everstep.errors import ConfigError, PeerLost
 from everstep.replica_groups.engine.divergence.comparison import Comparison, are_equal, extremes
 from everstep.replica_groups.engine.member.runtime import MemberRuntime
 from everstep.replica_groups.engine.step.no_learners import NoLearners
-from everstep.replica_groups.engine.step.skipped_batches import REMEDY, SkippedBatches
 
 _HOW_TO_KEEP_SCRIPTS_ALIKE = (
     "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at "
@@ -71,7 +70,6 @@ def blame_odd_script(
     runtime: MemberRuntime,
     catch_up_hooks: NoLearners,
     comparison: Comparison,
-    skipped: SkippedBatches,
     quorum: Quorum,
     operation: str,
 ) -> NoReturn:
@@ -85,17 +83,8 @@ def blame_odd_script(
         # This always raises.
         catch_up_hooks.blame(operation)
     group = runtime.process_group
-    odd_ranks, skipped_last_batch, what = comparison.find_odd_scripts(
-        group, quorum.member_ids, operation, has_skipped_last_batch=skipped.has_skipped_last_batch
-    )
+    odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
     text = f"the scripts of the replica groups differ after step {runtime.view().step}: {what}. "
-    remedy = _HOW_TO_KEEP_SCRIPTS_ALIKE
-    # A script that skips batches by itself, as with `continue`, reaches the code after its epoch
-    # early. So such members are the odd ones even if they are the majority.
-    if ahead := skipped.furthest_ahead(quorum.member_ids, skipped_last_batch):
-        odd_ranks = [quorum.member_ids.index(member) for member in ahead]
-        text = f"{skipped.name(ahead)} skipped more batches than the other ranks, and {text}"
-        remedy = REMEDY
     if group.rank in odd_ranks:
-        raise ConfigError(text + remedy) from None
+        raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
     raise PeerLost(text, odd_ranks[0]) from None

@@ -30,10 +30,8 @@ class Rhythm(Listener):
 
     def before_vote(self, step_kind: str) -> None:
         kind = self._loop.kind
-        # Only loops over Everstep's samplers and loaders, or over a native `manager.steps()`, are
-        # tracked. NO_LOOP is a script without any of our iterators. `is_range` is a loop such as
-        # `manager.epochs()`, whose count a joiner gets with the job's state.
-        if step_kind != ONLY_REDUCTIONS and kind is not NO_LOOP and not kind.is_range:
+        # NO_LOOP is a script without any of our iterators.
+        if step_kind != ONLY_REDUCTIONS and kind is not NO_LOOP:
             self._order.add_all(self._registry.wrapped_optimizers)
             self._order.take(step_kind)
             self._steps_since_boundary += 1
