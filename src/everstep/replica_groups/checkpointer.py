@@ -25,7 +25,7 @@ from everstep.core.types import Lineage
 from everstep.errors import ConfigError
 from everstep.logs import announce
 from everstep.monitor import agent_notes, saves
-from everstep.replica_groups.checkpoints import bad_marks, files, resuming, shared_folder
+from everstep.replica_groups.checkpoints import bad_marks, converted, files, resuming, shared_folder
 from everstep.replica_groups.checkpoints.agent_reports import report_last_save
 from everstep.replica_groups.checkpoints.background import BackgroundSave
 from everstep.replica_groups.checkpoints.election import Elections
@@ -228,11 +228,12 @@ class Checkpointer(Checkpoints):
         """
         started_at = time.monotonic()
         ownership = self._writer_for(lineage.history).ownership
+        script_state = own()
         resumed = resuming.resume(
             self._storage,
             self._rank,
             all_gather=lambda name, value: self._all_gather(f"{ownership.history} {name}", value),
-            script_state=own(),
+            script_state=script_state,
             registry=self._engine.registry,
             expected_step=lineage.step if is_expected else None,
         )
@@ -282,7 +283,14 @@ class Checkpointer(Checkpoints):
         self._skip_steps = 0 if rollback is None else rollback.skip_steps
         if rollback is not None:
             self._engine.status.note_rollback()
-        return resumed.step, resumed.state
+        port = converted.Port(
+            state=script_state,
+            registry=self._engine.registry,
+            sources=self._engine.positions.sources,
+            final_step=self._engine.status.final_step,
+            logs=self._rank == 0,
+        )
+        return converted.upgrade(resumed.checkpoint, resumed.step, resumed.state, port)
 
     def checkpoint_loaded(self) -> None:
         step = self._last_save_begun_step

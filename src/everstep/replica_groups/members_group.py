@@ -85,13 +85,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: EngineApi, backend: str, rank: int = 0, size: int = 1) -> None:
-        # This form of the constructor needs no store. The rank and the size may be placeholders,
+    def __init__(self, engine: EngineApi, backend: str) -> None:
+        # This form of the constructor needs no store. The rank and the size are placeholders,
         # since the methods of those names are overridden below.
-        super().__init__(rank, size)
-        self._engine: EngineApi = (
-            engine if isinstance(engine, weakref.ProxyTypes) else weakref.proxy(engine)
-        )
+        super().__init__(0, 1)
+        self._engine: EngineApi = weakref.proxy(engine)
         self._name = f"everstep_{next(_group_numbers)}"
         self._has_warned = False
         self._is_nccl = "nccl" in backend.lower()
@@ -229,15 +227,6 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return Work(
             [self._reduce(table, "sum", "broadcast") for table in tables], tensors, copy_results
         )
-
-    def try_broadcast(self, tensor: Tensor, root: int) -> bool:
-        """Broadcast the tensor and wait. If the root is down, change nothing and return False."""
-        table = _make_rows(1, tensor, filled_row=0 if self.rank() == root else None)
-        self._reduce(table, "sum", f"broadcast of {tensor.dtype} {list(tensor.shape)}").wait()
-        if not _is_filled(table[0]):
-            return False
-        _copy_rows(table, [tensor.data])
-        return True
 
     @untraced
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # noqa: ARG002
@@ -406,7 +395,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         token = torch.zeros(1, device="cpu")
         return Work([self._reduce(token, "sum", "barrier")], [token])
 
-    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce:
         """Start the all-reduce behind an operation. `name` is that of torch's function."""
         if objection := self._objection_to(name):
             # An optimizer that only reduces a norm is safe.

@@ -10,11 +10,8 @@ log = logging.getLogger("everstep")
 _has_said_it = False
 
 
-def say_if_unprotected(settings: ManagerSettings, option: str) -> None:
-    """Log a line if there is no lighthouse, as under `python` or torchrun, once for all ranks.
-
-    `option` is the one that `everstep run` needs for this kind of script.
-    """
+def say_if_unprotected(settings: ManagerSettings) -> None:
+    """Log a line if there is no lighthouse, as under `python` or torchrun, once for all ranks."""
     global _has_said_it
     if settings.lighthouse is not None or settings.group.rank != 0 or _has_said_it:
         return
@@ -22,6 +19,5 @@ def say_if_unprotected(settings: ManagerSettings, option: str) -> None:
     announce(
         log,
         "this script runs without fault tolerance, since it has no lighthouse. To train through "
-        "failures, start it with `everstep run %s`",
-        option,
+        "failures, start it with `everstep run --replica-groups auto`",
     )

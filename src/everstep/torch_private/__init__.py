@@ -22,7 +22,6 @@ What a Manager needs is undone at its end, except for dcp_defaults.py.
     streams.py           looks up and switches the current CUDA stream
     tracing.py           keeps our code out of `torch.compile` and of `torch.func` transforms
     dcp_metadata.py      an entry in the index of a torch.distributed.checkpoint
-    dcp_calls.py         intercepts the script's `dcp.save` and `dcp.load`
     dcp_defaults.py      lets `dcp.load` read a state that an earlier release has saved
     save_hooks.py        notices that the script saves tensors
     new_schedulers.py    notes the learning-rate schedulers that the script makes

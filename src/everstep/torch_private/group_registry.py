@@ -15,7 +15,7 @@ would raise in a script that has no default group.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -25,6 +25,8 @@ from torch._C import _distributed_c10d as _c10d
 
 from everstep.errors import ConfigError
 from everstep.torch_private.patches import Undo, replace
+
+_BACKEND = "everstep"
 
 
 def name_of_reduction(options: Any) -> str:
@@ -108,12 +110,6 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     world.pg_group_ranks[group] = _MemberRankTable(group)  # type: ignore[assignment]
 
 
-def set_ranks(group: torch.distributed.ProcessGroup, ranks: Iterable[int]) -> None:
-    """Say which ranks of the default group a registered group has, if those never change."""
-    world = torch.distributed.distributed_c10d._world
-    world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(ranks)}
-
-
 def allow_get_rank() -> Undo:
     """Let `get_rank` take a registered group, also in a script that has no default group."""
     if torch.distributed.is_initialized():
@@ -121,13 +117,13 @@ def allow_get_rank() -> Undo:
     return replace(torch.distributed.distributed_c10d, "_get_default_group", _or_members_group)
 
 
-def describe_group(group: torch.distributed.ProcessGroup, backend: str) -> Undo:
+def _describe_group(group: torch.distributed.ProcessGroup) -> Undo:
     """Let `destroy_process_group`, `get_backend` and the profiler find a registered group."""
     world = torch.distributed.distributed_c10d._world
     tables_and_entries: list[tuple[Any, object]] = [
-        (world.pg_map, (backend, _c10d.HashStore())),
+        (world.pg_map, (_BACKEND, _c10d.HashStore())),
         (world.pg_names, group.group_name),
-        (world.pg_backend_config, backend),
+        (world.pg_backend_config, _BACKEND),
         (world.pg_to_tag, f"ptd:{group.group_name}"),
     ]
     for table, entry in tables_and_entries:
@@ -140,11 +136,11 @@ def describe_group(group: torch.distributed.ProcessGroup, backend: str) -> Undo:
     return undo
 
 
-def make_default_group(group: torch.distributed.ProcessGroup, backend: str = "everstep") -> Undo:
+def make_default_group(group: torch.distributed.ProcessGroup) -> Undo:
     """Make a registered group torch's default group. Return a function that undoes this."""
     world = torch.distributed.distributed_c10d._world
     before = world.default_pg
-    forget = describe_group(group, backend)
+    forget = _describe_group(group)
     world.default_pg = group
 
     def undo() -> None:

@@ -36,11 +36,11 @@ class ConvertedJobs:
         """Refuse the job if this heartbeat is of such a script."""
         # In release 0.10, only `manager.epochs()` reports an epoch.
         has_epochs = beat.loop is not None and any(map(is_previous, peer.hello.releases))
-        if not has_epochs and not beat.patience_s:
+        if not has_epochs and not beat.setup_at:
             return []
         if peer.member.replica_id in self._registry.group_of.values():
             return self._end_job()
-        return self._state.roster.send(_REFUSED, [peer.member])
+        return list(self._state.roster.send(_REFUSED, [peer.member]))
 
     def _end_job(self) -> list[Effect]:
         """Tell the agents, unless all of them have been told. Their workers take a while to exit."""

@@ -17,6 +17,7 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | saving.py | how the ranks of a group write one checkpoint |
 | background.py, time_limit.py | the threads that run a save, and its timeout |
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
+| converted.py | resumes from what a converted script or `manager.epochs()` of an earlier release has stored |
 | finite.py, bad_marks.py | why a resume skips a checkpoint: NaN, or weights that have differed |
 | export.py | reads all ranks' state in one process, for `everstep export` |
 | rollback.py | what `everstep rollback` does in the folder |

@@ -21,7 +21,7 @@ import msgspec
 
 from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, RecoveryFailed
-from everstep.replica_groups.checkpoints import files
+from everstep.replica_groups.checkpoints import converted, files
 from everstep.replica_groups.checkpoints.files import Damaged
 from everstep.replica_groups.checkpoints.finite import describe_nonfinite, is_finite, weights_among
 from everstep.replica_groups.checkpoints.ownership import subfolders_among
@@ -263,7 +263,7 @@ def _load(
 ) -> tuple[dict[str, object], _Findings]:
     """Read this rank's state, and look whether the tensors at the paths `weights` are finite."""
     try:
-        state = checkpoint.load(rank, script_state)
+        state = checkpoint.load(rank, converted.parts_to_fit(checkpoint, rank, script_state))
     except Damaged as damage:
         return {}, _Findings(damage=str(damage).encode(errors="replace").decode())
     adopt_current_names(state, script_state)

@@ -275,4 +275,4 @@ class Agents:
             return False
         waited_s = min(silent_s, now - round_.opened_at)
         is_member = self._state.quorums.is_current(peer.member)
-        return is_member and waited_s >= FROZEN_AFTER_S
+        return is_member and waited_s >= max(FROZEN_AFTER_S, peer.heartbeat.patience_s)

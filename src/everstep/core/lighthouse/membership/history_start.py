@@ -21,9 +21,9 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.messages import Activity, Close, Effect, Refused, Send, Switch, Waiting
-from everstep.core.needs import GROUP_ZERO
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, initial_lineage
 
+GROUP_ZERO = "0"
 BROADCAST_INTERVAL_S = 1.0
 # If the groups are numbered, this one has rank 0.
 JOB_FINISHED = Refused(

@@ -50,7 +50,9 @@ def check_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     is_warmed_up = newcomer_beat.steps >= STEPS_ENOUGH
     if not state.leaving or is_warmed_up or newcomer_beat.activity is Activity.WAITING:
         return None
-    if newcomer_beat.activity is Activity.RECOVERING and not is_stopped:
+    # A script with a timeout of its own (`patience_s`) is exempt, as a fetch is (G3d).
+    is_given_its_time = newcomer_beat.activity is Activity.RECOVERING or newcomer_beat.patience_s
+    if is_given_its_time and not is_stopped:
         return None
     limit_s = patience_s(state)
     for leaver in _sampled_leavers(state):

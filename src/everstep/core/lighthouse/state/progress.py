@@ -251,6 +251,9 @@ class StuckMemberDetector:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
+        # A script with a timeout of its own is given that time (G3d).
+        if laggard.beat.patience_s:
+            return None
         # A newcomer is evicted only if newcomers alone cause the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
@@ -276,7 +279,8 @@ class StuckMemberDetector:
         Usually that is the learned limit. A member that may be at work which takes longer than a
         step gets at least `initial_s`.
         """
-        usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
+        floor_s = max(self._floor_s, beat.patience_s)
+        usual = self._timeout_s or self._learned.seconds(FACTOR, floor_s)
         # In its first steps, it may still be importing, compiling or loading its first batches.
         is_warming_up = beat.steps < STEPS_ENOUGH
         # In an evaluation, the limit applies to each forward pass.

@@ -15,7 +15,7 @@ from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 TEXT_BYTES = 400
 
 
-def text_digest(text: str) -> int:
+def _text_digest(text: str) -> int:
     """Return the digest that stands for this text in a row. It fits into an int64."""
     return xxhash.xxh3_64_intdigest(text.encode()) >> 1
 
@@ -29,7 +29,7 @@ def first_difference(
     Return each member's list as a row of digests, and a sentence about the first difference.
     """
     longest = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
-    digests = [text_digest(text) for text in own]
+    digests = [_text_digest(text) for text in own]
     own_row = digests + [0] * (longest - len(own))
     rows = group.allgather(torch.tensor(own_row, device="cpu")).tolist()
     # The digests show the first position at which the lists differ. Only the texts at that position

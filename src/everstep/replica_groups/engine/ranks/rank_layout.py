@@ -152,11 +152,6 @@ class RankLayout:
         if held.declared is not None or grouping() is Grouping.AUTOMATIC:
             self._decide_once(name)
 
-    @property
-    def among_ranks(self) -> Copies | None:
-        """The collectives among this group's ranks, whatever they hold, or None for one rank."""
-        return self._copies
-
     def copies_of(self, name: str) -> Copies | None:
         """Return the Copies object if the ranks hold copies of this module, and else None.
 

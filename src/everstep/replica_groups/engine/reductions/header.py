@@ -198,18 +198,6 @@ class Contributions(Mapping[MemberId, Contribution]):
             raise RemoteProtocolError(_INVALID_SUM)
         return len(self._members) / total if total else 1.0
 
-    def differing_batch_indices(self) -> dict[MemberId, int]:
-        """Return the batch indices that the members have sent, or {} if those are all equal.
-
-        Every step asks for them, so the usual case needs no tensor operation.
-        """
-        numbers = memoryview(self._content).cast(_TYPE_CODES[self._dtype])  # type: ignore[call-overload]
-        if not self._members or numbers[_SLOTS * _LIMBS]:
-            return {}
-        if len(set(numbers[_SLOT * _LIMBS :: ROW_NUMBERS]) - {0}) <= 1:
-            return {}
-        return {member: row.slot - 1 for member, row in self.items() if row.slot and not row.slots}
-
     def with_lost_members(self, earlier: Contributions) -> Contributions:
         """Return these contributions, and those of members that have died since `earlier`.
 

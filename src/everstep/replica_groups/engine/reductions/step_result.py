@@ -5,6 +5,7 @@ that must follow the steps, such as the samplers.
 """
 
 import dataclasses
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from everstep.core.member.attempts import Beginning
@@ -60,3 +61,5 @@ class EndedAttempt(NamedTuple):
     begun: Beginning
     # The quorum that has made its last reduction.
     reduced_in: QuorumId | None
+    # The members of its last backward pass.
+    reduced_by: Collection[MemberId]
