@@ -26,8 +26,6 @@ pytest_plugins = [
 
 # pytest shows the values in a failed `assert` only in test files, and in these modules.
 pytest.register_assert_rewrite(
-    "tests.replica_groups.converted_scripts.broadcast_load",
-    "tests.replica_groups.converted_scripts.collective_results",
     "tests.monitor.agent",
     "tests.simulator.scenarios.loops.epoch_job",
 )

@@ -12,7 +12,7 @@ from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import Party, hello
 from tests.support.waiting import wait_until
 
-RESUMED = LoopProgress(epoch=3, epochs=10, batch=40, batches=500, uncounted_steps=1497)
+IN_EPOCH_3 = LoopProgress(epoch=3, epochs=10)
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""A converted script whose rank 0 alone writes to a buffer once. With `ddp` it is a plain one."""
+"""A native loop whose rank 0 alone writes to a buffer once. With `ddp` it is a plain one."""
 
 import json
 import os
@@ -19,22 +19,27 @@ class Net(nn.Module):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
         self.register_buffer("gain", torch.ones(()))
-        self.register_buffer("offset", torch.full((), dist.get_rank() + 1.0), persistent=False)
+        self.register_buffer("offset", torch.full((), rank + 1.0), persistent=False)
 
     def forward(self, x):
         return self.layers(x) * self.gain + self.offset
 
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
-manager = dist.init_process_group("nccl") if way == "ddp" else es.init_process_group("nccl")
-rank = dist.get_rank()
+if way == "ddp":
+    dist.init_process_group("nccl")
+    rank = dist.get_rank()
+else:
+    manager = es.Manager(backend="nccl").start()
+    manager.leave_with_script()
+    rank = manager.rank
 torch.manual_seed(0)
 net = Net().cuda()
 optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
 if way == "ddp":
     model, steps = nn.parallel.DistributedDataParallel(net), range(14)
 else:
-    model, steps = es.DistributedDataParallel(manager, net), manager.steps(14)
+    model, steps = es.DistributedDataParallel(manager, net, ranks="copies"), manager.steps(14)
     optimizer = es.Optimizer(manager, optimizer)
 generator = torch.Generator().manual_seed(rank)
 losses = []
@@ -50,4 +55,5 @@ for step in steps:
 with torch.no_grad():
     losses.append(model.eval()(torch.ones(1, 4).cuda()).item())
 os.write(1, f"{json.dumps({'event': 'end', 'rank': rank, 'losses': losses})}\n".encode())
-dist.destroy_process_group()
+if way == "ddp":
+    dist.destroy_process_group()

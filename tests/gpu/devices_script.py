@@ -1,4 +1,4 @@
-"""A converted script with registered state on the GPU and on the CPU, which each step uses.
+"""A native loop with registered state on the GPU and on the CPU, which each step uses.
 
 The rank in the first argument dies once within the loop. Rank 0 fails once after the loop.
 """
@@ -34,7 +34,9 @@ def is_first_time(name):
 
 
 def main():
-    manager = es.init_process_group("nccl", min_replicas=2)
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    manager = es.Manager(backend="nccl", min_replicas=2).start()
+    manager.leave_with_script()
     torch.manual_seed(manager.rank)
     model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 4).cuda())
     optimizer = es.Optimizer(manager, torch.optim.AdamW(model.parameters()))
@@ -50,15 +52,15 @@ def main():
             os.kill(os.getpid(), 9)
         optimizer.zero_grad()
         model(torch.ones(4).cuda()).sum().backward()
-        optimizer.step()
+        if not optimizer.step():
+            continue
         average.tensors[0].lerp_(weight, 0.5)
         sums["gpu"] += weight
         sums["cpu"] += weight.cpu()
         sums["rows"] = torch.cat([sums["rows"], weight])
         sums["late gpu"] = sums.get("late gpu", 0) + weight
         sums["late cpu"] = sums.get("late cpu", 0) + weight.cpu()
-        if manager.rank == 0:
-            best["best"] = weight.clone()
+        best["best"] = weight.clone()
     tensors = {"average": average.tensors[0], **sums, **best}
     seen = {name: [str(it.device), it.tolist()] for name, it in tensors.items()}
     print(json.dumps({"event": "end", "rank": manager.rank, "tensors": seen}), flush=True)

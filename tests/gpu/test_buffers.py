@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.gpu import EMULATED
-from tests.replica_groups.converted_scripts.conftest import start
-from tests.replica_groups.converted_scripts.jobs import under_torchrun
+from tests.replica_groups.whole_jobs.conftest import start
+from tests.replica_groups.whole_jobs.jobs import under_torchrun
 
 __all__ = ["start"]
 

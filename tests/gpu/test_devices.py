@@ -19,7 +19,7 @@ from everstep.state.layout import flatten, lay_out
 from everstep.state.packing import pack, unpack
 from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average
-from tests.replica_groups.converted_scripts.conftest import start
+from tests.replica_groups.whole_jobs.conftest import start
 from tests.support.kit.groups import Processes
 from tests.support.kit.loop import make_step, wrap
 from tests.support.kit.rejoins import with_a_rejoin

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.gpu import EMULATED
-from tests.replica_groups.converted_scripts.conftest import start
+from tests.replica_groups.whole_jobs.conftest import start
 from tests.support.kit.agents import script
 
 __all__ = ["start"]
@@ -15,7 +15,8 @@ SCRIPT = """
 import json, os, sys, time
 from pathlib import Path
 
-rank, without_gpu = os.environ["RANK"], json.loads(sys.argv[2])
+rank = str(int(os.environ["REPLICA_GROUP_ID"]) * int(os.environ["WORLD_SIZE"]) + int(os.environ["RANK"]))
+without_gpu = json.loads(sys.argv[2])
 attempt = len(list(Path().glob(f"start-{rank}-*")))
 Path(f"start-{rank}-{attempt}").touch()
 if rank == sys.argv[1] and attempt in without_gpu:
@@ -25,7 +26,11 @@ import torch
 import everstep as es
 
 device = "cuda" if torch.cuda.is_available() else "cpu"
-manager = es.init_process_group(*sys.argv[3:])
+if device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+backend = "nccl" if device == "cuda" or sys.argv[3:] else "gloo"
+manager = es.Manager(backend=backend).start()
+manager.leave_with_script()
 model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 2).to(device))
 optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
 for step in manager.steps(100_000):

@@ -10,7 +10,7 @@ import everstep as es
 from everstep.storage.file_system import StorageFailed
 from tests.support.kit.loop import make_step, wrap
 
-manager = es.init_process_group("gloo") if sys.argv[1] == "converted" else es.Manager().start()
+manager = es.Manager().start()
 model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
 if sys.argv[1] == "outage":
     raise StorageFailed("no answer") from TimeoutError()
@@ -29,7 +29,6 @@ GROUPS = "--replica-groups=auto"
     [
         (f"{GROUPS} --max-restarts=0", "early", 90),
         (GROUPS, "early", 90),
-        ("--job-ranks", "converted", 90),
         (f"{GROUPS} --max-restarts=0", "outage", 1),
         pytest.param(f"{GROUPS} --max-restarts=0", "late", 90, marks=pytest.mark.soak),
         pytest.param(f"{GROUPS} --max-restarts=1", "early", 90, marks=pytest.mark.soak),

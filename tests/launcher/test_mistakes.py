@@ -179,7 +179,9 @@ def test_a_config_error_has_none_of_our_frames_and_is_not_repeated_at_the_end(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     path = script(tmp_path, REGISTERS_A_NUMBER)
-    agent = start_agent(spawn, tmp_path, "--job-ranks", "--no-standby", path, as_typed=True)
+    agent = start_agent(
+        spawn, tmp_path, "--replica-groups=auto", "--no-standby", path, as_typed=True
+    )
     assert agent.wait(4 * DEADLINE_S) == 90
     said = stderr_of(agent)
     assert re.findall(r'File "(.*)", line', said) == [str(path)]

@@ -10,7 +10,7 @@ PRINTS = "import os; os.write(1, f\"nvls={os.environ.get('NCCL_NVLS_ENABLE')}\\n
 
 @pytest.mark.parametrize(
     ("options", "value"),
-    [(["--job-ranks"], "0"), (["--replica-groups", "1"], None), ([], None)],
+    [(["--replica-groups=auto"], "0"), (["--replica-groups", "1"], None), ([], None)],
     ids=["two groups", "one group", "no groups"],
 )
 def test_only_groups_that_share_a_node_run_without_nvls(spawn, tmp_path, options, value):

@@ -9,7 +9,6 @@ import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from everstep.core.messages import Heartbeat, Switch
@@ -21,7 +20,7 @@ from everstep.link.subscribe import target
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.commands.loop_progress import RESUMED, job_that_reports
+from tests.commands.loop_progress import IN_EPOCH_3, job_that_reports
 from tests.launcher.reports.unattended_job import everstep
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.server import expect, lighthouse
@@ -199,19 +198,12 @@ def test_the_dashboard_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: S
         assert agent.wait() == 0
 
 
-def test_the_dashboard_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) -> None:
-    loop = msgspec.structs.replace(RESUMED, steps_to_replay=40)
-    with job_that_reports(Heartbeat(step=43, last_step=3503, loop=loop)) as running:
+def test_the_dashboard_shows_the_epoch_and_the_step(tmp_path: Path) -> None:
+    with job_that_reports(Heartbeat(step=1540, last_step=5000, loop=IN_EPOCH_3)) as running:
 
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/jobs/job")
-            text = await page.read_until(
-                "epoch 3 (6 more to go), batch 41 of 500",
-                "step 1,540 of 5,000",
-                "repeats 40 steps before it advances",
-                "manager.enumerate(loader)",
-                "call this step 43",
-            )
+            text = await page.read_until("epoch 3 (6 more to go)", "step 1,540 of 5,000")
             # The second one is in the group's row.
             assert text.count("1,540") == 2
             (tmp_path / "loop.png").write_bytes(await page.look())

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from everstep.core.needs import Needs
 from everstep.core.node_reports import AttemptReport, MemoryReport, NodeReport, OrderKind
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status.conditions import Condition, ConditionKind
@@ -17,7 +16,7 @@ NO_REPLICA = replace(UNSTORED, conditions=(Condition(ConditionKind.REPLICA_MISSI
 
 
 class Job:
-    """The machines gpu0, gpu1 and so on, with the spares last. With `needs`, each is a group."""
+    """The machines gpu0, gpu1 and so on, with the spares last. With `needs` groups for a step, each is a group."""
 
     def __init__(self, size=2, spares=0, least=None, memory=None, needs=None, steps=5, **launched):
         self.sent = []
@@ -46,7 +45,7 @@ class Job:
         }
 
     def exclude(self, machine):
-        return exclude_node(machine, self._status, self._orders, self._needs or Needs())
+        return exclude_node(machine, self._status, self._orders, self._needs or 1)
 
 
 @pytest.mark.parametrize(
@@ -61,11 +60,10 @@ class Job:
         ({"spares": 1, "memory": NO_REPLICA}, "only copy"),
         ({"spares": 1, "memory": UNSTORED, "steps": 0}, "only copy"),
         (
-            {"size": 1, "spares": 1, "needs": Needs()},
+            {"size": 1, "spares": 1, "needs": 1},
             "no group on another node has the job's state",
         ),
-        ({"needs": Needs(groups=2)}, "need 2 groups, and it has no spare"),
-        ({"needs": Needs(group_zero=True)}, "need group 0, and it has no spare"),
+        ({"needs": 2}, "need 2 groups, and it has no spare"),
     ],
 )
 def test_an_exclusion_that_the_job_would_not_survive_is_refused(job, why):
@@ -82,8 +80,8 @@ def test_an_exclusion_that_the_job_would_not_survive_is_refused(job, why):
         {"spares": 1, "memory": UNSTORED},
         {"size": 1, "spares": 1, "memory": STORED},
         {"least": 1, "memory": replace(UNSTORED, is_resizable=True)},
-        {"needs": Needs()},
-        {"spares": 1, "needs": Needs(groups=2, group_zero=True)},
+        {"needs": 1},
+        {"spares": 1, "needs": 2},
     ],
 )
 def test_with_a_spare_or_a_way_to_shrink_only_that_node_gets_an_order(job):
@@ -111,7 +109,7 @@ def test_a_spare_leaves_without_a_restart():
         ({"spares": 1, "memory": STORED}, "gpu1", "has no spare"),
         ({"spares": 1, "memory": STORED}, "gpu2", "about to replace a node"),
         ({"spares": 2, "memory": UNSTORED}, "gpu1", "only copy"),
-        ({"spares": 2, "needs": Needs()}, "gpu1", "no group on another node"),
+        ({"spares": 2, "needs": 1}, "gpu1", "no group on another node"),
         ({"spares": 1}, "gpu7", "no node 'gpu7' runs workers of this job; its nodes: gpu1, gpu2"),
     ],
 )

@@ -16,13 +16,9 @@ OF_LIGHTHOUSE = ("--stuck-timeout=3", "--stuck-kill-timeout=4")
 
 # Only after its first ten steps is a group subject to --stuck-timeout.
 IN_GROUPS = """
-import contextlib, sys, torch, everstep as es
+import torch, everstep as es
 
-if sys.argv[1] == "converted":
-    manager, block = es.init_process_group("gloo"), contextlib.nullcontext()
-else:
-    manager = block = es.Manager()
-with block:
+with es.Manager() as manager:
     model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1))
     optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters()))
     for step in manager.steps(30):
@@ -53,11 +49,10 @@ def debug(agent):
     agent.send(f"{THINKS}\ncontinue")
 
 
-@pytest.mark.parametrize("kind", ["converted", pytest.param("native", marks=soak)])
-def test_the_other_groups_wait_for_a_rank_in_pdb(spawn, tmp_path, kind):
-    options = ("--replica-groups=auto", "--job-ranks", "--nproc-per-node=2", "--max-restarts=0")
+def test_the_other_groups_wait_for_a_rank_in_pdb(spawn, tmp_path):
+    options = ("--replica-groups=auto", "--nproc-per-node=2", "--max-restarts=0")
     path = script(tmp_path, IN_GROUPS)
-    agent = start_agent(spawn, tmp_path, *options, OF_AGENT, *OF_LIGHTHOUSE, path, kind)
+    agent = start_agent(spawn, tmp_path, *options, OF_AGENT, *OF_LIGHTHOUSE, path)
     debug(agent)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert "(Pdb) None" in agent.stdout_path.read_text()
@@ -65,9 +60,9 @@ def test_the_other_groups_wait_for_a_rank_in_pdb(spawn, tmp_path, kind):
 
 @pytest.mark.soak
 def test_a_group_waits_for_its_follower_in_pdb(spawn, tmp_path):
-    options = ("--replica-groups=2", "--job-ranks", "--nproc-per-node=2", "--max-restarts=0")
+    options = ("--replica-groups=2", "--nproc-per-node=2", "--max-restarts=0")
     path = script(tmp_path, IN_GROUPS)
-    agent = start_agent(spawn, tmp_path, *options, OF_AGENT, *OF_LIGHTHOUSE, path, "converted")
+    agent = start_agent(spawn, tmp_path, *options, OF_AGENT, *OF_LIGHTHOUSE, path)
     debug(agent)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
 

@@ -8,7 +8,6 @@ the earlier records, and stays for good:
     VERSION/stored/         what the jobs of stored_jobs.py left half way, and how they ended
     VERSION/final/          the `everstep-final-*` of a job whose export has failed
     VERSION/directories/    what the jobs of memory_jobs.py have left in their `directory`
-    VERSION/loops/          what the jobs of loop_jobs.py have left, as loop_folders.py describes
     pickled/VERSION.pt      the objects of pickled_objects.py
     unwrapped/VERSION.zip   the checkpoints of unwrapping_jobs.py
 
@@ -31,7 +30,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-import loop_folders
 import memory_directories
 import offered_answers
 import offered_commands
@@ -160,16 +158,6 @@ def write_final(folder: Path) -> None:
         forget_where_it_was_written(folder / ".metadata")
 
 
-def write_loops(folder: Path) -> None:
-    folder.mkdir()
-    shutil.copyfile(loop_folders.SCRIPT, folder / "train.py.txt")
-    for kind in loop_folders.JOBS:
-        with tempfile.TemporaryDirectory() as elsewhere:
-            folders, expected = loop_folders.leave_folders(kind, Path(elsewhere))
-            memory_directories.pack(folder / f"{kind}.tar.xz", folders)
-        (folder / f"{kind}.json").write_text(json.dumps(expected) + "\n")
-
-
 def forget_where_it_was_written(file: Path) -> None:
     """torch notes the absolute path of a checkpoint in it, and never reads that."""
     metadata = pickle.loads(file.read_bytes())
@@ -186,7 +174,6 @@ def main() -> None:
     write_manual(checkout, HERE / "last_manual")
     write_stored(folder / "stored")
     write_final(folder / "final")
-    write_loops(folder / "loops")
     memory_directories.record_all(folder / "directories")
     pickled = HERE / "pickled" / f"{folder.name}.pt"
     subprocess.run([sys.executable, HERE / "pickled_objects.py", pickled], check=True)

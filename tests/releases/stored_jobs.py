@@ -6,6 +6,7 @@ Trains until step STEPS, from what FOLDER holds if anything, and leaves its stat
 line is what the job has come to, as JSON. Each kind uses only what its release had documented.
 """
 
+import inspect
 import json
 import random
 import sys
@@ -22,7 +23,6 @@ import everstep as es
 SAMPLES = 40
 BATCH_SIZE = 4
 HAS_CHECKPOINTER = "Checkpointer" in es.__all__
-HAS_ENUMERATE = hasattr(es.Manager, "enumerate")
 
 
 def seeded_model() -> torch.nn.Module:
@@ -180,26 +180,6 @@ def of_an_exact_run(folder: Path, steps: int) -> dict[str, object]:
     raise AssertionError("the epochs are too short")
 
 
-def within_an_epoch(folder: Path, steps: int) -> dict[str, object]:
-    """The script has a loader of its own, and is stopped at a batch of its second epoch."""
-    net = seeded_model()
-    loader = DataLoader(samples(), batch_size=SAMPLES // 2, generator=torch.Generator())
-    trained = []
-    with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=0.05))
-        es.Checkpointer(manager, folder, every_steps=1000)
-        for epoch in manager.epochs(ENDS_AT // len(loader)):
-            for number, (inputs,) in manager.enumerate(loader):
-                optimizer.zero_grad()
-                (model(inputs) - epoch).square().mean().backward()
-                if result := optimizer.step():
-                    trained.append(epoch * len(loader) + number)
-                if result.step == steps:
-                    return outcome(net, first_step=trained[0])
-    raise AssertionError("the epochs are too short")
-
-
 def of_accelerate(folder: Path, epochs: int) -> dict[str, object]:
     from accelerate import Accelerator
 
@@ -292,8 +272,8 @@ def of_lightning(folder: Path, steps: int) -> dict[str, object]:
 OWN_LOOPS = {"torch-save": by_torch_save, "dcp": by_dcp}
 if HAS_CHECKPOINTER:
     OWN_LOOPS |= {"checkpointer": by_checkpointer, "stream": of_a_stream, "diloco": of_diloco}
-if HAS_ENUMERATE:
-    OWN_LOOPS |= {"exact": of_an_exact_run, "within-an-epoch": within_an_epoch}
+if "exact" in inspect.signature(es.DistributedSampler).parameters:
+    OWN_LOOPS |= {"exact": of_an_exact_run}
 TRAINERS = {"accelerate": of_accelerate, "huggingface": of_huggingface, "lightning": of_lightning}
 STOPPED_AT, ENDS_AT = 3, 8
 

@@ -7,12 +7,12 @@ import torch
 
 from tests.commands.checkpoints.conftest import everstep  # noqa: F401
 from tests.releases import loop_folders, recorded
-from tests.releases.loop_folders import FAILED, JOBS, STOPPED, run_in, unpack
+from tests.releases.loop_folders import FAILED, JOBS, STOPPED, resumed_states, run_in, unpack
 from tests.support.kit.agents import start_agent
 
 DEADLINE_S = 240.0
 RELEASES = [it for it in recorded.RELEASES if (recorded.HERE / it / "loops").is_dir()]
-QUICK = ("converted-enumerate", "native-epochs")
+QUICK = ("converted-enumerate", "converted-steps-by-rank-1", "final-of-two-groups")
 
 pytestmark = pytest.mark.parametrize("release", RELEASES)
 
@@ -55,16 +55,22 @@ def plain(value):
 
 @pytest.fixture
 def resume(release, spawn, tmp_path, monkeypatch):
-    """Return a function that trains to the end from `checkpoints`, and returns the run."""
+    """Return a function that trains to the end from `checkpoints`, and returns the job."""
     monkeypatch.chdir(tmp_path)
 
-    def run_of(kind):
-        arguments = JOBS[kind]._replace(ending="finish").arguments(loop_folders.SCRIPT)
+    def finished(kind):
+        options = [
+            "--replica-groups=auto",
+            "--nproc-per-node=2",
+            "--no-standby",
+            "--max-restarts=0",
+        ]
+        arguments = [*options, str(loop_folders.SCRIPT), JOBS[kind].style, JOBS[kind].loop]
         job = start_agent(spawn, tmp_path, *arguments, as_typed=True, OMP_NUM_THREADS="1")
         assert job.wait(DEADLINE_S) == 0, job.output()
-        return run_in(job.stdout_path.read_text())
+        return job
 
-    return run_of
+    return finished
 
 
 def assert_has_the_training(exported, stored):
@@ -93,18 +99,42 @@ def test_the_folder_of_a_stopped_job_is_exported(release, kind, export, tmp_path
 
 
 @pytest.mark.parametrize("kind", marked(STOPPED))
-def test_a_stopped_job_continues_as_its_own_release_continued_it(release, kind, resume, tmp_path):
+def test_a_native_port_continues_with_the_stored_objects(release, kind, resume, tmp_path):
     expected = unpack(release, kind, tmp_path)
+    stopped = STOPPED[kind]
+    is_by_rank_1 = stopped.ending == "rank-0-first"
+    stored = expected["stored"][is_by_rank_1]
+    # A Checkpointer has not saved what only rank 0 had registered.
+    names = [name for name in stored if name != "ema"]
 
-    run = resume(kind)
+    job = resume(kind)
 
-    assert_close(run, expected["resumed"])
-    if STOPPED[kind].ending == "stop":
-        undisturbed = expected["undisturbed"]
-        assert_close(run["steps"], undisturbed["steps"][expected["step"] :])
-        # A Checkpointer does not save what only rank 0 has registered.
-        for state, expected_state in zip(run["end"], undisturbed["end"], strict=True):
-            assert_close(state | {"ema": None}, expected_state | {"ema": None})
+    first, second = resumed_states(job.stdout_path.read_text())
+    assert only(names, first) == only(names, second) == only(names, stored)
+    assert ("no state for 'ema'" in job.output()) == (stopped.style == "converted")
+    assert ("only rank 0 had changed" in job.output()) == is_by_rank_1
+    steps = run_in(job.stdout_path.read_text())["steps"]
+    assert ("data is repeated" in job.output()) == (stopped.loop != "steps")
+    if stopped.loop == "steps":
+        assert_close(steps, expected["resumed"]["steps"])
+        return
+    assert "continues in epoch 1" in job.output()
+    for epoch in range(3):
+        batches = [batch for it in steps if it["epoch"] == epoch for batch in it["samples"]]
+        samples = sorted(sample for batch in batches for sample in batch)
+        assert samples == ([*range(16)] if epoch else [])
+
+
+@pytest.mark.soak
+def test_what_the_port_saves_resumes_as_any_checkpoint_does(release, resume, tmp_path):
+    unpack(release, "converted-enumerate", tmp_path)
+    first, second = resume("converted-enumerate"), resume("converted-enumerate")
+    ended, again = (run_in(it.stdout_path.read_text()) for it in (first, second))
+    assert again["steps"] == []
+    assert only(["model", "ema", "average"], again["end"][0]) == only(
+        ["model", "ema", "average"], ended["end"][0]
+    )
+    assert "manager.epochs()" not in second.output()
 
 
 # ---- everstep-final-*
@@ -132,16 +162,15 @@ def test_the_final_state_of_one_group_is_exported_with_rank_0s_objects(release, 
 
 
 @pytest.mark.parametrize("kind", marked(FAILED))
-def test_a_checkpointer_resumes_from_a_final_state_and_makes_no_step(
+def test_a_native_port_resumes_from_a_final_state_with_rank_0s_objects_and_makes_no_step(
     release, kind, resume, tmp_path
 ):
-    expected = unpack(release, kind, tmp_path)
+    of_rank_0, _ = unpack(release, kind, tmp_path)["stored"]
     (tmp_path / "everstep-final").rename(tmp_path / "checkpoints")
-    names = ["model", "optimizer", "scheduler", "progress"]
+    # A job without a Checkpointer has stored no unregistered object.
+    names = [name for name in of_rank_0 if name != "average"]
 
-    run = resume(kind)
+    run = run_in(resume(kind).stdout_path.read_text())
 
     assert run["steps"] == []
-    assert [only(names, it) for it in run["end"]] == [only(names, it) for it in expected["stored"]]
-    if kind == "final-of-one-group":
-        assert run["end"][0]["best"] == expected["stored"][0]["best"]
+    assert [only(names, it) for it in run["end"]] == [only(names, of_rank_0)] * 2

@@ -4,6 +4,7 @@ import pytest
 
 import everstep
 from tests.releases import recorded
+from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cold
@@ -58,6 +59,29 @@ with es.Manager() as manager:
 print("bias", net.bias.item(), es.__version__)
 """
 
+# This is a converted script, or a native one with `manager.epochs()`.
+CONVERTED = """
+import sys, time
+import torch
+import everstep as es
+
+if sys.argv[1] == "converted":
+    manager = es.init_process_group("gloo")
+else:
+    manager = es.Manager().start()
+    manager.leave_with_script()
+model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
+optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+es.Checkpointer(manager, "checkpoints", every_steps=10**9)
+for number in (manager.steps if sys.argv[1] == "converted" else manager.epochs)(10**9):
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    print("step", number, flush=True)
+    time.sleep(0.05)
+"""
+REFUSAL = f"the lighthouse runs Everstep {TODAY}, which serves no converted script"
+
 
 @pytest.fixture
 def start(spawn, tmp_path, monkeypatch):
@@ -65,6 +89,7 @@ def start(spawn, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in_memory.py").write_text(IN_MEMORY)
     (tmp_path / "in_groups.py").write_text(IN_GROUPS)
+    (tmp_path / "converted.py").write_text(CONVERTED)
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text("the token of this test")
 
@@ -97,6 +122,51 @@ def assert_trains_through_a_kill(job, version):
 def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthouse(start):
     options = ["--lighthouse", lighthouse_of("today", start), *TWO_GROUPS]
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("converted", "--job-ranks --nproc-per-node=2"),
+        pytest.param("converted", "--nproc-per-node=2 --max-restarts=3", marks=pytest.mark.soak),
+        pytest.param("converted", "--job-ranks --nnodes=1:2", marks=pytest.mark.soak),
+        pytest.param("epochs", "--replica-groups=auto --nproc-per-node=2", marks=pytest.mark.soak),
+    ],
+)
+def test_todays_lighthouse_refuses_a_converted_job_by_name_and_serves_the_next(
+    start, kind, options
+):
+    meeting = ("--lighthouse", lighthouse_of("today", start), "--no-standby")
+    job = start(
+        LAST, "run", *meeting, "--rdzv-id=converted", *options.split(), "converted.py", kind
+    )
+    assert job.wait(DEADLINE_S) == 90, job.output()
+    assert REFUSAL in " ".join(job.output().split())
+    assert_trains_through_a_kill(start(LAST, "run", *meeting, *TWO_GROUPS, "in_groups.py"), LAST)
+
+
+@pytest.mark.soak
+def test_a_converted_job_saves_and_ends_if_its_lighthouse_is_upgraded(start, tmp_path):
+    with reserved_port() as port:
+        options = ("lighthouse", f"--port={port}", "--state-dir=state")
+        old = start(LAST, *options)
+        address = old.expect_line("listening on", DEADLINE_S).split()[-1]
+        meeting = ("--lighthouse", address, "--no-standby", "--job-ranks", "--nproc-per-node=2")
+        job = start(LAST, "run", *meeting, "converted.py", "converted")
+        job.expect_line("step 20", DEADLINE_S)
+        old.kill()
+        old.wait(DEADLINE_S)
+        start("today", *options, until_teardown=True)
+        assert job.wait(DEADLINE_S) == 90, job.output()
+    assert REFUSAL in " ".join(job.output().split())
+    assert list(tmp_path.glob("checkpoints/step-*/.metadata")), job.output()
+
+
+@pytest.mark.soak
+def test_todays_workers_refuse_the_job_ranks_of_an_agent_of_the_last_release(start):
+    job = start(LAST, "run", "--job-ranks", *TWO_GROUPS, "in_groups.py", workers="today")
+    assert job.wait(DEADLINE_S) == 90, job.output()
+    assert "--job-ranks was removed" in job.output()
 
 
 @pytest.mark.soak

@@ -115,18 +115,14 @@ def test_the_command_of_the_readme_trains_two_groups(spawn: Spawner, tmp_path: P
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "options", ["", "--replica-groups auto", "--replica-groups auto --job-ranks"]
-)
-def test_the_converted_example_trains_with_each_of_its_commands(
+@pytest.mark.parametrize("options", ["", "--replica-groups auto", "--job-ranks"])
+def test_the_converted_example_is_refused_with_each_of_its_commands(
     options: str, spawn: Spawner, tmp_path: Path
 ) -> None:
-    saved = tmp_path / "checkpoint.pt"
-    script = [str(recorded.program("example-ported")), f"--checkpoint={saved}"]
-    arguments = [*options.split(), "--nproc-per-node=2", *script, "--epochs=2"]
+    arguments = [*options.split(), "--nproc-per-node=2", str(recorded.program("example-ported"))]
     job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
-    assert job.wait(DEADLINE_S) == 0, job.output()
-    assert torch.load(saved)["epoch"] == 1
+    assert job.wait(DEADLINE_S) == 90, job.output()
+    assert "was removed" in job.output()
 
 
 @pytest.mark.soak

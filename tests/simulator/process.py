@@ -46,7 +46,7 @@ class Process(Trainer):
         self._note_full_member()
         self._hand_over(self.replica.units)
         has_everything = len(self._seen) == self._world.script.units_of(self.replica.step)
-        move = self.replica.next_move(at_vote=has_everything, awaits_needed=self._awaits_needed)
+        move = self.replica.next_move(at_vote=has_everything)
         self.replica.choose_account(move, self._world.now)
         match move:
             case Build(quorum, claim):

@@ -95,9 +95,7 @@ class RankParty(GroupRank):
             self._hand_over(replica.given_in(self._try))
             if self._continue_script():
                 return False
-        return self._follow(
-            replica.next_move(at_vote=self._is_at_vote, awaits_needed=self._awaits_needed)
-        )
+        return self._follow(replica.next_move(at_vote=self._is_at_vote))
 
     @property
     def _units(self) -> int:

@@ -12,7 +12,6 @@ from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.attempts import AttemptId, Beginning, Outcome
 from everstep.core.member.group_messages import FromRank, GroupEnds
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.needs import Needs
 from everstep.core.types import Lineage, RefusalCode, natural_key
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.group_rank import GroupRank
@@ -208,13 +207,9 @@ class Script:
         self.optimizers = optimizers
         # If set, those are an epoch's steps, and the last is the empty attempt at a top.
         self.has_epochs = False
-        # If this is set, the boundaries at other steps than its multiples are in mid-epoch.
-        self.steps_per_epoch = 0
         # A stop of the job waits for such a top.
         self.stops_at_top = False
         self.loop_type = LoopMachine
-        # No step may commit without these groups (T7).
-        self.needs: Needs | None = None
         self._faults = faults
         # by the norm over all ranks of its group, before the vote
         self.clips = self._rng.random() < 0.5

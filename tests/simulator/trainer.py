@@ -374,10 +374,6 @@ class Trainer(Party):
     def _loop(self) -> EpochLoop:
         return EpochLoop(self._world.script)
 
-    @property
-    def _awaits_needed(self) -> bool:
-        return self._world.script.needs is not None
-
     def _ballot(self, objection: str) -> Ballot:
         first, samples = self._seen[0], repr(self._seen).encode()
         stage = CatchUpStage.FULL
@@ -400,8 +396,6 @@ class Trainer(Party):
             ends_iteration=terms.ends_iteration,
             holds_joiners=terms.holds_joiners,
             holds_end=terms.holds_end,
-            is_mid_epoch=terms.is_mid_epoch,
-            awaits_needed=self._awaits_needed,
             stage=stage,
         )
 
@@ -524,9 +518,6 @@ class Trainer(Party):
                 raise Violation(f"R7 {self.name} serves its state in the middle of a step")
             if self._world.script.has_epochs and self._optimizer_index:
                 raise Violation(f"T4d {self.name} serves its state in the middle of an epoch")
-            has_waited = any(quorum.members[rank].waits_for_epoch for rank in plan.source_of)
-            if has_waited and self._loop.is_mid_epoch(replica.step):
-                raise Violation(f"T4f {self.name} serves a group that waits for the next epoch")
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)
@@ -590,9 +581,6 @@ class Trainer(Party):
             self._world.checkers.applied(self.name, lineage, self.weights, units)
         elif self._world.catch_up_fault is CatchUpFault.WEIGHTS_STAY_WRONG:
             self.weights = Weights(TORN, self.weights.step)
-        needs = self._world.script.needs
-        if needs is not None and len(units[-1].batches) < needs.groups:
-            raise Violation(f"T7 step {lineage.step} commits without a group that the script needs")
         too_few = len(units[0].batches) < self._world.lighthouse.config.min_replicas
         if self._world.allows_catch_up and too_few:
             raise Violation(f"P1 step {lineage.step} commits with fewer than min_replicas")

@@ -263,7 +263,6 @@ class World:
         is_well = self.lighthouse.config.min_replicas == 1 and (
             self.ranks == 1 or not self.script.divides
         )
-        is_well = is_well and self.script.needs is None
         if is_well and "veto" not in self.faults.done and not self.script.has_epochs:
             raise Violation(f"{who} lost the computed step {step + 1}")
 

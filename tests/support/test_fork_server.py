@@ -40,7 +40,9 @@ def test_a_script_starts_and_ends_as_in_a_new_interpreter(spawn, tmp_path, monke
 
 
 def test_the_workers_of_a_launcher_are_forked_too(spawn, tmp_path, is_forked):
-    agent = start_agent(spawn, tmp_path, "--job-ranks", script(tmp_path, HAS_TORCH), as_typed=True)
+    agent = start_agent(
+        spawn, tmp_path, "--replica-groups=auto", script(tmp_path, HAS_TORCH), as_typed=True
+    )
     agent.expect_line(str(is_forked))
     assert agent.wait() == 0
 

@@ -19,14 +19,14 @@ with es.Manager() as manager:
     optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
     sampler = es.DistributedSampler(manager, range(8), batch_size=2)
     es.Checkpointer(manager, f"{sys.argv[1]}/checkpoints", every_steps=1)
-    for epoch in manager.epochs(3):
+    for step in manager.steps(3):
         optimizer.zero_grad()
         model(torch.ones(1)).sum().backward()
         optimizer.step()
 """
 
 
-def test_it_records_each_step_and_takes_no_entry_vote_for_an_abort(tmp_path):
+def test_it_records_each_step_once(tmp_path):
     (tmp_path / "steps").mkdir()
     subprocess.run([sys.executable, "-c", SCRIPT, tmp_path], cwd=tmp_path, check=True, timeout=120)
     (file,) = (tmp_path / "steps").iterdir()

@@ -169,11 +169,10 @@ def test_what_a_node_tells_the_lighthouse_of_an_exception(
 @pytest.mark.parametrize(
     ("note", "steps", "is_of_main"),
     [
-        (ScriptNote(is_main=True, needs_group_zero=True), 0, True),
         (ScriptNote(is_main=True), 5, True),
         (ScriptNote(is_main=True), 0, False),
     ],
-    ids=["a converted script's rank 0", "the first group", "group 0 before its first step"],
+    ids=["the first group", "group 0 before its first step"],
 )
 def test_a_group_counts_as_main_only_if_no_other_does_its_work(note, steps, is_of_main):
     assert told_of(ErrorKind.PROGRAMMING, steps, note).is_of_main == is_of_main

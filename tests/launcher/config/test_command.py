@@ -38,8 +38,8 @@ def test_the_help_explains_just_the_options_of_its_examples_and_is_quick(spawn: 
     assert len(text.splitlines()) <= 2 * SCREEN_LINES
     examples, _, rest = text.partition("Options for a first job:")
     commands = re.findall(r"^  everstep run (.*)", examples.replace("\\\n", ""), re.MULTILINE)
-    uses_job_ranks = ["job_ranks" in parse(it.split(), "everstep run") for it in commands]
-    assert uses_job_ranks == [False, False, True]
+    has_groups = ["replica_groups" in parse(it.split(), "everstep run") for it in commands]
+    assert has_groups == [False, False, True]
     assert "in-memory checkpoints" in examples.partition("  everstep run")[0]
     assert "in-memory checkpoints" in " ".join(rest.split())
     explained = set(re.findall(r"^  (--[\w-]+)", rest, flags=re.MULTILINE))

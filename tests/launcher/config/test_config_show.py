@@ -74,7 +74,7 @@ def test_options_that_contradict_each_other_are_shown_as_given_with_a_warning(ca
         "--replica-groups {}",
         "--replica-group-id a --num-replica-groups {}",
         "--replica-groups auto --nproc-per-node {}",
-        "--job-ranks --nnodes {}:9000 --lighthouse localhost:1",
+        "--replica-groups auto --nnodes {}:9000 --lighthouse localhost:1",
     ],
 )
 def test_more_groups_than_can_train_together_are_refused(options):

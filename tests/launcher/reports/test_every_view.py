@@ -1,4 +1,4 @@
-"""Each failure that the manual lists shows in every view, in an unchanged and a converted script."""
+"""Each failure that the manual lists shows in every view, in an unchanged script and a native loop."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ from tests.support.webhook import webhook
 
 # A worker obeys the file that has its node's name, once.
 UNCHANGED = """
-import datetime, os, pathlib, signal, sys, threading, time
+import os, pathlib, signal, sys, threading, time
 import torch
 import torch.distributed as dist
 
@@ -39,10 +39,9 @@ for step in range(1_000_000):
     optimizer.step()
     time.sleep(0.05)
 """
-CONVERTED = (
+NATIVE = (
     UNCHANGED.replace("as dist\n", "as dist\nimport everstep as es\n")
-    .replace("dist.init_process_group(", "manager = es.init_process_group(")
-    .replace('"gloo"', '"gloo", timeout=datetime.timedelta(seconds=20)')
+    .replace('dist.init_process_group("gloo")', "manager = es.Manager().start()")
     .replace("torch.nn.parallel.DistributedDataParallel(", "es.DistributedDataParallel(manager, ")
     .replace(
         "for step in range(", "optimizer = es.Optimizer(manager, optimizer)\nfor step in range("
@@ -108,16 +107,16 @@ def on_dashboard(lighthouse):
 
 def cases():
     for fault in (*OF_WORKER, *OF_NODE):
-        for kind in ("unchanged", "converted"):
+        for kind in ("unchanged", "native"):
             is_the_promise = (fault, kind) == ("node is killed", "unchanged")
             yield pytest.param(fault, kind, marks=() if is_the_promise else pytest.mark.soak)
 
 
 @pytest.mark.parametrize(("fault", "kind"), list(cases()))
 def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fault, kind):
-    is_converted = kind == "converted"
-    path = script(tmp_path, CONVERTED if is_converted else UNCHANGED, "train.py")
-    options = ("--job-ranks",) if is_converted else ("--restart-on-hang",)
+    is_native = kind == "native"
+    path = script(tmp_path, NATIVE if is_native else UNCHANGED, "train.py")
+    options = ("--replica-groups=auto",) if is_native else ("--restart-on-hang",)
     # The status cuts its rows to this width.
     monkeypatch.setenv("COLUMNS", "300")
     address = lighthouse.url.removeprefix("http://")
@@ -138,7 +137,7 @@ def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fa
         if fault in OF_WORKER:
             (tmp_path / "order").write_text(OF_WORKER[fault][0])
             (tmp_path / "order").rename(tmp_path / "birch")
-            cause, spares = OF_WORKER[fault][1 + is_converted], "1 spare left"
+            cause, spares = OF_WORKER[fault][1 + is_native], "1 spare left"
         else:
             if fault == "node is killed":
                 birch.kill()
@@ -165,7 +164,7 @@ def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fa
             assert re.search(f"{cause}.*; {spares}", stderr_of(alder))
             assert spares in told(hook, "no-spare-left")
             told(hook, "node-lost")
-        if not is_converted:
+        if not is_native:
             assert re.search(cause, told(hook, "resumed"))
         elif fault in OF_WORKER:
             # The other group has trained on, and nothing needs a repair.

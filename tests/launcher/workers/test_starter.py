@@ -160,18 +160,6 @@ def test_a_standby_that_may_have_started_cuda_is_not_taken_for_other_gpus(
     starter.close()
 
 
-def test_a_standby_whose_modules_have_read_other_ranks_makes_room_for_one_with_job_ranks(scripts):
-    settings = Standbys(count=1, preload=(), users_modules=("json",), after_s=3600.0)
-    starter = Starter(standbys=settings)
-    job_ranks = {"RANK": "1", "WORLD_SIZE": "2", "EVERSTEP_GROUP_SIZE": "1"}
-    for prepared_with in ({"RANK": "0", "WORLD_SIZE": "1"}, job_ranks):
-        starter.standbys.load(environment(**prepared_with))
-        (standby,) = starter.standbys.pids
-        with Worker(starter, scripts.script("print(1)", **job_ranks)) as worker:
-            assert (worker.pid == standby) == (prepared_with is job_ranks)
-    starter.close()
-
-
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
     scripts: Scripts, number: int

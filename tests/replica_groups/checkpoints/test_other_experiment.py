@@ -132,14 +132,15 @@ import everstep as es
 from tests.support.kit.loop import make_step, sgd, wrap
 
 folder, rate, end = sys.argv[1:]
-manager = es.init_process_group("gloo")
+manager = es.Manager().start()
+manager.leave_with_script()
 net = torch.nn.Linear(4, 1)
 model, optimizer = wrap(manager, net, sgd(net, float(rate)))
 es.Checkpointer(manager, folder)
 for _ in manager.steps(3):
     make_step(model, optimizer, torch.ones(4))
 if end == "loop":
-    for _ in manager.steps(2):
+    for _ in manager.steps(5):
         with torch.no_grad():
             model(torch.ones(4))
         make_step(model, optimizer, torch.ones(4))
@@ -148,8 +149,13 @@ if end == "export" and manager.rank == 0:
 """
 
 
-def test_a_converted_script_exits_with_90_unless_it_has_a_further_loop(spawn, tmp_path):
-    command = ["--job-ranks", "--nproc-per-node=2", script(tmp_path, WITHOUT_BLOCK), str(tmp_path)]
+def test_a_script_without_a_block_exits_with_90_unless_it_has_a_further_loop(spawn, tmp_path):
+    command = [
+        "--replica-groups=auto",
+        "--nproc-per-node=2",
+        script(tmp_path, WITHOUT_BLOCK),
+        str(tmp_path),
+    ]
     for words, code in (
         ("0.1 export", 0),
         ("0.2 export", 90),

@@ -122,22 +122,3 @@ def test_the_first_groups_nan_reaches_no_other_groups_validation():
 def test_no_rank_of_any_group_keeps_a_nan(victim, batches):
     for layer in run_groups(2, one_rank_meets_nan, victim, on=Processes(ranks=2)):
         assert_has_seen(layer, *[GOOD] * batches)
-
-
-def converted_script(_manager, _group):
-    manager = es.init_process_group("gloo")
-    net, training = set_up(manager)
-    saved = []
-    for _ in manager.epochs(2):
-        for x in (GOOD, BAD):
-            scaled_step(*training, x)
-        saved.append(copy.deepcopy(net.right))
-    torch.distributed.destroy_process_group()
-    return saved
-
-
-@pytest.mark.soak
-def test_a_converted_script_saves_no_nan_after_an_epoch_whose_last_step_was_skipped():
-    for first, second in run_groups(2, converted_script, on=Processes(has_manager=False)):
-        assert_has_seen(first, GOOD)
-        assert_has_seen(second, GOOD, GOOD)

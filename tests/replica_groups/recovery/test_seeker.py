@@ -2,15 +2,12 @@
 
 import collections
 import dataclasses
-import os
 import threading
 
 import numpy as np
 import pytest
 import torch
 
-from everstep.core.loop.position import LoaderState
-from everstep.replica_groups.data.own_loader import OwnLoader
 from everstep.state.batch_checksum import UNKNOWN, checksum_of
 from everstep.state.packing import pack
 from everstep.state.seeker import Bookmark, Seeker
@@ -35,10 +32,14 @@ UNREADABLE = {
 }
 
 
+def read_up_to(seeker, position):
+    while seeker.position < position:
+        seeker.read()
+
+
 @pytest.mark.parametrize("saves_buffer", [True, False])
-@pytest.mark.parametrize("reopens", [True, False])
 @pytest.mark.parametrize("kind", READABLE | UNREADABLE)
-def test_batches_of_a_custom_class_continue_where_they_stopped(kind, reopens, saves_buffer):
+def test_batches_of_a_custom_class_continue_where_they_stopped(kind, saves_buffer):
     def open_loader():
         batches = list(map((READABLE | UNREADABLE)[kind], range(40)))
         return ShuffledStream(batches, saves_buffer=saves_buffer)
@@ -46,32 +47,28 @@ def test_batches_of_a_custom_class_continue_where_they_stopped(kind, reopens, sa
     def rest_of(seeker):
         return [int(batch.number) for (batch,) in iter(seeker.read, [])]
 
-    first, second = (Seeker(open_loader(), reopen=open_loader if reopens else None) for _ in "12")
-    first.skip_to(10)
+    first, second = (Seeker(open_loader, batches_per_read=1) for _ in "12")
+    read_up_to(first, 10)
     first.read(takes_bookmark=True)
-    assert second.go_to(first.bookmark)
+    second.go_to(first.bookmark)
     assert (second.bookmark is not None) == (saves_buffer and kind in READABLE)
-    second.skip_to(11)
+    read_up_to(second, 11)
     assert rest_of(second) == rest_of(first)
 
 
-class Endless:
-    """Each pass takes the next 20 batches of one stream. Its state lacks those in its buffer."""
+class Counting:
+    """Yields one batch for each number from its position on, and counts them."""
 
-    def __init__(self, make_batch, buffered=0):
-        self._buffered = buffered
+    def __init__(self, make_batch):
         self._make_batch = make_batch
         self.position = 0
         self.loads = 0
 
     def __iter__(self):
-        buffer = []
-        for _ in range(20 - self.position % 20):
+        while True:
             self.position += 1
             self.loads += 1
-            buffer.append(self.position - 1)
-            if len(buffer) > self._buffered:
-                yield self._make_batch(buffer.pop(0))
+            yield self._make_batch(self.position - 1)
 
     def state_dict(self):
         return {"position": self.position}
@@ -82,23 +79,14 @@ class Endless:
 
 @pytest.mark.parametrize("kind", READABLE | UNREADABLE)
 def test_a_bookmark_without_checksums_as_release_0_6_stored_it_leads_to_its_batch(kind):
-    bookmark = Bookmark(15, pack({"position": 55}), UNKNOWN, UNKNOWN)
-    seeker = Seeker(Endless((READABLE | UNREADABLE)[kind]))
-    assert seeker.go_to(bookmark)
-    seeker.skip_to(15)
-    assert seeker.read()[0].number == 55
-    assert seeker.bookmark == bookmark
-    assert kind in UNREADABLE or seeker.loader.loads == 2
-
-
-@pytest.mark.parametrize("checksums", [(UNKNOWN, UNKNOWN), (1, 2)])
-@pytest.mark.parametrize(("position", "expected"), [(12, 10), (52, 52)])
-def test_an_incomplete_state_is_loaded_only_if_reading_forward_leads_elsewhere(
-    checksums, position, expected
-):
-    loader = OwnLoader(Endless(lambda number: Batch(number, os.urandom(8)), buffered=2))
-    assert loader.seek(10, LoaderState(0, 10, pack({"position": position}), checksums))
-    assert loader.read()[0].number == expected
+    bookmark = Bookmark(15, pack({"position": 15}), UNKNOWN)
+    seeker = Seeker(lambda: Counting((READABLE | UNREADABLE)[kind]), batches_per_read=1)
+    seeker.go_to(bookmark)
+    read_up_to(seeker, 15)
+    assert seeker.read()[0].number == 15
+    assert (seeker.bookmark, seeker.loader.loads) == (
+        (bookmark, 1) if kind in READABLE else (None, 16)
+    )
 
 
 def test_a_batch_that_refers_to_itself_has_no_checksum():

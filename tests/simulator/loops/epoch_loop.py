@@ -1,6 +1,6 @@
 """Gives a rank of the virtual world the loop's machine, which says what its votes admit."""
 
-from everstep.core.loop.kinds import RANGE_BATCHES, RANGE_STEPS, Start
+from everstep.core.loop.kinds import STEPS, Start
 from everstep.core.loop.phases import Phase
 from everstep.core.loop.step_kinds import FIRST_OPTIMIZER, ONLY_REDUCTIONS
 
@@ -11,7 +11,7 @@ class EpochLoop:
     def __init__(self, script):
         self._script = script
         self._machine = script.loop_type()
-        self._machine.loop_opens(RANGE_STEPS)
+        self._machine.loop_opens(STEPS)
 
     @property
     def _step_kind(self):
@@ -27,9 +27,4 @@ class EpochLoop:
         if self._machine.phase is Phase.AT_BOUNDARY:
             self._machine.boundary_passed()
         if is_boundary:
-            self._machine.iteration_starts(
-                Start(RANGE_BATCHES if self.is_mid_epoch(step) else RANGE_STEPS)
-            )
-
-    def is_mid_epoch(self, step):
-        return bool(self._script.steps_per_epoch and step % self._script.steps_per_epoch)
+            self._machine.iteration_starts(Start(STEPS, step))

@@ -8,7 +8,7 @@ from everstep.core.loop import kinds
 from everstep.core.loop.kinds import Start
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import Action, Phase
-from everstep.core.loop.position import Range, position_in
+from everstep.core.loop.position import position_in
 from everstep.core.loop.step_kinds import ONLY_REDUCTIONS
 
 EPOCHS = 3
@@ -57,19 +57,14 @@ class VirtualScript:
     def run(self, state=None, *, is_from_checkpoint=False):
         """Return False if the script was stopped."""
         loop = self._loop
-        is_range = self._habits.loop in ("epochs", "enumerate", "only enumerate")
         kind = {"steps": kinds.STEPS, "shards": kinds.DRAWS}.get(self._habits.loop)
-        loop.loop_opens(kinds.RANGE_EPOCHS if is_range else kind or kinds.SAMPLER_EPOCHS)
-        if is_range:
-            loop.first_range_begins(Range("epoch", "", 0, EPOCHS))
+        loop.loop_opens(kind or kinds.SAMPLER_EPOCHS)
         if state is not None:
             position = position_in({"place": state.position}, is_from_checkpoint=is_from_checkpoint)
             loop.state_loaded(position, is_within_step=False)
             self.effects, self.steps, self._cursor = state.effects.copy(), state.steps, state.cursor
         try:
-            if is_range:
-                self._over_range()
-            elif kind is None:
+            if kind is None:
                 self._over_sampler()
             else:
                 self._over_steps(kind)
@@ -87,37 +82,10 @@ class VirtualScript:
         while (number := self.steps if number is None else number) < EPOCHS * BATCHES:
             self._start(Start(kind, number))
             for index in range(self._habits.accumulates):
-                self._iterate(index, None)
+                self._iterate(index)
             number = None
         self._end_reductions()
         self._loop.loop_ends(kind)
-        self._perform()
-
-    def _over_range(self):
-        loop = self._loop
-        loop.range_begins(loop.position.ranges[0], 0, may_be_edited=False)
-        first_epoch = loop.position.number
-        for epoch in range(first_epoch, EPOCHS):
-            self._start(Start(kinds.RANGE_EPOCHS, epoch, is_first=epoch == first_epoch))
-            self._head()
-            first = loop.position.batch if loop.is_before_position else 0
-            for index in range(first, BATCHES):
-                if self._habits.loop != "epochs":
-                    self._start(
-                        Start(kinds.RANGE_BATCHES, epoch, 1, index, is_first=index == first)
-                    )
-                if self._habits.continues and index == 2:
-                    continue
-                self._iterate(index, (epoch, index))
-                if self._habits.breaks and index == 3:
-                    break
-            else:
-                if self._habits.loop != "epochs":
-                    self._end_batches()
-            self._tail(epoch)
-        if first_epoch < EPOCHS:
-            self._start(Start(kinds.RANGE_EPOCHS, EPOCHS))
-        loop.range_ends(EPOCHS)
         self._perform()
 
     def _over_sampler(self):
@@ -131,7 +99,7 @@ class VirtualScript:
                 self._start(Start(kinds.DRAWS, epoch, 1, sampler="sampler"))
                 self._drawn = self._habits.accumulates
                 for index in range(self._habits.accumulates):
-                    self._iterate(index, None)
+                    self._iterate(index)
                 needs_loss = False
             self._end_batches()
             self._tail(epoch)
@@ -143,7 +111,7 @@ class VirtualScript:
     def _head(self):
         self.effects["head"] += 1
 
-    def _iterate(self, index, batch):
+    def _iterate(self, index):
         habits = self._habits
         is_last = (index + 1) % habits.accumulates == 0
         self.effects["batch"] += 1
@@ -153,17 +121,15 @@ class VirtualScript:
                 self._begin_step()
                 self._loop.forward_begins()
             if is_last or (habits.is_wrapped and not habits.has_no_sync):
-                self._reduce(
-                    ("gradients", step_kind, index, batch), is_of_gradients=habits.is_wrapped
-                )
+                self._reduce(("gradients", step_kind, index), is_of_gradients=habits.is_wrapped)
             if is_last:
                 self._vote(step_kind)
                 self.effects[f"after {step_kind}"] += 1
         if is_last and habits.reduces_loss:
-            self._reduce(("loss", batch))
+            self._reduce(("loss",))
             self.effects["log"] += 1
         if is_last and habits.validates == "within" and self.steps % 3 == 0:
-            self._validate(batch)
+            self._validate(None)
 
     def _tail(self, epoch):
         self.effects["before validation"] += 1
@@ -193,8 +159,7 @@ class VirtualScript:
         self._perform()
         if is_boundary and loop.is_entry_vote_due:
             self._vote(ONLY_REDUCTIONS, is_entry_vote=True)
-        if not start.kind.is_range:
-            self._end_reductions()
+        self._end_reductions()
         self._begin_step()
         if is_boundary:
             loop.boundary_passed()
@@ -236,7 +201,7 @@ class VirtualScript:
     def _vote(self, step_kind, *, is_entry_vote=False):
         loop = self._loop
         self._before_collective(("vote", step_kind))
-        if is_entry_vote and loop.position.family != "range":
+        if is_entry_vote:
             # An undisturbed run has no such vote, and nothing depends on it.
             self.collectives.pop()
         loop.vote_begins(step_kind)

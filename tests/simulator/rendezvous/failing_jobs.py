@@ -163,7 +163,7 @@ class _Node(Agent):
             return
         self._is_running = False
         is_main = self._name == self._world.story.main
-        note = ScriptNote(raised_in_step=step, is_main=is_main, needs_group_zero=is_main)
+        note = ScriptNote(raised_in_step=step, is_main=is_main)
         how = {"signal": 9}
         if kind is not None:
             error = events.ScriptError(kind=kind, type_and_line=kind.name, note=note)

@@ -187,7 +187,6 @@ class Node:
             has_joined=True,
             ended_at=None if is_in_loop else LAST_STEP,
             owes_iteration=is_in_loop,
-            needs_group_zero=True,
             final_state=StateSource.KEPT
             if is_first and self.group == STATE_HOLDER
             else StateSource.NONE,

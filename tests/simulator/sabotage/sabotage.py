@@ -176,7 +176,7 @@ class ForgetsItsUnits(Replica):
 class ClaimsNoUnits(Replica):
     """H19: it does not tell the others what its script was given."""
 
-    def next_move(self, *, at_vote: bool = False, awaits_needed: bool = False) -> Move:
+    def next_move(self, *, at_vote: bool = False) -> Move:
         move = super().next_move(at_vote=at_vote)
         if isinstance(move, Build):
             return Build(move.quorum, Claim(move.claim.lineage, move.claim.attempt))

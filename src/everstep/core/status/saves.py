@@ -49,7 +49,7 @@ class Saves:
 
     def inherit(self, previous: Saves, now: float) -> None:
         """Keep the previous history's failure, since a restart of the job repairs no storage."""
-        why = previous._failure_of_writer(now)
+        why = previous.failure(now)
         self._inherited = previous._inherited or ((previous.folder, why) if why else None)
 
     def record_heartbeat(self, beat: Heartbeat, now: float) -> None:

@@ -109,7 +109,7 @@ class OpenShard:
         """Make the loader, and seek as close to the first uncommitted batch as it allows."""
         if self._is_past_end(self.committed):
             return
-        seeker = Seeker(open_loader(), reopen=open_loader, batches_per_read=self._ranks)
+        seeker = Seeker(open_loader, batches_per_read=self._ranks)
         self._seeker = seeker
         if state is not None and has_state_dict(seeker.loader):
             self._is_loading_state = True

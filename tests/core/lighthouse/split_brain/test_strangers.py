@@ -12,7 +12,7 @@ from everstep.core.lighthouse.lighthouse import (
 )
 from everstep.core.member.replica_events import AskToLeave, ReadyToJoin
 from everstep.core.member.replica_state import LISTS_KEPT_MAX
-from everstep.core.messages import AskSetupHost, Hello, JournalRecord, Refused, Send
+from everstep.core.messages import Hello, JournalRecord, Refused, Send
 from everstep.core.rendezvous.node_messages import WorkerEnded
 from everstep.core.types import Lineage, RefusalCode
 from tests.core.lighthouse.split_brain.staged_job import (
@@ -541,19 +541,3 @@ def test_a_leaver_whose_last_vote_never_returns_ends_with_its_grace_period():
     assert not leaver.is_frozen
     job.do("wait 2")
     assert leaver.is_frozen
-
-
-def test_a_replacement_in_its_setup_ends_the_wait_for_its_group() -> None:
-    job = Job("a", "b")
-    trained = job.held("b")
-    job.blackout(DELETED, dead="a")
-    job.do("wait 11")
-    job.ask("b")
-    assert job.status["quorum"] is None
-    assert "everstep drain" in job.status["waits"]
-    assert "new-history" not in job.status["waits"]
-    job.lighthouse.receive(LinkMessage(1000, AskSetupHost("host:2", "a")), job.now)
-    job.ask("b")
-    job.do("wait 3")
-    assert job.status["quorum_members"] == ["b#2"]
-    assert job.held("b") == trained

@@ -1,4 +1,4 @@
-"""Everstep's loops know their boundaries, and tell each other apart."""
+"""Everstep's loops know their boundaries."""
 
 import random
 import subprocess
@@ -8,9 +8,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.core.loop.position import Position, Range
-from everstep.core.loop.same_loop import index_among
-from tests.support.kit.groups import Crash, run_groups
+from tests.support.kit.groups import run_groups
 from tests.support.kit.loop import assert_same_weights, make_step, wrap
 from tests.support.kit.rejoins import with_a_rejoin
 
@@ -57,7 +55,6 @@ def by_sampler(manager):
 
 data = torch.ones(3, 1)
 assert not train(lambda manager: (data for _ in manager.steps(3)))
-assert not train(lambda manager: (x for _ in manager.epochs(2) for _, x in manager.enumerate(data)))
 assert not train(by_sampler)
 assert train(lambda manager: data)
 """
@@ -87,52 +84,19 @@ def test_a_stop_waits_for_the_top_so_that_the_resume_computes_no_step_twice(tmp_
     assert steps[0] == list(range(len(steps[0])))
 
 
-def test_a_resumed_script_that_skips_its_warm_up_enters_the_main_loop():
-    saved = {"epoch": 0}
-
-    def script(manager, group):
-        net = torch.nn.Linear(1, 1)
-        model, optimizer = wrap(manager, net)
-        start = saved["epoch"] * (group == 0)
-        for stop in (2, 8) if start < 2 else (8,):
-            for epoch in manager.epochs(max(start, 2) if stop > 2 else start, stop):
-                if (group, epoch, start) == (0, 4, 0):
-                    saved["epoch"] = epoch
-                    raise Crash
-                make_step(model, optimizer, torch.ones(1))
-        return net.state_dict()
-
-    assert_same_weights(run_groups(2, script, min_replicas=2))
-
-
-def epochs(start, stop, name=""):
-    return Range("epoch", name, start, stop)
-
-
-@pytest.mark.parametrize(
-    ("own", "ranges", "number", "expected"),
-    [
-        (epochs(0, 2), [epochs(0, 2), epochs(2, 40)], 5, 0),
-        (epochs(5, 40), [epochs(0, 2), epochs(2, 40)], 5, 1),
-        (epochs(3, 13), [epochs(0, 10)], 4, 0),
-        (epochs(0, 5), [epochs(0, 5), epochs(0, 5)], 3, 0),
-        (epochs(0, 5, "b"), [epochs(0, 5, "a"), epochs(0, 5, "b")], 3, 1),
-        (epochs(3, 5), [epochs(0, 5), epochs(0, 5)], 3, "cannot tell"),
-        (epochs(2, 40), [epochs(0, 2)], 2, "avoid resuming in the wrong loop"),
-        (epochs(0, 2), [epochs(20, 40)], 25, "avoid resuming in the wrong loop"),
-    ],
-)
-def test_a_loop_is_known_by_its_stop_or_name_or_else_refused(own, ranges, number, expected):
-    found = index_among(own, Position("range", number, ranges=ranges), 0, may_be_edited=False)
-    assert found == expected if isinstance(expected, int) else expected in found.why
-
-
 def test_a_checkpoint_fits_a_loop_that_the_user_has_made_longer(tmp_path):
     for stop in (2, 4):
         with es.Manager() as manager:
             model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
             es.Checkpointer(manager, tmp_path)
-            numbers = [
-                n for n in manager.epochs(stop) if make_step(model, optimizer, torch.ones(1))
-            ]
+            numbers = [n for n in manager.steps(stop) if make_step(model, optimizer, torch.ones(1))]
     assert numbers == [2, 3]
+
+
+def test_steps_begin_at_the_scripts_own_step():
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
+        steps = [it for it in manager.steps(40, 42) if make_step(model, optimizer, torch.ones(1))]
+        assert steps == [40, 41]
+        with pytest.raises(es.ConfigError, match="has already joined the job at step 42"):
+            manager.steps(50, 60)

@@ -7,12 +7,11 @@ import shutil
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 import everstep as es
 from tests.support.kit.groups import run_groups
 from tests.support.kit.loop import sgd, wrap
-from tests.support.kit.rejoins import said
 
 EPOCHS = 2
 BATCHES = 4
@@ -35,10 +34,9 @@ class Script:
         manager.register("average", self.average)
         manager.register_state_dict_fn("counts", self.counts.update, lambda: self.counts)
         es.Checkpointer(manager, folder)
-        self.sampler = DistributedSampler(DATA, num_replicas=2, rank=group)
-        self.loader = DataLoader(DATA, batch_size=4, sampler=self.sampler)
+        self.sampler = es.DistributedSampler(manager, DATA, batch_size=8 // manager.world_size)
+        self.loader = DataLoader(DATA, batch_sampler=self.sampler)
         self.points = 0
-        self.steps_computed = 0
         self._stops_at = stops_at
 
     def point(self):
@@ -52,7 +50,6 @@ class Script:
         self.model(x).sub(x[:, :2]).square().mean().backward()
 
     def step(self):
-        self.steps_computed += 1
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.average.weight.lerp_(self.net[0].weight.detach(), 0.5)
@@ -64,9 +61,8 @@ class Script:
         self.manager.allreduce(torch.ones(1)).wait()
 
     def epochs(self):
-        for epoch in self.manager.epochs(EPOCHS):
+        for _ in self.sampler.epochs(EPOCHS):
             self.counts["epochs"] += 1
-            self.sampler.set_epoch(epoch)
             yield
             self.scheduler.step()
             self.reduce()
@@ -84,29 +80,19 @@ class Script:
         }
 
 
-def with_enumerate(script):
+def by_batches(script):
     for _ in script.epochs():
-        for _, x in script.manager.enumerate(script.loader):
+        for x in script.sampler.batches(script.loader):
             script.backward(x)
             script.step()
 
 
 def with_accumulation(script):
     for _ in script.epochs():
-        for i, x in script.manager.enumerate(script.loader):
-            script.backward(x)
-            if i % 2:
-                script.step()
-
-
-def without_enumerate(script):
-    for _ in script.epochs():
-        for x in script.loader:
-            script.backward(x)
+        for x in script.sampler.batches(script.loader):
+            for half in x.chunk(2):
+                script.backward(half)
             script.step()
-            # A counter that ran ahead in the replay would end the epoch too soon.
-            if script.counts["steps"] % BATCHES == 0:
-                break
 
 
 def several_steps_in_an_iteration(script):
@@ -118,7 +104,7 @@ def several_steps_in_an_iteration(script):
         script.counts["validations"] += 1
 
 
-LOOPS = [with_enumerate, with_accumulation, without_enumerate, several_steps_in_an_iteration]
+LOOPS = [by_batches, with_accumulation, several_steps_in_an_iteration]
 
 
 def run(loop, folder, groups, stops_at=None):
@@ -155,7 +141,7 @@ def test_a_stop_anywhere_and_a_resume_give_what_an_undisturbed_run_gives(loop, s
 
 
 @pytest.mark.parametrize(
-    "loop", [with_enumerate, *(pytest.param(it, marks=pytest.mark.soak) for it in LOOPS[1:])]
+    "loop", [by_batches, *(pytest.param(it, marks=pytest.mark.soak) for it in LOOPS[1:])]
 )
 def test_each_object_has_one_update_for_each_step_after_many_short_allocations(loop, tmp_path):
     undisturbed = run(loop, tmp_path / "undisturbed", 2).final
@@ -165,19 +151,6 @@ def test_each_object_has_one_update_for_each_step_after_many_short_allocations(l
     # One group may leave a step before the other, so the weights differ.
     names = ("batches", "steps", "validations", "epochs", "job", "rate")
     assert [final[name] for name in names] == [undisturbed[name] for name in names]
-
-
-def test_a_replay_of_an_epoch_names_the_line_that_spares_it(tmp_path, caplog):
-    run(without_enumerate, tmp_path, 1, stops_at=5)
-    assert run(without_enumerate, tmp_path, 1).steps_computed == EPOCHS * BATCHES
-    (warning,) = said(caplog, "its first 3 steps are recomputed")
-    assert "manager.enumerate(loader)" in warning
-
-
-def test_the_line_may_be_added_between_a_stop_and_the_resume(tmp_path):
-    run(without_enumerate, tmp_path / "job", 1, stops_at=5)
-    undisturbed = run(with_enumerate, tmp_path / "undisturbed", 1)
-    assert run(with_enumerate, tmp_path / "job", 1).final == undisturbed.final
 
 
 def test_a_loop_without_tops_resumes_with_no_replay_that_would_set_its_objects_back(tmp_path):

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import time
 
 import pytest
 import torch
@@ -36,7 +37,7 @@ def our_loader(manager):
 @pytest.mark.parametrize(
     ("read", "words"),
     [
-        (own_loader, ["manager.enumerate(loader)"]),
+        (own_loader, ["es.DistributedSampler"]),
         (own_generator, ["uses its own data loader"]),
         (our_sampler, []),
         (our_loader, []),
@@ -90,3 +91,26 @@ def test_inner_steps_on_gradients_that_ddp_would_not_average_are_named_once(way,
     assert gradients == ((0.0, 1.0) if way == "no_sync" else (0.5, 0.5))
     assert weights[0] == weights[1]
     assert len(said(caplog, "this SGD is not wrapped")) == (way == "inner module")
+
+
+class Sleepy(torch.utils.data.Dataset):
+    """Its first worker is the slower one."""
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        if torch.utils.data.get_worker_info().id == 0:
+            time.sleep(0.02)
+        return torch.tensor([float(index)])
+
+
+def test_a_sampler_gets_its_batches_in_order_from_a_loader_that_would_not_keep_it(caplog):
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
+        sampler = es.DistributedSampler(manager, Sleepy(), batch_size=1, shuffle=False)
+        loader = DataLoader(Sleepy(), batch_sampler=sampler, num_workers=2, in_order=False)
+        seen = [int(x) for x in sampler.batches(loader) if make_step(model, optimizer, x / 16)]
+    assert seen == list(range(16))
+    assert not loader.in_order
+    assert said(caplog, "in_order=False")

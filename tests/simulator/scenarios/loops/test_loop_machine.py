@@ -2,7 +2,6 @@
 
 import pytest
 
-from everstep.core.loop.kinds import RANGE_EPOCHS
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Event, Phase
 from tests.replica_groups.generated_scripts.habits import Habits
@@ -53,8 +52,10 @@ def test_each_line_has_its_effect_once_and_all_make_the_same_collectives(find, s
 
 
 class HasBoundariesAmidAccumulation(LoopMachine):
-    def is_boundary(self, start):
-        return self.phase is Phase.RUNNING
+    def iteration_starts(self, start):
+        self._has_stepped = True
+        self.since_vote.has_gradients = False
+        return super().iteration_starts(start)
 
 
 class KeepsWhatAReplayDoes(LoopMachine):
@@ -67,8 +68,7 @@ class ResumesAfterTheEpochsEnd(LoopMachine):
 
     def batches_end(self):
         super().batches_end()
-        if self.kind.family != RANGE_EPOCHS.family:
-            self._leave_boundaries()
+        self._leave_boundaries()
 
 
 @pytest.mark.parametrize(

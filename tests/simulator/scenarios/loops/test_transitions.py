@@ -2,14 +2,13 @@
 
 import pytest
 
-from everstep.core.loop.kinds import RANGE_EPOCHS, Start
+from everstep.core.loop.kinds import DRAWS, SAMPLER_EPOCHS, Start
 from everstep.core.loop.machine import EVICTED_STEPS_MAX, LoopMachine
 from everstep.core.loop.phases import TRANSITIONS, Action, Phase
-from everstep.core.loop.position import Offset, Position, Range
+from everstep.core.loop.position import Offset, Position
 from everstep.core.loop.step_kinds import FIRST_OPTIMIZER
 
-LOOP = Range("epochs", stop=9)
-# A loaded state is always from this epoch of the script's second loop.
+# A loaded state is always from this epoch.
 EPOCH = 3
 
 
@@ -25,18 +24,18 @@ class RecordingMachine(LoopMachine):
 
 def loads(**fields):
     def load(machine):
-        position = Position(RANGE_EPOCHS.family, EPOCH, ranges=[LOOP, LOOP], **fields)
+        position = Position(DRAWS.family, EPOCH, sampler="sampler", **fields)
         machine.state_loaded(position, is_within_step=False)
 
     return load
 
 
 def starts(epoch):
-    return lambda machine: machine.iteration_starts(Start(RANGE_EPOCHS, epoch))
+    return lambda machine: machine.iteration_starts(Start(SAMPLER_EPOCHS, epoch, sampler="sampler"))
 
 
-def begins_first_loop(machine):
-    machine.range_begins(LOOP, 0, may_be_edited=False)
+def ends(machine):
+    machine.loop_ends(SAMPLER_EPOCHS)
 
 
 def begins_step(machine):
@@ -48,9 +47,6 @@ def steps(machine):
     machine.on_step_decided(FIRST_OPTIMIZER, is_committed=False, is_entry_vote_due=False)
 
 
-sets_up = LoopMachine.setup_begins
-prepares = LoopMachine.prepares
-joins = LoopMachine.joins
 defers = LoopMachine.defer
 is_evicted = LoopMachine.note_evicted
 recovers = loads()
@@ -59,10 +55,6 @@ resumes = loads(is_live=False)
 
 def resumes_after_a_step(machine):
     loads(is_live=False, offset=Offset(steps=1))(machine)
-
-
-def is_awaited_at_a_step(machine):
-    loads(offset=Offset(steps=1), is_entry_vote_due=True)(machine)
 
 
 def resumes_after_a_reduction(machine):
@@ -74,13 +66,10 @@ earlier, same, later = map(starts, (EPOCH - 1, EPOCH, EPOCH + 1))
 # What the script's lines have done to the registered objects is undone only if it arrives.
 UNDONE = [Action.COPY, Action.RESTORE, Action.DROP_COPY]
 KEPT = [Action.COPY, Action.DROP_COPY]
-REPLAY = [Action.COPY, Action.REWIND]
-REPLAY_AFTER_SEEKING = [Action.COPY, Action.RESTORE, Action.REWIND]
+REPLAY = [Action.COPY]
+REPLAY_AFTER_SEEKING = [Action.COPY, Action.RESTORE]
 
 SCENARIOS = {
-    "setup ends": ([sets_up, joins], Phase.RUNNING, []),
-    "no boundary before the join": ([sets_up, prepares, same], Phase.PREPARING, []),
-    "joins after preparing": ([prepares, joins], Phase.RUNNING, []),
     "passes a boundary": ([same, LoopMachine.boundary_passed], Phase.RUNNING, []),
     "recovers at a boundary": ([same, recovers], Phase.LOADED, []),
     "the expected boundary comes": ([defers, same], Phase.AT_BOUNDARY, []),
@@ -102,36 +91,20 @@ SCENARIOS = {
     ),
     "reaches the others": ([recovers, earlier, same], Phase.RUNNING, UNDONE),
     "misses the others": ([recovers, earlier, later], Phase.RUNNING, KEPT),
-    "skips a loop, then seeks": (
-        [resumes, begins_first_loop, earlier],
-        Phase.SEEKING,
-        [Action.COPY],
-    ),
-    "skips a loop, then replays": (
-        [resumes_after_a_step, begins_first_loop, same],
-        Phase.REPLAYING,
-        REPLAY_AFTER_SEEKING,
-    ),
     "completes a replay": (
         [resumes_after_a_step, same, steps, begins_step],
         Phase.RUNNING,
         [*REPLAY, Action.RESTORE, Action.DROP_COPY],
     ),
     "replays without the step": (
-        [resumes_after_a_step, same, later],
-        Phase.AT_BOUNDARY,
+        [resumes_after_a_step, same, ends],
+        Phase.RUNNING,
         [*REPLAY, Action.DROP_COPY],
     ),
     "replays without the reduction": (
         [resumes_after_a_reduction, same, steps],
         Phase.RUNNING,
         [*REPLAY, Action.RESTORE, Action.DROP_COPY, Action.WARN],
-    ),
-    "replays alone": ([is_awaited_at_a_step, same], Phase.REPLAYING_ALONE, REPLAY),
-    "seeks, then replays alone up to the others' step": (
-        [is_awaited_at_a_step, earlier, same, steps],
-        Phase.RUNNING,
-        [*REPLAY_AFTER_SEEKING, Action.RESTORE, Action.DROP_COPY],
     ),
     "evicted while replaying": (
         [resumes_after_a_step, same, is_evicted],
@@ -143,7 +116,7 @@ SCENARIOS = {
 
 def machine_after(calls):
     machine = RecordingMachine()
-    machine.loop_opens(RANGE_EPOCHS)
+    machine.loop_opens(SAMPLER_EPOCHS)
     for call in calls:
         call(machine)
     return machine

@@ -190,18 +190,6 @@ def test_a_rerun_that_succeeds_warns_once():
     assert sum("had their initial values" in line for line in job.log) == 1
 
 
-@pytest.mark.parametrize("loses_lighthouse", [False, True])
-@pytest.mark.parametrize(("back_after_s", "code"), [(900.0, 0), (None, 1)])
-def test_the_job_waits_half_an_hour_for_a_node_for_rank_0(back_after_s, code, loses_lighthouse):
-    for seed in range(20):
-        job = JobEnd(seed, {})
-        job.after(4.0, lambda job=job: job.lose_node("0", back_after_s))
-        if loses_lighthouse:
-            job.after(4.0, job.restart_lighthouse)
-        assert set(job.run()) == {code}, seed
-        assert job.now > 900.0
-
-
 @pytest.mark.parametrize("back_after_s", [60.0, None])
 def test_the_job_ends_if_the_node_with_the_final_state_is_lost_at_any_moment(back_after_s):
     for seed in range(60):

@@ -22,7 +22,7 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
 )
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
-from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopAssigning, TakeInSpares
+from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopAssigning
 
 TICK_S = 0.25
 RECONNECT_S = 2.0
@@ -88,9 +88,6 @@ class World:
 
     def stop(self):
         self._perform(self._lighthouse.receive(StopAssigning("stopped"), self.now))
-
-    def take_in_spares(self):
-        self._perform(self._lighthouse.receive(TakeInSpares(), self.now))
 
     def leave(self, node):
         self.say(node, node.machine.leave(""))
@@ -234,49 +231,14 @@ def test_a_lighthouse_that_gives_groups_away_in_an_outage_is_caught():
         [run_through_outages(seed, DoesNotWaitForTheLiving) for seed in range(10)]
 
 
-def run_and_grow(seed, lighthouse=RendezvousMachine):
-    """Take two spares in. The old nodes' workers exit one by one, or are lost with their node."""
-    world = World(3, 6, lighthouse, seed)
-    for count in (3, 2):
-        for _ in range(count):
-            world.start().machine.group_request = GroupRequest(is_size_fixed=True)
-        world.wait(40.0)
-    old = world.nodes[:3]
-    world.take_in_spares()
-    for node in world.random.sample(old, 3):
-        world.wait(world.random.choice([TICK_S, 60.0]))
-        assigned = [it for it in world.nodes if it.assignment]
-        assert all(it.machine.is_on_hold for it in assigned), "a node may start during a save"
-        # The node's assignment may change from here on.
-        node.was_declared_dead = True
-        if node is old[seed % 3] and seed % 2:
-            world.kill(node)
-        else:
-            world.say(node, [NodeHeartbeat(have_workers_exited=True)])
-    world.wait(12.0)
-    assert world.assigned() == list(range(len(world.nodes)))
-    sizes = {(it.assignment.groups, it.machine.is_on_hold) for it in world.nodes}
-    assert sizes == {(len(world.nodes), False)}
-
-
-def test_a_job_grows_once_the_workers_of_all_its_nodes_have_exited():
-    for seed in range(12):
-        run_and_grow(seed)
-
-
-class GrowsAfterTheFirstExit(RendezvousMachine):
-    class Assignments(GroupAssignments):
-        def note_workers_exited(self, node_id):
-            if self._stopping:
-                self._stopping.clear()
-
-    def _make_assignments(self):
-        return self.Assignments(self._roster)
-
-
-def test_a_lighthouse_that_grows_the_job_during_a_save_is_caught():
-    with pytest.raises(AssertionError, match=r"during a save|has lost its group"):
-        run_and_grow(0, GrowsAfterTheFirstExit)
+def test_a_node_of_a_converted_job_is_refused_by_name():
+    world = World(1, 2)
+    node = world.start()
+    node.machine.group_request = GroupRequest(is_size_fixed=True)
+    world.wait(1.0)
+    assert node.assignment is None
+    assert node.machine.refusal.code is NodeRefusal.BAD_CONFIG
+    assert "--job-ranks" in node.machine.refusal.detail
 
 
 def run_and_stop(seed, lighthouse=RendezvousMachine):

@@ -1,4 +1,4 @@
-"""Runs script.py, or another script, as users do, and reads what its ranks have printed."""
+"""Runs a script as users do, and reads what its ranks have printed."""
 
 import json
 import os
@@ -7,7 +7,6 @@ from pathlib import Path
 from tests.support.kit.agents import ROOT, stderr_of
 
 DEADLINE_S = 300.0
-SCRIPT = str(Path(__file__).with_name("script.py"))
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1")
 
 

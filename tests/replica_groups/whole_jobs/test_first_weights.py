@@ -1,13 +1,12 @@
 """A job begins only from the weights that its script has loaded, whichever rank did that."""
 
-import pytest
 import torch
 
 from tests.support.kit.agents import script
 
 FRAME = """
 import os, signal
-import torch, torch.distributed as dist
+import torch
 import everstep as es
 
 def die_once(*_):
@@ -32,15 +31,6 @@ def train_and_save(manager, net, steps):
 
 net = torch.nn.Linear(1, 1, bias=False)
 """
-CONVERTED = """
-manager = es.init_process_group("gloo")
-start = torch.zeros((), dtype=torch.int64)
-if dist.get_rank() == 0:
-    load(net)
-    start += 100
-dist.broadcast(start, src=0)
-train_and_save(manager, net, manager.steps(int(start), 105))
-"""
 NATIVE = """
 with es.Manager() as manager:
     if manager.is_main:
@@ -49,19 +39,10 @@ with es.Manager() as manager:
 """
 
 
-@pytest.mark.parametrize(
-    ("source", "grouping"),
-    [
-        pytest.param(CONVERTED, "--job-ranks", id="converted"),
-        pytest.param(NATIVE, "--replica-groups=auto", id="native", marks=pytest.mark.soak),
-    ],
-)
-def test_untrained_weights_never_replace_those_that_only_rank_0_has_loaded(
-    start, tmp_path, source, grouping
-):
+def test_untrained_weights_never_replace_those_that_only_rank_0_has_loaded(start, tmp_path):
     torch.save({"weight": torch.full((1, 1), 100.0)}, "weights.pt")
     (tmp_path / "die").touch()
     # With this timeout the others would begin long before rank 0 is back.
-    job = start("--join-timeout=0.5", script(tmp_path, FRAME + source), grouping=grouping).wait()
+    job = start("--join-timeout=0.5", script(tmp_path, FRAME + NATIVE)).wait()
     assert not (tmp_path / "die").exists()
     assert torch.load("weights.pt")["weight"].item() == 105, job.log

@@ -3,7 +3,7 @@
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from tests.replica_groups.converted_scripts.jobs import DEADLINE_S
+from tests.replica_groups.whole_jobs.jobs import DEADLINE_S
 
 FRAME = """
 import os, signal, sys, threading, time
@@ -31,8 +31,9 @@ def step():
 net = torch.nn.Linear(1, 2, bias=False)
 torch.nn.init.zeros_(net.weight)
 """
-CONVERTED = """
-manager = es.init_process_group("gloo")
+START = """
+manager = es.Manager().start()
+manager.leave_with_script()
 wrap(manager, net)
 """
 

@@ -3,20 +3,16 @@
 tests/replica_groups/faults_by_line has a fault at each line. These are the stories that one fault does not tell.
 """
 
-import signal
-
 import pytest
 
-from tests.replica_groups.converted_scripts.counting_script import (
-    CONVERTED,
+from tests.replica_groups.whole_jobs.counting_script import (
     FRAME,
+    START,
     codes_of,
     steps_in,
     steps_in_final_state,
 )
-from tests.replica_groups.converted_scripts.jobs import DEADLINE_S
 from tests.support.kit.agents import script
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
 
@@ -42,7 +38,7 @@ with es.Manager(min_replicas=2) as manager:
 if manager.is_main:
     torch.save(net.state_dict(), "missing/model.pt")
 """
-    job = start(*options, script(tmp_path, FRAME + source), grouping="--replica-groups=auto")
+    job = start(*options, script(tmp_path, FRAME + source))
     assert codes_of(job) == [code], job.log
     assert steps_in_final_state(tmp_path) == {5.0}
 
@@ -69,25 +65,23 @@ if manager.is_main:
 dist.destroy_process_group()
 """
     path = script(tmp_path, FRAME + source)
-    job = start("--max-restarts=0", path, ranks=2, grouping="--replica-groups=auto")
+    job = start("--max-restarts=0", path, ranks=2)
     assert 1 in codes_of(job), job.log
     assert steps_in_final_state(tmp_path) == {1 + 1.5}
     (final,) = tmp_path.glob("everstep-final-*")
-    start(path, final, ranks=2, grouping="--replica-groups=auto").wait()
+    start(path, final, ranks=2).wait()
     assert steps_in("model.pt") == {1 + 1.5 + 1.75}
 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_that_hangs_after_the_loop_holds_the_job_only_for_its_timeout(start, tmp_path, rank):
     source = f"""
-for _ in manager.steps(0, 5):
+for _ in manager.steps(5):
     step()
-if dist.get_rank() == {rank}:
+if manager.rank == {rank}:
     threading.Event().wait()
-if {rank} == 0:
-    dist.barrier()
 """
-    job = start("--no-progress-timeout=1", script(tmp_path, FRAME + CONVERTED + source))
+    job = start("--no-progress-timeout=1", script(tmp_path, FRAME + START + source))
     assert codes_of(job) == [1], job.log
     assert "idle" in job.log
     assert bool(list(tmp_path.glob("everstep-final-*"))) == (rank == 0)
@@ -95,79 +89,32 @@ if {rank} == 0:
 
 def test_a_script_that_fails_between_two_loops_makes_each_step_once(start, tmp_path):
     source = """
-for _ in manager.steps(0, 3):
+for _ in manager.steps(3):
     step()
-if dist.get_rank() == 0 and is_first("raised"):
+if manager.is_main and is_first("raised"):
     raise OSError("the storage has failed")
-dist.barrier()
-for _ in manager.steps(0, 200):
+for _ in manager.steps(203):
     step()
     time.sleep(0 if manager.num_participants() == 2 else 1)
-if dist.get_rank() == 0:
+if manager.is_main:
     torch.save(net.state_dict(), "model.pt")
 """
-    start(script(tmp_path, FRAME + CONVERTED + source)).wait()
+    start(script(tmp_path, FRAME + START + source)).wait()
     assert steps_in("model.pt") == {203.0}
-
-
-def test_the_code_after_the_loop_runs_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
-    source = """
-for _ in manager.steps(0, 5):
-    step()
-if dist.get_rank() == 0:
-    if is_first("exporting"):
-        # The export has been under way for a while, so its node has reported the loop's end.
-        time.sleep(5)
-        print(os.getppid(), file=open("agent", "w"), flush=True)
-        threading.Event().wait()
-    torch.save(net.state_dict(), "model.pt")
-"""
-    path = script(tmp_path, FRAME + CONVERTED + source)
-    job = start(path, groups=3, on_nodes=True)
-    agent = tmp_path / "agent"
-    wait_until(lambda: agent.exists() and agent.read_text(), DEADLINE_S)
-    (lost,) = (it for it in job.agents if it.pid == int(agent.read_text()))
-    lost.kill(signal.SIGKILL)
-    job.agents.remove(lost)
-    wait_until(lambda: "is waiting for a node to run rank 0" in job.log, DEADLINE_S)
-    job.agents += start(path, groups=3, on_nodes=True, only=1).agents
-    job.wait()
-    assert steps_in("model.pt") == {5.0}
-
-
-def test_rank_0_is_not_reported_down_if_it_is_signalled_when_the_code_after_its_loop_runs_again(
-    start, tmp_path
-):
-    source = """
-for _ in manager.steps(0, 5):
-    step()
-if dist.get_rank() == 0:
-    if is_first("killed"):
-        os.kill(os.getpid(), signal.SIGKILL)
-    if is_first("signalled"):
-        os.kill(os.getpid(), signal.SIGTERM)
-    torch.save(net.state_dict(), "model.pt")
-"""
-    job = start(script(tmp_path, FRAME + CONVERTED + source), groups=1).wait()
-    assert steps_in("model.pt") == {5.0}
-    assert "without rank 0" not in job.log
-    assert "its last iteration" not in job.log
 
 
 @pytest.mark.parametrize("slow_rank", [0, 1])
 def test_a_signal_between_the_ends_of_two_ranks_leaves_neither_waiting(start, tmp_path, slow_rank):
     source = f"""
-for _ in manager.steps(0, 5):
+for _ in manager.steps(5):
     step()
-dist.barrier()
-if dist.get_rank() == {slow_rank} and is_first("signalled"):
+if manager.rank == {slow_rank} and is_first("signalled"):
     # Meanwhile the other rank ends its script, and waits for this one.
     time.sleep(1)
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(1)
-dist.destroy_process_group()
 """
-    job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=2).wait()
+    job = start(script(tmp_path, FRAME + START + source), ranks=2).wait()
     assert "has failed" not in job.log
     assert "died" not in job.log
 
@@ -188,26 +135,22 @@ if manager.is_main:
     torch.save({"weight": weight}, "model.pt")
 dist.destroy_process_group()
 """
-    job = start(script(tmp_path, FRAME + source), ranks=2, grouping="--replica-groups=auto").wait()
+    job = start(script(tmp_path, FRAME + source), ranks=2).wait()
     assert "run the code after the training loop" in job.log
     assert steps_in("model.pt") == {5.0}
 
 
 def test_a_replacement_that_exits_with_0_before_it_has_joined_starts_again(start, tmp_path):
     source = """
-if os.environ["RANK"] == "1" and os.path.exists("killed") and is_first("exited"):
+if os.environ["REPLICA_GROUP_ID"] == "1" and os.path.exists("killed") and is_first("exited"):
     sys.exit(0)
-manager = es.init_process_group("gloo")
+manager = es.Manager(min_replicas=2).start()
+manager.leave_with_script()
 wrap(manager, net)
-is_replacement = os.path.exists("exited")
-for _ in manager.steps(0, 10**9):
-    step()
-    if dist.get_rank() == 1 and is_first("killed"):
+for number in manager.steps(9):
+    if (manager.rank, number) == (1, 3) and is_first("killed"):
         os.kill(os.getpid(), signal.SIGKILL)
-    is_back = torch.tensor(float(is_replacement))
-    dist.all_reduce(is_back, dist.ReduceOp.MAX)
-    if is_back:
-        break
+    step()
 """
     job = start(script(tmp_path, FRAME + source)).wait()
     assert "exited with 0 before it had joined" in job.log

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.replica_groups.converted_scripts.counting_script import (
-    CONVERTED,
+from tests.replica_groups.whole_jobs.counting_script import (
     FRAME,
+    START,
     codes_of,
     steps_in,
     steps_in_final_state,
 )
-from tests.replica_groups.converted_scripts.jobs import DEADLINE_S
+from tests.replica_groups.whole_jobs.jobs import DEADLINE_S
 from tests.support.kit.agents import script
 from tests.support.waiting import wait_until
 
@@ -19,14 +19,14 @@ BROKEN_RANK = """
 def failures():
     return len(Path("failures").read_text()) if os.path.exists("failures") else 0
 
-for _ in manager.steps(0, 10**9):
+for _ in manager.steps(10**9):
     step()
-    if dist.get_rank() == 1:
+    if manager.rank == 1:
         print(end="x", file=open("failures", "a"), flush=True)
         {fault}
     if failures() >= 4:
         break
-if dist.get_rank() == 0:
+if manager.is_main:
     torch.save(net.state_dict(), "model.pt")
 """
 
@@ -39,7 +39,7 @@ def test_a_rank_that_always_fails_ends_no_job_and_the_user_is_told(
     start, tmp_path, fault, on_nodes
 ):
     source = BROKEN_RANK.replace("failures() >= 4", "failures() >= 3 and os.path.exists('told')")
-    path = script(tmp_path, FRAME + CONVERTED + source.format(fault=fault))
+    path = script(tmp_path, FRAME + START + source.format(fault=fault))
     job = start("--notify=cat >> told", path, on_nodes=on_nodes).wait()
     assert "a group keeps failing" in (tmp_path / "told").read_text()
     assert "restart 3 in 2 s" in job.log
@@ -49,26 +49,25 @@ def test_a_rank_that_always_fails_ends_no_job_and_the_user_is_told(
 @pytest.mark.parametrize(
     ("step_s", "ranks"), [(0, 1), pytest.param(0, 2, marks=soak), pytest.param(40, 2, marks=soak)]
 )
-def test_a_typo_in_a_line_of_rank_0_stops_the_job_and_its_weights_are_written(
+def test_a_typo_in_a_line_of_the_main_rank_stops_the_job_and_its_weights_are_written(
     start, tmp_path, step_s, ranks
 ):
     source = f"""
-for n in manager.steps(0, 10**9):
+for n in manager.steps(10**9):
     if os.path.exists("third"):
         time.sleep({step_s})
     step()
-    if dist.get_rank() == 0 and n % 10 == 9:
+    if manager.is_main and n % 10 == 9:
         Path("reached").write_text(str(n))
         is_first("first") or is_first("second") or is_first("third")
         torch.save(net.statedict(), "model.pt")
 """
-    job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=ranks)
+    job = start(script(tmp_path, FRAME + START + source), ranks=ranks)
     assert set(codes_of(job)) == {93}, job.log
     assert "3 attempts in a row raised this error" in job.log
     assert "cannot be reached" not in job.log
     (steps,) = steps_in_final_state(tmp_path)
-    # Each of the two waits for rank 0 has skipped a step.
-    assert steps + 2 > int((tmp_path / "reached").read_text())
+    assert steps > int((tmp_path / "reached").read_text())
 
 
 @pytest.mark.soak
@@ -77,11 +76,11 @@ def test_a_job_without_gpu_memory_for_its_first_step_ends_at_the_third_attempt(
     start, tmp_path, on_nodes
 ):
     source = """
-for _ in manager.steps(0, 10):
-    print(dist.get_rank(), file=open("attempts", "a"), flush=True)
+for _ in manager.steps(10):
+    print(manager.rank, file=open("attempts", "a"), flush=True)
     raise torch.OutOfMemoryError("CUDA out of memory")
 """
-    path = script(tmp_path, FRAME + CONVERTED + source)
+    path = script(tmp_path, FRAME + START + source)
     # On nodes, the third one is a spare.
     job = start(path, on_nodes=on_nodes, only=3 if on_nodes else None)
     assert set(codes_of(job)) == {93}, job.log
@@ -89,25 +88,23 @@ for _ in manager.steps(0, 10):
 
 
 RESUMES = """
-saved = torch.load("last.pt") if os.path.exists("last.pt") else {"epoch": 0, **net.state_dict()}
-first = saved.pop("epoch")
+saved = torch.load("last.pt") if os.path.exists("last.pt") else {"steps": 0, **net.state_dict()}
+first = saved.pop("steps")
 net.load_state_dict(saved)
-for epoch in manager.epochs(first, 40):
-    for _ in range(3):
-        step()
-    if dist.get_rank() == 0:
-        torch.save({"epoch": epoch + 1, **net.state_dict()}, "last.pt")
-    dist.barrier()
+for number in manager.steps(first, 120):
+    step()
+    if number % 3 == 2:
+        manager.save({"steps": number + 1, **net.state_dict()}, "last.pt")
 """
 
 
 @pytest.mark.soak
 def test_a_job_that_dies_sooner_after_each_resume_still_makes_progress(start, tmp_path):
     source = """
-    if epoch in (12, 20, 27, 33, 36) and is_first(f"{epoch}-{dist.get_rank()}"):
+    if number in (38, 62, 83, 101, 110) and is_first(f"{number}-{manager.rank}"):
         os.kill(os.getpid(), signal.SIGKILL)
 """
-    path = script(tmp_path, FRAME + CONVERTED + RESUMES + source)
+    path = script(tmp_path, FRAME + START + RESUMES + source)
     start("--no-progress-timeout=0.001", path).wait()
     assert steps_in("last.pt") == {120.0}
 
@@ -120,11 +117,11 @@ if os.path.exists("down") and int(os.environ["TORCHELASTIC_RESTART_COUNT"]) <= {
     raise OSError(116, "Stale file handle")
 """
     after = """
-    if epoch == 20 and first == 0:
+    if number == 62 and first == 0:
         Path("down").touch()
         raise OSError(116, "Stale file handle")
 """
-    path = script(tmp_path, FRAME + before + CONVERTED + RESUMES + after)
+    path = script(tmp_path, FRAME + before + START + RESUMES + after)
     job = start(f"--no-progress-timeout={timeout_s}", path)
     assert codes_of(job) == [code], job.log
     assert steps_in("last.pt") == {63.0 if code else 120.0}
@@ -135,7 +132,7 @@ print(end="x", file=open("attempts", "a"), flush=True)
 os.listdir("mount")
 """
 STOPS_HALF_WAY = """
-    if epoch == 20 and is_first("stopped"):
+    if number == 62 and is_first("stopped"):
         os.kill(os.getppid(), signal.SIGTERM)
         time.sleep(1)
 """
@@ -146,7 +143,7 @@ STOPS_HALF_WAY = """
 def test_a_missing_mount_is_waited_for_if_an_earlier_run_has_made_a_step(
     start, tmp_path, monkeypatch, known_by
 ):
-    path = script(tmp_path, FRAME + NEEDS_MOUNT + CONVERTED + RESUMES + STOPS_HALF_WAY)
+    path = script(tmp_path, FRAME + NEEDS_MOUNT + START + RESUMES + STOPS_HALF_WAY)
     mount, attempts = tmp_path / "mount", tmp_path / "attempts"
     if known_by == "this machine":
         mount.mkdir()
@@ -180,7 +177,7 @@ with es.Manager(min_replicas=2) as manager:
         step()
 """
     path = script(tmp_path, FRAME + source)
-    job = start("--no-progress-timeout=3", path, on_nodes=True, grouping="--replica-groups=auto")
+    job = start("--no-progress-timeout=3", path, on_nodes=True)
     assert codes_of(job) == [1, 1], job.log
     assert steps_in_final_state(tmp_path) == {20.0}
 
@@ -188,18 +185,18 @@ with es.Manager(min_replicas=2) as manager:
 @pytest.mark.soak
 def test_no_machine_is_blamed_for_an_error_that_follows_its_rank(start, tmp_path):
     source = """
-for n in manager.steps(0, 10**9):
+for n in manager.steps(10**9):
     step()
-    if dist.get_rank() == 0 and n % 10 == 9:
+    if manager.rank == 0 and n % 10 == 9:
         print(end="x", file=open("failures", "a"), flush=True)
         if len(Path("failures").read_text()) <= 5:
             raise OSError(28, "No space left on device")
-    is_saved = torch.tensor(float(dist.get_rank() == 0 and n % 10 == 9))
-    dist.all_reduce(is_saved, dist.ReduceOp.MAX)
+    is_saved = torch.tensor(float(manager.rank == 0 and n % 10 == 9))
+    manager.allreduce(is_saved, "max").wait()
     if is_saved:
         break
 """
-    path = script(tmp_path, FRAME + CONVERTED + source)
+    path = script(tmp_path, FRAME + START + source)
     agents = []
     for node in range(4):
         options = ("--max-node-failures=2", f"--node-name=n{node}")

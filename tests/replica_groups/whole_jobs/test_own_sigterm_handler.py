@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.replica_groups.converted_scripts.jobs import DEADLINE_S
+from tests.replica_groups.whole_jobs.jobs import DEADLINE_S
 from tests.support.kit.agents import script
 
 soak = pytest.mark.soak
@@ -10,19 +10,13 @@ WARNING = "has its own SIGTERM handler"
 
 # The last rank signals its agent in step 3, and waits until the agent has passed that on.
 SCRIPT = """
-import contextlib, os, signal, sys, threading, time
-import torch, torch.distributed as dist
+import os, signal, sys, threading, time
+import torch
 import everstep as es
 
-kind, reaction = sys.argv[1:]
+reaction = sys.argv[1]
 has_notice = threading.Event()
-if kind == "converted":
-    manager, group = es.init_process_group("gloo"), None
-    block = contextlib.nullcontext()
-else:
-    block = manager = es.Manager()
-    group = manager.process_group
-with block:
+with es.Manager() as manager:
     signal.signal(signal.SIGTERM, lambda *_: has_notice.set())
     model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1))
     optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters()))
@@ -36,7 +30,7 @@ with block:
             has_notice.wait()
         must_stop = torch.tensor(int(has_notice.is_set() and reaction != "none"))
         if reaction != "alone":
-            dist.all_reduce(must_stop, dist.ReduceOp.MAX, group)
+            manager.allreduce(must_stop, "max").wait()
         if must_stop or step == 10:
             break
 """
@@ -46,22 +40,15 @@ def run(start, tmp_path, *arguments, ranks=1):
     """Return the job and its nodes' exit codes."""
     path = script(tmp_path, SCRIPT)
     notify = f"--notify=cat >> {tmp_path / 'told'}"
-    job = start("--job-ranks", notify, path, *arguments, ranks=ranks, on_nodes=True)
+    job = start(notify, path, *arguments, ranks=ranks, on_nodes=True)
     return job, sorted(agent.wait(DEADLINE_S) for agent in job.agents)
 
 
-@pytest.mark.parametrize(
-    ("kind", "ranks"),
-    [
-        ("converted", 1),
-        pytest.param("converted", 2, marks=soak),
-        pytest.param("native", 1, marks=soak),
-    ],
-)
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=soak)])
 def test_the_first_step_warns_and_a_job_that_the_notice_ends_is_not_finished(
-    start, tmp_path, kind, ranks
+    start, tmp_path, ranks
 ):
-    job, codes = run(start, tmp_path, kind, "together", ranks=ranks)
+    job, codes = run(start, tmp_path, "together", ranks=ranks)
     assert codes == [92, 92], job.log
     (warning,) = (line for line in job.log.splitlines() if WARNING in line)
     assert "step 1]" in warning
@@ -71,10 +58,9 @@ def test_the_first_step_warns_and_a_job_that_the_notice_ends_is_not_finished(
 
 
 @soak
-@pytest.mark.parametrize("kind", ["converted", "native"])
 @pytest.mark.parametrize("reaction", ["alone", "none"])
 def test_a_job_that_trains_on_or_reaches_its_end_after_a_notice_is_finished(
-    start, tmp_path, kind, reaction
+    start, tmp_path, reaction
 ):
-    job, codes = run(start, tmp_path, kind, reaction)
+    job, codes = run(start, tmp_path, reaction)
     assert codes == [0, 92], job.log

@@ -1,8 +1,6 @@
-import os
-
 import pytest
 
-from tests.replica_groups.converted_scripts.jobs import Job
+from tests.replica_groups.whole_jobs.jobs import Job
 from tests.support.kit.agents import start_agent
 from tests.support.ports import reserved_port
 
@@ -16,7 +14,7 @@ def start(spawn, tmp_path, monkeypatch):
         groups=2,
         ranks=1,
         on_nodes=False,
-        grouping="--job-ranks",
+        grouping="--replica-groups=auto",
         only=None,
         variables=None,
     ):
@@ -32,12 +30,3 @@ def start(spawn, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with reserved_port() as port:
         yield start_job
-
-
-@pytest.fixture
-def own_environment():
-    """Remove the variables that `es.init_process_group()` sets in this process."""
-    before = set(os.environ)
-    yield
-    for name in set(os.environ) - before:
-        del os.environ[name]

@@ -1,0 +1,1 @@
+"""Jobs under `everstep run`, from their start to their exit codes."""
