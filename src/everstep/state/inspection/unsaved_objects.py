@@ -8,6 +8,7 @@ later. It keeps no object alive, makes no collective, and never raises.
 import contextlib
 import dataclasses
 import logging
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
@@ -17,7 +18,6 @@ from torch import Tensor
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, samples_of
 from everstep.state.inspection.saved_values import SavedValues
-from everstep.state.inspection.weight_copies import WeightCopy, weak_reference
 from everstep.torch_private.modules import is_persistent
 
 log = logging.getLogger("everstep")
@@ -76,9 +76,7 @@ class UnsavedObjects:
                 ignored = frozenset(tensors.keys() - own)
                 with ignoring_errors(variable):
                     reading = _read(found, ignored, set())
-                    self._watched.append(
-                        _Watched(variable, weak_reference(found), ignored, reading)
-                    )
+                    self._watched.append(_Watched(variable, weakref.ref(found), ignored, reading))
 
     def take_changed(self, registered: Collection[object]) -> dict[str, object]:
         """Return the objects that have changed since the last call, by their variables.
@@ -145,8 +143,6 @@ def _tensors_of(found: object) -> dict[str, Tensor]:
         for number, state in enumerate(found.state.values()):
             if isinstance(state, dict):
                 tensors |= {f"{number}.{key}": value for key, value in state.items()}
-    elif isinstance(found, WeightCopy):
-        tensors = found.state_dict()
     elif isinstance(found, torch.nn.Module):
         for path, layer in found.named_modules():
             tensors.update(layer.named_parameters(path, recurse=False))
