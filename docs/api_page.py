@@ -19,9 +19,8 @@ SIGNATURE_WIDTH = 100
 # The names of each topic, relative to `everstep`, with their public methods and properties.
 API = {
     "Replica groups": {
-        "init_process_group": "",
         "Manager": (
-            "steps epochs enumerate rank world_size is_main current_step register "
+            "steps rank world_size is_main current_step register "
             "register_state_dict_fn section evaluate save allreduce process_group metrics report_error "
             "errored num_participants participating_rank is_participating batches_committed "
             "start_step should_commit state_dict load_state_dict start leave_with_script drain "
