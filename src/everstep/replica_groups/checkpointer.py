@@ -167,6 +167,7 @@ class Checkpointer(Checkpoints):
         self.refuses_finished = not allow_finished
         self.can_read_early = True
         engine.set_checkpoints(self)
+        engine.add_listener(converted.UnregisteredObjects())
 
     @property
     def failure(self) -> str | None:

@@ -96,9 +96,9 @@ class VirtualScript:
             self._head()
             needs_loss = True
             while self._cursor // BATCHES <= epoch or (needs_loss and loop.discards_step):
-                self._start(Start(kinds.DRAWS, epoch, 1, sampler="sampler"))
-                self._drawn = self._habits.accumulates
                 for index in range(self._habits.accumulates):
+                    self._start(Start(kinds.DRAWS, epoch, 1, sampler="sampler"))
+                    self._drawn = index + 1
                     self._iterate(index)
                 needs_loss = False
             self._end_batches()

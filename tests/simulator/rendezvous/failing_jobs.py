@@ -51,7 +51,7 @@ class Story:
     # The sound groups load their data for this long, and validate for as long at one step.
     slow_s: float = 0.0
     has_earlier_run: bool = False
-    # The script is converted, and has its main rank in this group.
+    # The script has its main rank in this group.
     main: str = ""
     # Only the group that reads the checkpoint raises, and it does so before its quorum is built.
     is_of_checkpoint: bool = False

@@ -246,15 +246,12 @@ class SabotagedLighthouse(LighthouseMachine):
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._history_start, self._workers)
-        self._no_progress = self.no_progress_type(
-            self._state, self._workers, self._history_start, self._setup_hosts
-        )
+        self._no_progress = self.no_progress_type(self._state, self._workers, self._history_start)
         self._completion = self.completion_type(
             self._state,
             self._workers,
             self._history_start,
             self._no_progress,
-            self._awaited_groups,
             self._end,
             self._incidents,
         )

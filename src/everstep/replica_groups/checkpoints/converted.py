@@ -17,11 +17,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from everstep.replica_groups.checkpoints.reading import Checkpoint
+from everstep.replica_groups.engine.loop.listeners import Listener
 from everstep.replica_groups.engine.state.live_state import ENGINE_PART
 from everstep.replica_groups.engine.state.registry import Registry
+from everstep.state.inspection.saved_values import SavedValues
 from everstep.state.inspection.script_variables import STATEFUL, find_objects
+from everstep.state.inspection.unsaved_objects import UnsavedObjects
 from everstep.state.manifest import build
 from everstep.storage.file_system import RETRY_S, Storage
+
+# This is a key in the engine's part of the state.
+_UNREGISTERED = "unregistered_objects"
 
 _CONTINUES_IN_EPOCH = "the job continues in epoch %d, where manager.epochs() has saved it"
 _REPEATS_EPOCH = (
@@ -130,9 +136,7 @@ def _objects_of_rank_zero(
 ) -> dict[str, Any]:
     """Return the states that are not among the parts, by their registered names or variables."""
     engine_part = state[ENGINE_PART]
-    carried = engine_part.get("unregistered_objects", {})
-    objects = dict(zip(carried.get("variables", ()), carried.get("states", ()), strict=True))
-    objects |= engine_part.get("own_parts", {})
+    objects: dict[str, Any] = _unregistered_in(engine_part) | engine_part.get("own_parts", {})
     if (second := _second_folder(checkpoint)) is not None:
         objects |= second.load(0, {})
     elif (group := engine_part.get("rank_values_of")) and any(engine_part["rank_values"][1:]):
@@ -157,7 +161,8 @@ def _second_folder(checkpoint: Checkpoint) -> Checkpoint | None:
 
 
 def _add_objects(state: dict[str, Any], objects: Mapping[str, Any], port: Port) -> None:
-    """Make each state that of the part with its name or its variable, or else load it directly."""
+    """Make each state that of the part with its name or its variable, if there is one."""
+    unregistered = {}
     variables = find_objects(STATEFUL) if objects else {}
     names = {id(part.owner): name for name, part in port.registry.parts.items()}
     for name, saved in objects.items():
@@ -168,5 +173,42 @@ def _add_objects(state: dict[str, Any], objects: Mapping[str, Any], port: Port) 
         elif id(variables[name]) in names:
             state[names[id(variables[name])]] = saved
         else:
-            # The other groups get it with the script's variables (engine/state/found_variables.py).
-            variables[name].load_state_dict(saved)
+            unregistered[name] = saved
+    state[ENGINE_PART] |= _entry_for(unregistered)
+
+
+def _unregistered_in(engine_part: Mapping[str, Any]) -> dict[str, Any]:
+    entry = engine_part.get(_UNREGISTERED, {})
+    return dict(zip(entry.get("variables", ()), entry.get("states", ()), strict=True))
+
+
+def _entry_for(states: Mapping[str, Any]) -> dict[str, object]:
+    return {_UNREGISTERED: {"variables": list(states), "states": list(states.values())}}
+
+
+class UnregisteredObjects(Listener):
+    """Loads the stored states of objects that the ported script has not registered, in all groups.
+
+    Only one group reads the checkpoint, and the search for the script's variables takes an object
+    only once the loop has changed it. So the stored state remains in the job's state until then.
+    """
+
+    def __init__(self) -> None:
+        self._states: dict[str, Any] = {}
+        self._objects = UnsavedObjects()
+
+    def state_dict(self) -> dict[str, object]:
+        return _entry_for(self._states) if self._states else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._states = _unregistered_in(state)
+        variables = find_objects(STATEFUL) if self._states else {}
+        objects = {name: variables[name] for name in self._states if name in variables}
+        for name, found in objects.items():
+            found.load_state_dict(self._states[name])
+        self._objects.search(objects, SavedValues({}, {}), registered=())
+
+    def at_boundary(self) -> None:
+        if self._objects.is_watching:
+            changed = self._objects.take_changed(registered=())
+            self._states = {name: it for name, it in self._states.items() if name not in changed}

@@ -112,7 +112,7 @@ ENDS = {
         False,
     ),
     "the main rank has a typo": (
-        Story(raises=always(TYPO), sound=("g1", "g2"), main="g0", slow_s=TIMEOUT_S),
+        Story(raises=after_own_steps(1, TYPO), sound=("g1", "g2"), main="g0", slow_s=TIMEOUT_S),
         93,
         True,
     ),
@@ -136,7 +136,8 @@ def test_all_nodes_end_with_the_code_that_the_failure_deserves(name, seeds):
 
 
 def test_a_main_rank_whose_error_is_transient_ends_no_job():
-    story = dataclasses.replace(ENDS["the main rank has a typo"][0], raises=always(OUTAGE))
+    story = ENDS["the main rank has a typo"][0]
+    story = dataclasses.replace(story, raises=after_own_steps(1, OUTAGE))
     assert FailingJob(0, story).play() == {0}
 
 
