@@ -57,7 +57,7 @@ for n in manager.steps(10**9):
     if os.path.exists("third"):
         time.sleep({step_s})
     step()
-    if manager.is_main and n % 10 == 9:
+    if manager.is_main and manager.rank == 0 and n % 10 == 9:
         Path("reached").write_text(str(n))
         is_first("first") or is_first("second") or is_first("third")
         torch.save(net.statedict(), "model.pt")
