@@ -42,7 +42,7 @@ class UnregisteredState:
         self.due_at = math.inf
         # The variables that the job has been warned of. Joiners fetch this with the state.
         self.named: list[str] = []
-        # This says whether the job's state has the loop's variables (state/found_variables.py).
+        # This says whether the job's state has the loop's variables (found_variables.py).
         self.is_searched: Callable[[], bool] = bool
 
     @untraced
