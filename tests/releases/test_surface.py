@@ -20,12 +20,18 @@ from tests.releases import (
 CHANGELOG = (recorded.HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
 SECTIONS = {part.split()[0]: part for part in CHANGELOG.split("\n## ")[1:]}
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
-# Only a converted script sends or receives these, and its job is refused (test_mixed_releases.py).
-OF_CONVERTED_SCRIPTS = ("message Needs:", "message ask-setup-host:", "message setup-host:")
+# Only a converted script used these. It is refused (test_mixed_releases.py, launcher/test_removed.py).
+OF_CONVERTED_SCRIPTS = (
+    "call everstep:init_process_group(",
+    "message Needs:",
+    "message ask-setup-host:",
+    "message setup-host:",
+)
 
 
 def lines_of(*kinds: str) -> list[str]:
-    return [line for line in recorded.surface() if line.partition(" ")[0] in kinds]
+    lines = (line for line in recorded.surface() if not line.startswith(OF_CONVERTED_SCRIPTS))
+    return [line for line in lines if line.partition(" ")[0] in kinds]
 
 
 def unlisted(
@@ -80,7 +86,7 @@ def test_every_event_and_key_of_the_json_logs_is_still_logged() -> None:
 
 
 def test_the_last_release_and_this_one_can_read_each_others_messages() -> None:
-    lines = [it for it in lines_of("message", "array") if not it.startswith(OF_CONVERTED_SCRIPTS)]
+    lines = lines_of("message", "array")
     assert lines
     assert [f"{it}: {why}" for it in lines if (why := offered_messages.why_broken(it))] == []
 

@@ -47,17 +47,18 @@ def test_a_rank_that_always_fails_ends_no_job_and_the_user_is_told(
 
 
 @pytest.mark.parametrize(
-    ("step_s", "ranks"), [(0, 1), pytest.param(0, 2, marks=soak), pytest.param(40, 2, marks=soak)]
+    ("step_s", "ranks"), [(1, 1), pytest.param(1, 2, marks=soak), pytest.param(40, 2, marks=soak)]
 )
 def test_a_typo_in_a_line_of_the_main_rank_stops_the_job_and_its_weights_are_written(
     start, tmp_path, step_s, ranks
 ):
+    # The group that takes over as the main one must be stopped before it reaches the typo too.
     source = f"""
 for n in manager.steps(10**9):
     if os.path.exists("third"):
         time.sleep({step_s})
     step()
-    if manager.is_main and manager.rank == 0 and n % 10 == 9:
+    if manager.is_main and n % 10 == 9:
         Path("reached").write_text(str(n))
         is_first("first") or is_first("second") or is_first("third")
         torch.save(net.statedict(), "model.pt")
