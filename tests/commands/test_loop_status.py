@@ -50,7 +50,7 @@ def test_top_and_the_list_of_jobs_show_the_same_and_the_expected_end():
     first, *_ = view(summary, 200, 24)
     assert "epoch 3 (6 more to go)  step 43 of 163" in first
     assert first.endswith("done in 2 h")
-    assert " 43 " in jobs_table([summary], 200)
+    assert jobs_table([summary], 200).endswith(" 43")
 
 
 @pytest.mark.parametrize(

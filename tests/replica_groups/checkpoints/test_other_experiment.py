@@ -51,7 +51,7 @@ def run(tmp_path):
 
         def train(manager, model, optimizer, stop):
             if loop != "while":
-                for _ in getattr(manager, loop)(stop):
+                for _ in manager.steps(stop):
                     make_step(model, optimizer, torch.ones(4))
                 return
             while manager.current_step() < stop:
@@ -94,7 +94,7 @@ def run(tmp_path):
         ("steps", {"lr": 0.2, "after": evaluate}, "lr=0.2"),
         ("steps", {"lr": 0.2, "after": pickle_whole}, "lr=0.2"),
         ("while", {"lr": 0.2}, "lr=0.2"),
-        ("epochs", {"words": "--seed 2", "seed": 2}, "seed was 1, and is 2"),
+        ("steps", {"words": "--seed 2", "seed": 2}, "seed was 1, and is 2"),
     ],
 )
 def test_a_sweeps_second_run_is_refused_before_its_export(run, loop, second, why):
@@ -111,13 +111,11 @@ def test_a_run_that_exports_nothing_is_refused_when_its_manager_ends(run):
         run(lr=0.2, after=do_nothing)
 
 
-@pytest.mark.parametrize("loop", ["steps", "epochs", "while"])
+@pytest.mark.parametrize("loop", ["steps", "while"])
 def test_a_finished_training_may_get_more_steps_or_another_loop(run, loop):
     run(loop=loop)
     assert run(loop=loop, lr=0.2, phases=(6,)) == [6, 6]
-    # Each `epochs()` counts from 0.
-    steps = 14 if loop == "epochs" else 8
-    assert run(loop=loop, lr=0.3, phases=(6, 8)) == [steps] * 2
+    assert run(loop=loop, lr=0.3, phases=(6, 8)) == [8, 8]
 
 
 def test_a_job_that_has_failed_between_two_loops_resumes_with_other_settings(run):
