@@ -78,7 +78,7 @@ def run(tmp_path):
             exports.append(manager.current_step())
 
         both_have_saved = threading.Barrier(2, timeout=60)
-        run_groups(2, job)
+        run_groups(2, job, find_state=False)
         return exports
 
     exports = run_job.exports = []

@@ -123,11 +123,12 @@ def run(loop, folder, groups, stops_at=None):
         except es.GroupDrained as drained:
             manager.__exit__(None, drained, None)
 
+    # A resumed script must not get the point at which the one before it has stopped.
     if groups == 1:
-        with es.Manager() as manager:
+        with es.Manager(ignore=["script"]) as manager:
             in_group(manager, 0)
     else:
-        run_groups(groups, in_group)
+        run_groups(groups, in_group, ignore=["script"])
     return scripts[0]
 
 
