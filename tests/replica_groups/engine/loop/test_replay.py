@@ -123,12 +123,12 @@ def run(loop, folder, groups, stops_at=None):
         except es.GroupDrained as drained:
             manager.__exit__(None, drained, None)
 
-    # A resumed script must not get the point at which the one before it has stopped.
+    # The search would restore the point of the stop, and `scripts`, which the groups share.
     if groups == 1:
-        with es.Manager(ignore=["script"]) as manager:
+        with es.Manager(find_state=False) as manager:
             in_group(manager, 0)
     else:
-        run_groups(groups, in_group, ignore=["script"])
+        run_groups(groups, in_group, find_state=False)
     return scripts[0]
 
 
