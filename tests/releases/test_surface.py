@@ -20,10 +20,18 @@ from tests.releases import (
 CHANGELOG = (recorded.HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
 SECTIONS = {part.split()[0]: part for part in CHANGELOG.split("\n## ")[1:]}
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
+# Only a converted script used these. It is refused (test_mixed_releases.py, launcher/test_removed.py).
+OF_CONVERTED_SCRIPTS = (
+    "call everstep:init_process_group(",
+    "message Needs:",
+    "message ask-setup-host:",
+    "message setup-host:",
+)
 
 
 def lines_of(*kinds: str) -> list[str]:
-    return [line for line in recorded.surface() if line.partition(" ")[0] in kinds]
+    lines = (line for line in recorded.surface() if not line.startswith(OF_CONVERTED_SCRIPTS))
+    return [line for line in lines if line.partition(" ")[0] in kinds]
 
 
 def unlisted(

@@ -14,7 +14,6 @@ import datetime
 import functools
 import itertools
 import logging
-import secrets
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
 #
 # Each row begins with a header of this length, which keeps the data behind it aligned for every
 # dtype. The sender sets the header's first byte to 1. If it is 0 in the sum, the sender has failed.
-# Within `try_whole`, the header's second half holds a random number that stands for the sender.
 _HEADER_BYTES = 16
 
 SHARD_WITHIN_A_GROUP = (
@@ -87,20 +85,15 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: EngineApi, backend: str, rank: int = 0, size: int = 1) -> None:
-        # This form of the constructor needs no store. The rank and the size may be placeholders,
+    def __init__(self, engine: EngineApi, backend: str) -> None:
+        # This form of the constructor needs no store. The rank and the size are placeholders,
         # since the methods of those names are overridden below.
-        super().__init__(rank, size)
-        self._engine: EngineApi = (
-            engine if isinstance(engine, weakref.ProxyTypes) else weakref.proxy(engine)
-        )
+        super().__init__(0, 1)
+        self._engine: EngineApi = weakref.proxy(engine)
         self._name = f"everstep_{next(_group_numbers)}"
         self._has_warned = False
         self._is_nccl = "nccl" in backend.lower()
         self._whole_call: _WholeCall | None = None
-        # Before a converted script's loop, a rank may die and be back for the next collective. This
-        # number tells the new process from the old one.
-        self._sender_id = secrets.randbits(63)
         register_group(self, self._name)
         engine.while_running(allow_get_rank)
 
@@ -235,15 +228,6 @@ class MembersGroup(torch.distributed.ProcessGroup):
             [self._reduce(table, "sum", "broadcast") for table in tables], tensors, copy_results
         )
 
-    def try_broadcast(self, tensor: Tensor, root: int) -> bool:
-        """Broadcast the tensor and wait. If the root is down, change nothing and return False."""
-        table = _make_rows(1, tensor, filled_row=0 if self.rank() == root else None)
-        self._reduce(table, "sum", f"broadcast of {tensor.dtype} {list(tensor.shape)}").wait()
-        if not _is_filled(table[0]):
-            return False
-        _copy_rows(table, [tensor.data])
-        return True
-
     @untraced
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # noqa: ARG002
         members, my_rank = self._begin_step()
@@ -286,8 +270,6 @@ class MembersGroup(torch.distributed.ProcessGroup):
         """Start to gather a table. The wait passes it to `copy_results`."""
         members, my_rank = self._begin_step()
         table = _make_rows(len(members), source, my_rank, min_bytes)
-        if self._whole_call is not None:
-            table[my_rank, :_HEADER_BYTES].view(torch.int64)[1] = self._sender_id
 
         def check_and_copy() -> None:
             self._check_same_senders(table)
@@ -413,7 +395,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         token = torch.zeros(1, device="cpu")
         return Work([self._reduce(token, "sum", "barrier")], [token])
 
-    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce:
         """Start the all-reduce behind an operation. `name` is that of torch's function."""
         if objection := self._objection_to(name):
             # An optimizer that only reduces a norm is safe.

@@ -51,7 +51,7 @@ class Story:
     # The sound groups load their data for this long, and validate for as long at one step.
     slow_s: float = 0.0
     has_earlier_run: bool = False
-    # The script is converted, and has its main rank in this group.
+    # The script has its main rank in this group.
     main: str = ""
     # Only the group that reads the checkpoint raises, and it does so before its quorum is built.
     is_of_checkpoint: bool = False
@@ -163,7 +163,7 @@ class _Node(Agent):
             return
         self._is_running = False
         is_main = self._name == self._world.story.main
-        note = ScriptNote(raised_in_step=step, is_main=is_main, needs_group_zero=is_main)
+        note = ScriptNote(raised_in_step=step, is_main=is_main)
         how = {"signal": 9}
         if kind is not None:
             error = events.ScriptError(kind=kind, type_and_line=kind.name, note=note)
