@@ -62,7 +62,9 @@ class Variables:
     def read(self, *, may_end: bool = False) -> Iterator[Variable]:
         """Yield the variables. The current loop has another item, unless it `may_end`."""
         frames = self._script.frames()
-        for at, frame in reversed(list(enumerate(frames))):
+        # An object is opened under its first name. A generator's frame is on the stack only at times.
+        innermost_first = reversed(list(enumerate(frames)))
+        for at, frame in sorted(innermost_first, key=lambda it: it[1].is_generator):
             if _identity(frame) in self._heads or _identity(frame) in self._inner:
                 # Several functions on the stack may have one name, such as `train`.
                 namesakes = sum(it.code.co_name == frame.code.co_name for it in frames[:at])

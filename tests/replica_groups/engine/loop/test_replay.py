@@ -123,12 +123,13 @@ def run(loop, folder, groups, stops_at=None):
         except es.GroupDrained as drained:
             manager.__exit__(None, drained, None)
 
-    # The search would restore the point of the stop, and `scripts`, which the groups share.
+    # Each start counts its own points, and the groups share `scripts`.
+    ignore = ["script.points", "scripts"]
     if groups == 1:
-        with es.Manager(find_state=False) as manager:
+        with es.Manager(ignore=ignore) as manager:
             in_group(manager, 0)
     else:
-        run_groups(groups, in_group, find_state=False)
+        run_groups(groups, in_group, ignore=ignore)
     return scripts[0]
 
 
