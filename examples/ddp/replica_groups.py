@@ -52,10 +52,7 @@ if args.checkpoint.exists():
     progress.update(saved["progress"])
     start_epoch = saved["epoch"] + 1
 
-for epoch in sampler.epochs(args.epochs):
-    # A job that starts from the script's own file skips the epochs which that file has completed.
-    if epoch < start_epoch and manager.current_step() == 0:
-        continue
+for epoch in sampler.epochs(start_epoch, args.epochs):
     losses = []
     for batches in sampler.steps(loader):
         optimizer.zero_grad()

@@ -40,6 +40,16 @@ def check_count(name: str, value: object, lowest: int, highest: int) -> None:
         raise ConfigError(f"{name}={value!r} must be an integer from {lowest} to {highest}")
 
 
+def checked_range(name: str, first: int, stop: int | None, highest: int) -> range:
+    """Return `range(first)` or `range(first, stop)`."""
+    bounds = [first] if stop is None else [first, stop]
+    # `range` also takes NumPy's integers and tensors, which a script may get from its checkpoint.
+    bounds = [it.item() if hasattr(it, "item") else it for it in bounds]
+    for bound in bounds:
+        check_count(name, bound, 0, highest)
+    return range(*bounds)
+
+
 def check_job_id(name: str, value: str) -> None:
     check_name(f"{name} (EVERSTEP_JOB_ID)", value, JOB_ID_CHARS_MAX)
 
