@@ -25,7 +25,8 @@ Read the files in this order:
     restoring.py     puts them back
     rules.py         which values belong to one job, and how a value is made
 
-Replica groups use that through copier.py, and copy_format.py has the bytes that they send.
+Replica groups use that through copier.py. value_copies.py copies a value at a step's boundary, and
+copy_format.py has the bytes that the groups send.
 
 They use these:
 

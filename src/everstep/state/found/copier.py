@@ -9,40 +9,35 @@ than its donor, and no check of a repeated step follows. So these places keep th
 - What the engine owns: the registered objects, and torch's schedulers.
 """
 
-import collections
-import copy
 import dataclasses
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import msgspec
-import numpy
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.state.found import messages
-from everstep.state.found.changes import LIST_ITEMS_MAX, Visit
+from everstep.state.found.changes import Visit
 from everstep.state.found.copy_format import Description, Moment, PackedCopy
 from everstep.state.found.found_state import FoundState, Resume
-from everstep.state.found.kinds import Kind, values_of
+from everstep.state.found.kinds import Kind
 from everstep.state.found.passed import SCOPE, Passed
 from everstep.state.found.record import Entry, Form, Path
 from everstep.state.found.restoring import Resolver
 from everstep.state.found.rules import Rules
-from everstep.state.found.saving import Selection
+from everstep.state.found.saving import Selection, can_be_saved
 from everstep.state.found.script import Script
 from everstep.state.found.source import chains_in
+from everstep.state.found.value_copies import frozen, glance_at, is_alike, is_shared
 from everstep.state.inspection.frames import calling_module
 from everstep.state.manifest import SCALARS, Tagged
 from everstep.state.nested import tensors_in
 from everstep.state.objects import Objects
 from everstep.state.sharded import local_of
-from everstep.torch_private.tensors import writes_to
 
 # A rank's variables may take this many bytes. They count toward the limit of a state's plain values.
 BYTES_MAX = 512 << 20
-# A tensor or an array up to this size is copied at once. A larger one is read when it is saved.
-SMALL_BYTES_MAX = 64 << 10
 
 
 @dataclasses.dataclass
@@ -51,7 +46,7 @@ class Copy:
 
     description: Description
     values: dict[str, Any]
-    # These places had not changed. Each has what `_glance_at` has returned for its value.
+    # These places had not changed. Each has what `glance_at` has returned for its value.
     unchanged: dict[Path, object]
     # These variables were left out for their size. True marks one that has a copy of the weights.
     too_large: dict[str, bool]
@@ -65,7 +60,13 @@ class Copy:
     behind_guard: list[str]
 
     def pack(self) -> bytes:
-        return PackedCopy.of(self.description, self.values).to_bytes()
+        # Since the search, the script may have put something into a container that cannot be saved.
+        values = {name: it for name, it in self.values.items() if can_be_saved(it)}
+        record = self.description.record
+        entries = [it for it in record.entries if it.name in values or it.name not in self.values]
+        record = msgspec.structs.replace(record, entries=entries)
+        description = msgspec.structs.replace(self.description, record=record)
+        return PackedCopy.of(description, values).to_bytes()
 
 
 class Copier:
@@ -87,8 +88,8 @@ class Copier:
         self._search = self.found.search
         self._registered_memory = registered_memory
         self._first_starts = first_starts
-        # The loop has written to these places. Unless that has changed them, it would cause a search
-        # in every step.
+        # The loop has written to these places, so `refresh` no longer watches them. A write that
+        # changes nothing would otherwise cause a search in every step.
         self._rewritten: set[Path] = set()
         # What the registered objects covered at the latest search.
         self._passed: Passed | None = None
@@ -166,7 +167,7 @@ class Copier:
             it for it in selection.entries if it.name in kept or it.form in (Form.ALIAS, Form.LATE)
         ]
         record = found.record_of(dataclasses.replace(selection, entries=entries, unchanged=[]))
-        values = {name: _frozen(selection.state[name]) for name in kept}
+        values = {name: frozen(selection.state[name]) for name in kept}
         starts = self.starts()
         description = Description(
             record=record,
@@ -175,14 +176,14 @@ class Copier:
             rank_name=rank_name,
             starts={name: starts.get(name) for name in kept if name not in weights},
             as_of_save=frozenset(
-                name for name, it in kept.items() if _is_shared(it, name in weights)
+                name for name, it in kept.items() if is_shared(it, name in weights)
             ),
         )
         return Copy(
             description,
             values,
             unchanged={
-                it.place.path: _glance_at(it.place.value)
+                it.place.path: glance_at(it.place.value)
                 for it in (*selection.unchanged, *selection.other_unchanged)
                 if it.place.path not in self._rewritten and not it.place.path[0].startswith(SCOPE)
             },
@@ -198,19 +199,16 @@ class Copier:
         others = (it.place for it in selection.walk.visits)
         schedulers = {it.path for it in others if issubclass(type(it.value), LRScheduler)}
         entries = (it for it in selection.entries if it.form in (Form.DATA, Form.STATE))
-        return {
-            entry.name: visit
-            for entry, visit in zip(entries, selection.saved, strict=True)
-            if not (
-                entry.is_generator
-                or any(entry.path[: len(it)] == it for it in schedulers)
-                or (
-                    visit.place.is_view and entry.path[0].startswith(SCOPE) and len(entry.path) == 2
-                )
-                or entry.path in without
-                or self._is_registered(visit)
-            )
-        }
+        wanted = {}
+        for entry, visit in zip(entries, selection.saved, strict=True):
+            path = entry.path
+            # These are a registered module's `training`, `requires_grad` and the like.
+            is_of_module = visit.place.is_view and path[0].startswith(SCOPE) and len(path) == 2
+            is_of_scheduler = any(path[: len(it)] == it for it in schedulers)
+            is_of_engine = is_of_module or is_of_scheduler or self._is_registered(visit)
+            if not (is_of_engine or entry.is_generator or path in without):
+                wanted[entry.name] = visit
+        return wanted
 
     def _accumulates(self, visit: Visit) -> bool:
         assignments = self._search.rules.after_setup(visit.place.site)
@@ -237,7 +235,7 @@ class Copier:
         resolver = Resolver(self._search, {}, self._passed)
         for path, glance in earlier.unchanged.items():
             place = resolver.place_of(path)
-            if place is None or _glance_at(place.value) != glance:
+            if place is None or glance_at(place.value) != glance:
                 if place is not None and type(place.value) not in SCALARS:
                     self._rewritten.add(path)
                 return None
@@ -247,9 +245,9 @@ class Copier:
                 continue
             place = resolver.place_of(entry.path)
             old = values[entry.name]
-            if place is None or not _is_alike(place.value, old.content):
+            if place is None or not is_alike(place.value, old.content):
                 return None
-            values[entry.name] = _frozen(Tagged(old.tag, place.value))
+            values[entry.name] = frozen(Tagged(old.tag, place.value))
         description = msgspec.structs.replace(earlier.description, step=step)
         return dataclasses.replace(earlier, description=description, values=values)
 
@@ -337,49 +335,3 @@ def _largest(values: dict[str, object]) -> set[str]:
             names.add(name)
             total -= sizes[name]
     return names
-
-
-def _is_shared(visit: Visit, has_weights: bool) -> bool:
-    """Return whether `_frozen` leaves this value in the script's memory."""
-    if visit.kind is Kind.ARRAY:
-        return bool(getattr(visit.place.value, "nbytes", 0) > SMALL_BYTES_MAX)
-    return has_weights or visit.kind in (Kind.MODULE, Kind.OPTIMIZER)
-
-
-def _frozen(found: Any) -> Tagged:
-    """Return a found value so that the next iteration does not change it, unless it is large."""
-    value = found.content
-    if isinstance(value, torch.Tensor):
-        value = value.detach().clone() if value.nbytes <= SMALL_BYTES_MAX else value.detach()
-    elif not isinstance(value, numpy.ndarray) or value.nbytes <= SMALL_BYTES_MAX:
-        value = _nested_copy(value)
-    return Tagged(found.tag, value)
-
-
-def _nested_copy(value: Any) -> Any:
-    """Copy the containers within a value too. Of a long list, only the last items may still change."""
-    value = copy.copy(value)
-    if isinstance(value, list | dict):
-        is_list = isinstance(value, list)
-        for key in range(len(value))[-LIST_ITEMS_MAX:] if is_list else value:
-            if isinstance(value[key], list | dict | set):
-                value[key] = _nested_copy(value[key])
-    return value
-
-
-def _is_alike(value: object, old: object) -> bool:
-    return type(value) is type(old) or (type(value) in SCALARS and type(old) in SCALARS)
-
-
-def _glance_at(value: Any, *, is_item: bool = False) -> object:
-    """Return something that differs if the value has changed, without waiting for a GPU."""
-    if type(value) in SCALARS:
-        return repr(value)
-    if isinstance(value, torch.Tensor):
-        return id(value), writes_to(value)
-    if isinstance(value, numpy.ndarray) and value.nbytes <= SMALL_BYTES_MAX:
-        return value.tobytes()
-    if isinstance(value, list | dict | set | collections.deque):
-        items = () if is_item or len(value) > LIST_ITEMS_MAX else values_of(value)
-        return len(value), [_glance_at(it, is_item=True) for it in items]
-    return id(value)

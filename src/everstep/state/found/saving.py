@@ -127,7 +127,7 @@ class Selector:
         # Parameters can be restored, but only in place.
         may_have_parameters = entry.reuse is Reuse.ALL and _has_only_tensors(value)
         content = value.detach() if is_tensor else value
-        if (may_have_parameters or self._search.kinds.is_data(value)) and _can_be_saved(content):
+        if (may_have_parameters or self._search.kinds.is_data(value)) and can_be_saved(content):
             self._add(visit, entry, content)
         elif place.path in self._changed:
             self._add_late(visit)
@@ -154,7 +154,7 @@ class Selector:
         value = place.value
         is_small = type(value) in SCALARS or (type(value) in (list, dict, set) and not value)
         is_assigned = place.is_carried and self._search.script.is_assigned_in_loop(place.site)
-        if is_small and is_assigned and not self._belongs_to_job(visit) and _can_be_saved(value):
+        if is_small and is_assigned and not self._belongs_to_job(visit) and can_be_saved(value):
             self._selection.unchanged.append(visit)
         elif place.is_carried and type(value) not in SCALARS and not place.is_view:
             self._selection.other_unchanged.append(visit)
@@ -342,7 +342,7 @@ def _has_only_tensors(value: Any) -> bool:
     return all(isinstance(it, torch.Tensor) for it in items)
 
 
-def _can_be_saved(value: object) -> bool:
+def can_be_saved(value: object) -> bool:
     """A value that the script has not passed must never end the saving of those that it has."""
     try:
         if type(value) not in (int, float, bool, bytes, type(None)):
