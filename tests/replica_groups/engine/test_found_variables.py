@@ -434,11 +434,12 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
             model, optimizer = wrap(manager, make_net())
             es.Checkpointer(manager, tmp_path)
             begun, total, best, rows = 0, torch.zeros(()), None, []
-            rare, counts = torch.zeros(2), [0, 0]
+            rare, counts, sums = torch.zeros(2), [0, 0], {"begun": torch.zeros(())}
             for step in manager.steps(30):
                 rows += [] if step % 10 else [[]]
                 rows[-1].append(step)
                 begun += 1
+                sums["begun"] += 1
                 total += step
                 if step == stuck_at:
                     manager.drain()
@@ -451,6 +452,7 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
                     rare.add_(1)
                 if step == 22:
                     counts[1] += 1
+            assert sums["begun"] == begun
             return begun, total.item(), best, rare.tolist(), counts, list(map(len, rows))
 
     with pytest.raises(Crash):

@@ -23,7 +23,7 @@ from everstep.state.found.copy_format import Description, Moment, PackedCopy
 from everstep.state.found.found_state import FoundState, Resume
 from everstep.state.found.kinds import Kind
 from everstep.state.found.passed import SCOPE, Passed
-from everstep.state.found.record import Entry, Form, Path
+from everstep.state.found.record import Entry, Form, Path, Reuse
 from everstep.state.found.restoring import Resolver
 from everstep.state.found.rules import Rules
 from everstep.state.found.saving import Selection, can_be_saved
@@ -167,7 +167,6 @@ class Copier:
             it for it in selection.entries if it.name in kept or it.form in (Form.ALIAS, Form.LATE)
         ]
         record = found.record_of(dataclasses.replace(selection, entries=entries, unchanged=[]))
-        values = {name: frozen(selection.state[name]) for name in kept}
         starts = self.starts()
         description = Description(
             record=record,
@@ -179,6 +178,11 @@ class Copier:
                 name for name, it in kept.items() if is_shared(it, name in weights)
             ),
         )
+        values = {
+            it.name: _frozen(selection.state[it.name], it, description)
+            for it in entries
+            if it.name in kept and it.form in (Form.DATA, Form.STATE)
+        }
         return Copy(
             description,
             values,
@@ -247,7 +251,7 @@ class Copier:
             old = values[entry.name]
             if place is None or not is_alike(place.value, old.content):
                 return None
-            values[entry.name] = frozen(Tagged(old.tag, place.value))
+            values[entry.name] = _frozen(Tagged(old.tag, place.value), entry, earlier.description)
         description = msgspec.structs.replace(earlier.description, step=step)
         return dataclasses.replace(earlier, description=description, values=values)
 
@@ -312,6 +316,13 @@ def _tensors_of(value: object) -> Iterable[torch.Tensor]:
         # A long list of losses is not worth reading.
         return ()
     return tensors_in(value)
+
+
+def _frozen(found: object, entry: Entry, description: Description) -> Tagged:
+    is_changed_in_place = entry.form is Form.DATA and entry.reuse is Reuse.ALL
+    return frozen(
+        found, with_tensors=is_changed_in_place and entry.name not in description.as_of_save
+    )
 
 
 def _variable_of(visit: Visit) -> str:

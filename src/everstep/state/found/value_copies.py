@@ -2,7 +2,7 @@
 
 import collections
 import copy
-from typing import Any
+from typing import Any, cast
 
 import numpy
 import torch
@@ -10,6 +10,7 @@ import torch
 from everstep.state.found.changes import LIST_ITEMS_MAX, Visit
 from everstep.state.found.kinds import Kind, values_of
 from everstep.state.manifest import SCALARS, Tagged
+from everstep.state.nested import map_tensors
 from everstep.torch_private.tensors import writes_to
 
 # A tensor or an array up to this size is copied at once. A larger one is read when it is saved.
@@ -23,14 +24,26 @@ def is_shared(visit: Visit, has_weights: bool) -> bool:
     return has_weights or visit.kind in (Kind.MODULE, Kind.OPTIMIZER)
 
 
-def frozen(found: Any) -> Tagged:
-    """Return a found value so that the next iteration does not change it, unless it is large."""
+def frozen(found: Any, *, with_tensors: bool) -> Tagged:
+    """Return a found value so that the next iteration does not change it, unless it is large.
+
+    `with_tensors` is for a container whose tensors the loop changes in place.
+    """
     value = found.content
-    if isinstance(value, torch.Tensor):
-        value = value.detach().clone() if value.nbytes <= SMALL_BYTES_MAX else value.detach()
+    if isinstance(value, torch.Tensor) or (with_tensors and _has_tensors(value)):
+        value = map_tensors(_cloned_if_small, value)
     elif not isinstance(value, numpy.ndarray) or value.nbytes <= SMALL_BYTES_MAX:
         value = _nested_copy(value)
     return Tagged(found.tag, value)
+
+
+def _has_tensors(value: object) -> bool:
+    is_container = isinstance(value, list | tuple | dict)
+    return is_container and torch.is_tensor(next(iter(values_of(cast(Any, value))), None))
+
+
+def _cloned_if_small(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().clone() if tensor.nbytes <= SMALL_BYTES_MAX else tensor.detach()
 
 
 def _nested_copy(value: Any) -> Any:
