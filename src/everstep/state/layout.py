@@ -429,7 +429,7 @@ def as_bytes(source: torch.Tensor) -> torch.Tensor:
     It shares its memory with `source` if that is contiguous.
     """
     if not source.is_contiguous():
-        source = _as_integers(source).contiguous()
+        source = as_integers(source).contiguous()
     return raw_view(
         source,
         int(source.storage_offset()) * source.element_size(),
@@ -450,7 +450,7 @@ def view_of(region: torch.Tensor, node: TensorNode) -> torch.Tensor:
     return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
 
 
-def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
+def as_integers(tensor: torch.Tensor) -> torch.Tensor:
     """View the tensor as integers of the same width, since torch cannot copy dtypes like int4."""
     view = torch.empty(
         0, dtype=_INTEGERS_BY_WIDTH.get(tensor.element_size(), tensor.dtype), device=tensor.device

@@ -32,6 +32,8 @@ INTERNAL = {
     "JobEvent": "line",
     "Lighthouse": "links own_hosts exchange_courses behind_door deposed",
     "LighthouseSettings": "heartbeat_interval_s",
+    # These only say that they were removed.
+    "Manager": "epochs enumerate",
     "RngState": "state_dict load_state_dict",
     "ShardedLoader": OF_DATA_SOURCES,
     "Subscription": "open",
@@ -111,7 +113,7 @@ def test_every_member_that_the_manual_or_an_example_uses_is_documented(manual: s
         for member in re.findall(rf"\b{variable}\.([a-z]\w+)", manual)
         if hasattr(GENERATOR["resolve"](owner), member)
     }
-    assert ("Manager", "enumerate") in used
+    assert ("Manager", "evaluate") in used
     assert {it for it in used if not has_member(*it)} == set()
 
 

@@ -17,10 +17,10 @@ from tqdm import tqdm
 
 import everstep as es
 from tests.replica_groups.checkpoints.training import saved
-from tests.replica_groups.engine.emergency_save.test_emergency_save import wait_for_step
 from tests.support.kit.groups import DEADLINE_S, Crash, Processes, run_groups
 from tests.support.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.support.kit.rejoins import said
+from tests.support.waiting import wait_until
 
 X = torch.arange(8.0).view(2, 4) / 8
 DIES_AT = 6
@@ -443,7 +443,7 @@ def test_an_emergency_save_has_the_variables_of_the_last_boundary(tmp_path):
                 total += step
                 if step == stuck_at:
                     manager.drain()
-                    wait_for_step(tmp_path, step)
+                    wait_until((tmp_path / f"step-{step}/.metadata").exists, DEADLINE_S)
                     raise Crash
                 make_step(model, optimizer, X)
                 if step == 20:

@@ -83,7 +83,7 @@ class Copier:
 
         All loops of a script share `first_starts`, which has the first fingerprint of each place.
         """
-        script = Script(calling_module())
+        script = Script(calling_module(), has_only_imported=True)
         self.found = FoundState(objects, script, Rules(script), ignore, lists_objects=False)
         self._search = self.found.search
         self._registered_memory = registered_memory

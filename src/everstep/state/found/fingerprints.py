@@ -17,6 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from everstep.state.contents import classes
 from everstep.state.found.kinds import Kind, Kinds, pairs_of
 from everstep.state.inspection.parameter_bytes import SAMPLE_ELEMENTS, spaced_samples_of
+from everstep.state.layout import as_integers
 from everstep.state.manifest import SCALARS
 from everstep.state.optimizers import parameters_of
 from everstep.state.param_groups import groups_of, settings_in
@@ -146,7 +147,9 @@ def _add_samples(samples: list[tuple[Any, torch.Tensor]]) -> None:
     groups: dict[torch.device, dict[torch.dtype, list[tuple[Any, torch.Tensor]]]]
     groups = collections.defaultdict(lambda: collections.defaultdict(list))
     for digest, sample in samples:
-        groups[sample.device][sample.dtype].append((digest, sample))
+        # torch cannot join tensors of dtypes such as uint4.
+        integers = as_integers(sample)
+        groups[sample.device][integers.dtype].append((digest, integers))
     for by_dtype in groups.values():
         joined = [torch.cat([it for _, it in each]).view(torch.uint8) for each in by_dtype.values()]
         data = memory_of(torch.cat(joined).cpu())

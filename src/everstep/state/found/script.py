@@ -48,7 +48,8 @@ class Site(NamedTuple):
 class Script:
     """The user's own code. Create it within the first `next()` of the outermost loop."""
 
-    def __init__(self, loop_module: str) -> None:
+    def __init__(self, loop_module: str, *, has_only_imported: bool = False) -> None:
+        """`has_only_imported` leaves out the modules to which the running ones do not lead."""
         main = getattr(sys.modules.get("__main__"), "__spec__", None)
         # These packages are the script's even if they are installed.
         self._packages = {
@@ -65,7 +66,7 @@ class Script:
         self.modules = {it.code.co_filename: it.globals for it in self.frames()}
         known = set(map(id, self.modules.values()))
         tables = (vars(it) for it in list(sys.modules.values()) if type(it) is types.ModuleType)
-        for table in filter(self.has_module, tables):
+        for table in self._imported() if has_only_imported else filter(self.has_module, tables):
             if id(table) not in known and table.get("__file__"):
                 self.modules.setdefault(table["__file__"], table)
         self._functions: dict[str, list[types.CodeType]] = collections.defaultdict(list)
@@ -82,6 +83,18 @@ class Script:
         self.note_loop()
         # The file and the line of each call that has led to the outermost loop.
         self._calls = [(it.code.co_filename, it.line) for it in self.frames()]
+
+    def _imported(self) -> list[dict[str, Any]]:
+        """Return the globals of the script's modules that the running ones refer to, at any depth."""
+        tables = list(self.modules.values())
+        seen = set(map(id, tables))
+        for table in tables:
+            for module in map(_module_of, list(table.values())):
+                other = vars(module) if type(module) is types.ModuleType else None
+                if other is not None and id(other) not in seen and self.has_module(other):
+                    seen.add(id(other))
+                    tables.append(other)
+        return tables
 
     def note_loop(self) -> None:
         """Note the loops that surround the current call."""
@@ -242,6 +255,14 @@ class Script:
         local = Site(chain[0], file, line)
         is_local = any(not it.is_global for it in self.assignments(local))
         return local if is_local else Site(chain[0], file)
+
+
+def _module_of(value: Any) -> object:
+    """Return the module itself, or the one that defines this function, class or instance."""
+    if type(value) is types.ModuleType:
+        return value
+    has_module = type(value) is types.FunctionType or issubclass(type(value), type)
+    return sys.modules.get(str(getattr(value if has_module else type(value), "__module__", "")))
 
 
 def _package_of(module: str) -> str:

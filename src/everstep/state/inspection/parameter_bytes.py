@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from everstep.state.layout import as_bytes, raw_view
+from everstep.state.layout import as_bytes, as_integers, raw_view
 from everstep.state.sharded import is_sharded, local_of
 from everstep.torch_private.subclasses import has_own_memory, sparse_parts
 
@@ -110,5 +110,7 @@ def spaced_samples_of(tensor: torch.Tensor) -> list[torch.Tensor]:
         if plain.is_contiguous() or is_dense(plain):
             samples.append(plain.as_strided((count // stride,), (stride,)))
         else:
-            samples.append(plain.take(torch.arange(0, count, stride, device=plain.device)))
+            # torch has `take` only for the usual dtypes.
+            indices = torch.arange(0, count, stride, device=plain.device)
+            samples.append(as_integers(plain).take(indices).view(plain.dtype))
     return samples
