@@ -120,7 +120,7 @@ def kill_and_rejoin(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     folder.mkdir()
     on = Processes(has_process_group=loop == "torchs_ddp_inside")
     # These loops do not call `manager.steps()`. They catch up as they do in automatic groups.
-    options = {"join": "run_along", "ignore": ["life", "_models"]}
+    options = {"join": "run_along", "ignore": ["strategy.life", "strategy._models"]}
     stayed, *rejoined = run_groups(2, _script, loop, dies_at, folder, on=on, **options)
     # A group has no result if the job ends while it is still catching up.
     return stayed, rejoined[0] if rejoined else Life()

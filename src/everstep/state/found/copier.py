@@ -86,6 +86,7 @@ class Copier:
         script = Script(calling_module(), has_only_imported=True)
         self.found = FoundState(objects, script, Rules(script), ignore, lists_objects=False)
         self._search = self.found.search
+        self._search.variables.reads_generators_last = True
         self._registered_memory = registered_memory
         self._first_starts = first_starts
         # The loop has written to these places, so `refresh` no longer watches them. A write that

@@ -35,6 +35,9 @@ class Variables:
 
     def __init__(self, script: Script) -> None:
         self._script = script
+        # An object is opened under its first name, and a generator's frame is on the stack only at
+        # times. The caller may set this before the first read. It changes the names for `ignore=`.
+        self.reads_generators_last = False
         frames = script.frames()
         # These frames run the outermost loop or have called it. Each has the offset of that call.
         self._heads = {_identity(it): it.offset for it in frames}
@@ -62,9 +65,10 @@ class Variables:
     def read(self, *, may_end: bool = False) -> Iterator[Variable]:
         """Yield the variables. The current loop has another item, unless it `may_end`."""
         frames = self._script.frames()
-        # An object is opened under its first name. A generator's frame is on the stack only at times.
-        innermost_first = reversed(list(enumerate(frames)))
-        for at, frame in sorted(innermost_first, key=lambda it: it[1].is_generator):
+        innermost_first = list(enumerate(frames))[::-1]
+        if self.reads_generators_last:
+            innermost_first.sort(key=lambda it: it[1].is_generator)
+        for at, frame in innermost_first:
             if _identity(frame) in self._heads or _identity(frame) in self._inner:
                 # Several functions on the stack may have one name, such as `train`.
                 namesakes = sum(it.code.co_name == frame.code.co_name for it in frames[:at])
