@@ -8,11 +8,13 @@ import enum
 import inspect
 import pkgutil
 import textwrap
+import typing
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import everstep
+from everstep.memory.options import DEFAULTS
 
 SIGNATURE_WIDTH = 100
 
@@ -240,12 +242,25 @@ def _docstring(text: str | None, name: str) -> str:
     return text.partition(INTERNAL_PART)[0]
 
 
+def _unpacked(parameter: inspect.Parameter) -> list[inspect.Parameter]:
+    """Return the parameter, or the keywords of a checkpointer that its `**options` stands for."""
+    if typing.get_origin(parameter.annotation) is not typing.Unpack:
+        return [parameter]
+    (kind,) = typing.get_args(parameter.annotation)
+    return [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+        for name, default in DEFAULTS.items()
+        if name in kind.__optional_keys__
+    ]
+
+
 def _parameters(function: Callable[..., object]) -> str:
     """Return the parameters with their defaults, but without annotations."""
     parameters = [
-        parameter.replace(annotation=inspect.Parameter.empty, default=_shown(parameter.default))
+        each.replace(annotation=inspect.Parameter.empty, default=_shown(each.default))
         for parameter in inspect.signature(function).parameters.values()
         if parameter.name != "self"
+        for each in _unpacked(parameter)
     ]
     return str(inspect.Signature(parameters)).replace("=Ellipsis", "=...")
 

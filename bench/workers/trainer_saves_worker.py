@@ -12,7 +12,7 @@ from tests.integrations.memory.attempt import zero_config
 from tests.integrations.memory.cpu_sharding import allow_sharding_on_cpus
 
 from everstep.integrations.huggingface import checkpoint_in_memory
-from everstep.memory.memory_session import MemorySession
+from everstep.memory.resumer import Resumer
 
 # The first saves measure the state, and allocate the memory of two checkpoints.
 IN_MEMORY = range(5, 12)
@@ -26,7 +26,7 @@ class Stopwatch(transformers.TrainerCallback):
 
     def on_step_end(self, _, state, control, **__):
         # A real step outlasts the replication of the previous checkpoint, so each step is saved.
-        saver = MemorySession._latest().saver
+        saver = Resumer.latest().session.saver
         while not saver.schedule.is_idle:
             time.sleep(0.01)
         assert saver.is_running

@@ -35,8 +35,7 @@ class Job:
         if own:
             self._load(after)
         self.edits = SettingEdits(optimization_in)
-        self.edits.passed = lambda: self.objects.by_name
-        self.edits.note_built(self.objects.by_name)
+        self.edits.adopt(self.objects.by_name)
         self.log = ""
         if after is not None:
             self._resume(after, change, is_restart)

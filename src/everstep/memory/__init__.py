@@ -12,16 +12,19 @@ Read the files in this order:
 
     checkpointer.py     the public class
     outermost_loop.py   follows the script's loops, and saves or restores between iterations
-    script_loop.py      the iterator that the script gets, which notices a `break`
-    loop_sites.py       whether a later loop is a training stage of its own
-    memory_session.py   one training on one rank; the loops and the trainers' adapters use it
-    saving/             saves checkpoints in the background
-    resizing/           loads one that another number of ranks has saved
-    resuming/           chooses one after a restart or in the next job, and loads it
-    skipping/           drops the data of steps that fail
+    resumer.py          begins a training, and resumes it; the trainers' adapters use it too
+    memory_session.py   then counts its steps, and saves
 
 They use these:
 
+    script_loop.py      the iterator that the script gets, which notices a `break`
+    loop_sites.py       whether a later loop is a training stage of its own
+    stage.py            what the resumer, the session and the loop share
+    saved.py            what a checkpoint has besides the objects
+    saving/             saves checkpoints in the background
+    resuming/           chooses one after a restart or in the next job, and loads it
+    resizing/           loads one that another number of ranks has saved
+    skipping/           drops the data of steps that fail
     options.py          the script's arguments
     errors.py           the errors that it gets
     stop_signal.py      turns the agent's signals into a stop

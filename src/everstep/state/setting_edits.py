@@ -81,9 +81,8 @@ class SettingEdits:
     def __init__(self, unwrap: Callable[[Mapping[str, Any]], dict[str, Any]] = dict) -> None:
         """`unwrap` returns the optimizers and schedulers among or within some objects."""
         self._unwrap = unwrap
-        # The caller sets these. They return the passed objects, and those that were found.
-        self.passed: Callable[[], Mapping[str, object]] = dict
-        self.found: Callable[[], Mapping[str, object]] = dict
+        self.passed: Mapping[str, object] = {}
+        self._find: Callable[[], Mapping[str, object]] | None = None
         # These are by the ids of the objects, which the snapshots keep alive.
         self._built: dict[int, Snapshot] = {}
         self._loaded_at: list[int] = []
@@ -94,6 +93,19 @@ class SettingEdits:
         self._replays: dict[str, tuple[Replay, bool]] = {}
 
     # ---- before any load
+
+    def adopt(self, passed: Mapping[str, object]) -> None:
+        """Follow the objects that the script has passed."""
+        self.passed = passed
+        self.note_built(passed)
+
+    def follow(self, find: Callable[[], Mapping[str, object]], *, may_be_positioned: bool) -> None:
+        """Also follow those that it has not passed, which `find` returns."""
+        self._find = find
+        self.note_built(find(), may_be_positioned=may_be_positioned)
+
+    def passed_and_found(self) -> dict[str, object]:
+        return {**self.passed, **(self._find() if self._find else {})}
 
     def note_built(self, objects: Mapping[str, object], *, may_be_positioned: bool = False) -> None:
         """Note the settings of those objects that are new. Call this before anything changes them.
@@ -382,11 +394,11 @@ class SettingEdits:
 
     def _objects(self) -> dict[str, Any]:
         """Return the optimizers and schedulers that the script has built before its loop."""
-        objects = self._unwrap({**self.passed(), **self.found()})
+        objects = self._unwrap(self.passed_and_found())
         return {name: it for name, it in objects.items() if id(it) in self._built}
 
     def _found_schedulers(self) -> dict[str, Any]:
-        passed = self._unwrap(self.passed())
+        passed = self._unwrap(self.passed)
         objects = self._objects().items()
         return {
             name: it for name, it in objects if name not in passed and isinstance(it, LRScheduler)
@@ -397,7 +409,7 @@ class SettingEdits:
         first = groups_of(optimizer)[0]
         return {
             name: it
-            for name, it in self._unwrap({**self.passed(), **self.found()}).items()
+            for name, it in self._unwrap(self.passed_and_found()).items()
             if not isinstance(it, Optimizer)
             if any(group is first for group in groups_of(getattr(it, "optimizer", None)))
         }

@@ -1,7 +1,13 @@
 """What a starting training finds in its directory, and what it changes there once it has chosen.
 
-Rank 0 uses this while its job holds the claim (memory/resuming/stored.py). The choice itself is
-made in core/memory/choice.py.
+Only one job at a time may use a directory. Rank 0 uses this file once its job has claimed the
+directory (memory/resuming/stored.py). It lists the checkpoints, and `choose` then picks one
+(core/memory/choice.py).
+
+After a rollback, a directory has several trainings that branch from each other. The *current* one
+is that which the next job continues, and its `tip` is its latest checkpoint. A stage such as
+fine-tuning may have begun with the last weights of an earlier stage. Its `basis` names that stage
+and its step, so that a job can notice if the earlier stage has been trained again since.
 """
 
 import dataclasses

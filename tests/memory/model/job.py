@@ -66,7 +66,7 @@ class Job:
         return any(stage == name and text in line for stage, line in self.log.lines)
 
     def begin(self, name, bounds):
-        """Choose a checkpoint as memory/resuming/resume.py does, and return the choice."""
+        """Choose a checkpoint as memory/resuming/agreement.py does, and return the choice."""
         directory = Directory(stage_path(ROOT, name), clock=self.clock)
         holdings = [self.inventory.holdings(name, reached=0)]
         situation = Situation(

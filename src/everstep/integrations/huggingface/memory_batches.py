@@ -15,6 +15,7 @@ import msgspec
 
 from everstep.integrations.memory.accumulation import StepSize
 from everstep.integrations.memory.steps import TrainerSteps
+from everstep.memory.resuming.schedule_resume import BatchAdaptation
 
 _OTHER_BATCH = (
     "the global batch has changed from {:,} to {:,} samples, so the result differs from that of an "
@@ -56,7 +57,7 @@ class Lengths(NamedTuple):
     max_steps: int
 
 
-class BatchConversion:
+class BatchConversion(BatchAdaptation):
     """Follows one call of `train()`."""
 
     def __init__(self, trainer: Any, steps: TrainerSteps, saved: Batches | None) -> None:
@@ -71,6 +72,13 @@ class BatchConversion:
         self.batches = Batches(size=self._given_size())
         # The training ends after this step.
         self.stop = 0
+        self._steps_ratio = 1.0
+
+    def steps_ratio(self) -> float:
+        return self._steps_ratio
+
+    def has_adapted_accumulation(self) -> bool:
+        return self.batches.size.accumulation != self.batches.size.given_accumulation
 
     @property
     def is_changed(self) -> bool:
@@ -87,7 +95,6 @@ class BatchConversion:
         if size.accumulation == size.given_accumulation:
             return
         size.log_change(self._steps.memory.agent, "gradient_accumulation_steps")
-        self._steps.memory.schedule.has_adapted_accumulation = lambda: True
         trainer = self._trainer
         undo.callback(setattr, trainer.args, "gradient_accumulation_steps", size.given_accumulation)
         trainer.args.gradient_accumulation_steps = size.accumulation
@@ -125,8 +132,7 @@ class BatchConversion:
             length = self.stop if schedule is None else self._length_of(schedule.steps_per_epoch)
             lengths = given._replace(max_steps=length)
             if steps_left is not None and not self._creates_scheduler() and saved is not None:
-                ratio = given.steps_per_epoch / saved.steps_per_epoch
-                self._steps.memory.schedule.steps_ratio = lambda: ratio
+                self._steps_ratio = given.steps_per_epoch / saved.steps_per_epoch
         self.batches = Batches(
             size=self.batches.size,
             steps_per_epoch=given.steps_per_epoch,

@@ -19,6 +19,7 @@ from everstep.integrations.memory.steps import PREFIX, TrainerSteps
 from everstep.memory.loaders.batching import batching_of
 from everstep.memory.loaders.reader_bookmark import OrderKind
 from everstep.memory.options import Rule
+from everstep.memory.resuming.schedule_resume import BatchAdaptation
 
 # `_Metrics` in memory.py keeps the logged values under these keys, by how they are reduced.
 KINDS = SUMS, MAXIMA, MINIMA = "sums", "maxima", "minima"
@@ -74,7 +75,7 @@ def kind_of(metric: Any) -> str:
     return MINIMA if metric.meta.is_min_reduction else SUMS
 
 
-class BatchConversion:
+class BatchConversion(BatchAdaptation):
     """Follows one call of `fit`."""
 
     def __init__(
@@ -91,8 +92,6 @@ class BatchConversion:
         self.index: int | None = None
         self._is_creating_optimizers = False
         self.pace = SchedulePace(trainer, steps.memory.agent, schedule)
-        steps.memory.schedule.steps_ratio = self._steps_ratio
-        steps.memory.schedule.has_adapted_accumulation = self._adapts_accumulation
         self._keeps_order = trainer.world_size == 1 and _keeps_order(steps)
 
     def with_same_order(self, loader: Any, shuffle: bool) -> Any:
@@ -137,11 +136,11 @@ class BatchConversion:
         size = StepSize.given(batching.batch_size, self._given_accumulation, batching.ranks)
         return size.continuing(self._saved)
 
-    def _adapts_accumulation(self) -> bool:
+    def has_adapted_accumulation(self) -> bool:
         is_free = self._saved is not None and self._is_accumulation_free()
         return is_free and self._coming_size().accumulation != self._given_accumulation
 
-    def _steps_ratio(self) -> float:
+    def steps_ratio(self) -> float:
         """Return by what the steps in an epoch have grown, unless `pace` makes up for that."""
         if self._saved is None or not self._is_accumulation_free():
             return 1.0

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from everstep.core.memory.messages import LogOnce
 from everstep.core.url_logins import without_login
-from everstep.memory.memory_session import MemorySession
+from everstep.memory.resumer import Resumer
 
 _GOES_BACK = "the script newly names {}, of step {:,}, although the trainer has saved step {:,}"
 _IS_BEYOND = "the script names {}, of step {:,}, which the directory's last job cannot have reached"
@@ -47,8 +47,8 @@ class TrainerSaves(msgspec.Struct, frozen=True, kw_only=True):
 class NamedCheckpoint:
     """Follows one training on one rank. All ranks make the same calls."""
 
-    def __init__(self, session: MemorySession) -> None:
-        self._session = session
+    def __init__(self, resumer: Resumer) -> None:
+        self._resumer = resumer
         self.saves = TrainerSaves()
 
     def note_named(self, named: Named | None) -> None:
@@ -60,17 +60,17 @@ class NamedCheckpoint:
 
         `saved` is None for a checkpoint of release 0.9.
         """
-        session = self._session
+        stage = self._resumer.stage
         last = saved or TrainerSaves()
         why = ""
         self.saves = replace(last, named=_name_of(named), named_step=None)
-        if named is not None and session.rank == 0:
+        if named is not None and stage.rank == 0:
             self.saves = replace(self.saves, named_step=named.step_of(named.path))
             why = self._why_chosen(named, saved)
-        if not session.any_rank(bool(why)):
+        if not stage.any_rank(bool(why)):
             return False
-        session.succession.note_abandoned(max(last.latest_step, session.step))
-        session.leave_resume_to_script(why)
+        stage.succession.note_abandoned(max(last.latest_step, self._resumer.saved_step))
+        self._resumer.leave_resume_to_script(why)
         self.note_named(named)
         return True
 
@@ -84,9 +84,9 @@ class NamedCheckpoint:
         self.saves = replace(self.saves, latest_step=step, latest_paths=paths)
 
     def _why_chosen(self, named: Named, saved: TrainerSaves | None) -> str:
-        session = self._session
+        stage = self._resumer.stage
         name, step = self.saves.named, self.saves.named_step
-        if step is not None and session.succession.is_out_of_reach(step):
+        if step is not None and stage.succession.is_out_of_reach(step):
             return _IS_BEYOND.format(name, step)
         if named.is_latest:
             return ""
@@ -94,7 +94,7 @@ class NamedCheckpoint:
             reason = (
                 "a checkpoint of release 0.9 does not show whether the last job has named it too"
             )
-        elif not session.succession.is_open:
+        elif not stage.succession.is_open:
             return ""
         elif step is None:
             reason = "its step cannot be read"
@@ -108,7 +108,7 @@ class NamedCheckpoint:
             reason = "the last job has named it too"
         else:
             return _GOES_BACK.format(name, step, saved.latest_step)
-        session.agent.tell(LogOnce(_NOT_USED.format(name, reason), is_warning=step is None))
+        stage.agent.tell(LogOnce(_NOT_USED.format(name, reason), is_warning=step is None))
         return ""
 
 

@@ -11,7 +11,7 @@ import fsspec  # type: ignore[import-untyped]
 import xxhash
 
 from everstep.core.memory.messages import NoteFile
-from everstep.memory.memory_session import MemorySession
+from everstep.memory.stage import Stage
 
 _BEST_IS_MISSING = (
     "the last job's best checkpoint {} does not exist, so the best model of this job is chosen "
@@ -22,8 +22,8 @@ _BEST_IS_MISSING = (
 class OutputFiles:
     """Answers the adapters' questions about the trainer's files, on one rank."""
 
-    def __init__(self, session: MemorySession) -> None:
-        self._session = session
+    def __init__(self, stage: Stage) -> None:
+        self._stage = stage
         # The working directory of the process that has saved the checkpoint, if it was another.
         self._earlier_cwd = ""
         self._has_best: dict[str, bool] = {}
@@ -44,24 +44,24 @@ class OutputFiles:
         """
         if owner not in self._has_best:
             is_there = not path or _may_exist(path) or self._may_be_replaced(own_files)
-            self._has_best[owner] = self._session.any_rank(is_there)
+            self._has_best[owner] = self._stage.any_rank(is_there)
             if not self._has_best[owner]:
-                self._session.agent.warn(_BEST_IS_MISSING.format(path))
+                self._stage.agent.warn(_BEST_IS_MISSING.format(path))
         return not self._has_best[owner]
 
     def _may_be_replaced(self, own_files: str) -> bool:
         """Return whether a later step, which is now repeated, may have written a better checkpoint."""
-        if not own_files or self._session.choice.history.rollback_generation:
+        if not own_files or self._stage.choice.history.rollback_generation:
             return False
         return "://" in own_files or any(glob.iglob(own_files))
 
     def note_new(self, owner: str, step: int, path: str) -> None:
         """Note that `owner` is about to create this file."""
-        self._session.agent.tell(NoteFile(_digest(owner, step, path)))
+        self._stage.agent.tell(NoteFile(_digest(owner, step, path)))
 
     def is_from_lost_step(self, owner: str, step: int, path: str) -> bool:
         """Return whether an earlier attempt has created the file, in a step that is now repeated."""
-        choice = self._session.choice
+        choice = self._stage.choice
         return choice.checkpoint is not None and _digest(owner, step, path) in choice.noted_files
 
 

@@ -62,8 +62,8 @@ class StartHooks:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        # The adapter replaces this. It returns the optimizers and schedulers by name.
-        self.objects: Callable[[], Mapping[str, object]] = dict
+        # This returns the optimizers and schedulers by name, once a hook has been watched.
+        self._objects: Callable[[], Mapping[str, object]] | None = None
         self._effects: dict[Hook, dict[str, _Effect]] = {}
         # These describe a pending resume: of this job's checkpoint, or else of the last job's.
         self._is_restart = False
@@ -83,8 +83,9 @@ class StartHooks:
         return HookRecord(values=values, effects=self._effects)
 
     @contextlib.contextmanager
-    def watching(self, hook: Hook) -> Iterator[None]:
-        """Note what the hooks within the block set."""
+    def watching(self, hook: Hook, objects: Callable[[], Mapping[str, object]]) -> Iterator[None]:
+        """Note what the hooks within the block set in these objects."""
+        self._objects = objects
         if self._is_restart:
             yield
             return
@@ -164,8 +165,11 @@ class StartHooks:
         else:
             self._changes[name] = (value, "")
 
+    def close(self) -> None:
+        self._objects = None
+
     def _settings(self) -> dict[str, Setting]:
-        objects = self.objects().items()
+        objects = self._objects().items() if self._objects else ()
         return {path: each for name, it in objects for path, each in settings_in(name, it).items()}
 
 

@@ -10,11 +10,10 @@ import contextlib
 import dataclasses
 import importlib
 import itertools
-import os
 import sys
 import types
-from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Unpack
 
 import torch
 
@@ -24,7 +23,7 @@ from everstep.integrations.memory.named_checkpoint import Named
 from everstep.integrations.memory.steps import Arguments, Ending, TrainerSteps
 from everstep.integrations.overrides import override_methods, wrap_methods
 from everstep.integrations.versions import require
-from everstep.memory.options import KEEP, WRITE_EVERY_S
+from everstep.memory.options import SavingOptions
 
 Original = Callable[..., Any]
 
@@ -44,19 +43,8 @@ def checkpoint_in_memory(
     config: Any,
     objects: Mapping[str, object] | None = None,
     *,
-    every_steps: int | None = None,
-    name: str = "",
-    directory: str | os.PathLike[str] | None = None,
-    write_every_s: float = WRITE_EVERY_S,
-    keep: int = KEEP,
-    keep_every: int | None = None,
     seek: str = "auto",
-    allow_finished: bool = False,
-    optional: Collection[str] = (),
-    resizable: bool = False,
-    per_rank: Mapping[str, str] | None = None,
-    check_weights: bool | str = True,
-    max_skips: int = 0,
+    **options: Unpack[SavingOptions],
 ) -> Any:
     """Give the trainer of this `Trainer.Config` in-memory checkpoints, and return the same config.
 
@@ -77,22 +65,7 @@ def checkpoint_in_memory(
     require("torchtitan", stock, "train_step", "should_continue_training", _generator_of(stock))
     if hasattr(stock, "engine_cls"):
         require("torchtitan", stock.engine_cls, "load_checkpoint")
-    arguments = Arguments.checked(
-        objects,
-        seek,
-        every_steps=every_steps,
-        name=name,
-        directory=directory,
-        write_every_s=write_every_s,
-        resizable=resizable,
-        per_rank=per_rank,
-        check_weights=check_weights,
-        max_skips=max_skips,
-        keep=keep,
-        keep_every=keep_every,
-        allow_finished=allow_finished,
-        optional=optional,
-    )
+    arguments = Arguments.checked(objects, seek, options)
 
     # torchtitan builds a config's `_owner`, which is the class that the config's class is defined
     # in.
@@ -210,7 +183,7 @@ class _Training:
     def _note_loss(self, loss: float) -> None:
         # In a pipeline, only the last stage has the loss.
         if getattr(self._engine or self._trainer, "pp_has_last_stage", True):
-            self._steps.memory.note_loss(float(loss))
+            self._steps.session.note_loss(float(loss))
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
         # With a `target`, the job resumes from our checkpoint, and skips torchtitan's own.

@@ -1,25 +1,27 @@
-"""Reads the numbers of `memory.steps()`, with the methods of a loader's reader.
-
-So one implementation of the loop serves ranges and loaders. An in-memory checkpoint stores the
-`bookmark()`, and a restarted worker passes it to `resume`.
-"""
+"""Reads the numbers of `memory.steps()`, so that one loop serves both ranges and loaders."""
 
 from typing import Any
 
+from everstep.memory.loaders.context import Context, Seek
+from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.reader_bookmark import END, ReaderBookmark
+from everstep.state.batch_checksum import UNKNOWN
 
 
-class RangeReader:
-    """Reads the numbers of `memory.steps()`."""
+class RangeReader(LoaderReader):
+    """A reader without batches. Its `index` is the range's next number."""
 
-    # These are the objects that a reader restores itself, such as its loader. A range has none.
-    sources: tuple[object, ...] = ()
+    stop: int
+    has_batches = False
 
-    def __init__(self, numbers: range) -> None:
+    def __init__(self, numbers: range, context: Context) -> None:
+        super().__init__(numbers, context, Seek.COUNT)
+        self.sources = ()
         self.stop = numbers.stop
         self.index = numbers.start
 
-    def open(self) -> None: ...
+    def open(self) -> None:
+        pass
 
     def read(self) -> Any:
         self.index += 1
@@ -29,7 +31,8 @@ class RangeReader:
         # outermost_loop.py compares `stop` with that of the resumed script.
         return ReaderBookmark(index=self.index, stop=self.stop)
 
-    def resume(self, bookmark: ReaderBookmark) -> Any:
-        """Go to the bookmark, and return the number there, or END."""
+    def seek(self, bookmark: ReaderBookmark) -> None:
         self.index = bookmark.index
-        return self.read()
+
+    def checksum(self, _item: object, /) -> int:
+        return UNKNOWN

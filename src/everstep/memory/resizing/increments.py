@@ -43,12 +43,18 @@ _SCHEDULER = (
 class Increments:
     """Follows the global batch, the schedulers, and the integers of dicts and plain objects."""
 
-    def __init__(self, objects: Objects, rules: Rules, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        objects: Objects,
+        found_schedulers: Callable[[], dict[str, Any]],
+        rules: Rules,
+        warn: Callable[[str], None],
+    ) -> None:
         self._objects = objects
         self._rules = rules
         self._warn = warn
-        # The caller may replace this. It returns the schedulers that the script has not passed.
-        self.found_schedulers: Callable[[], dict[str, Any]] = dict
+        # This returns the schedulers that the script has not passed.
+        self._found_schedulers = found_schedulers
         # The increments that were the same in two steps in a row. A checkpoint has these.
         self.steady: dict[str, int] = {}
         # These have yet to be compared with the checkpoint's.
@@ -85,7 +91,7 @@ class Increments:
 
     def _names_of(self, scheduler: object) -> set[str]:
         """A passed scheduler may also be found, as within an Accelerator."""
-        objects = (self.found_schedulers() | self._objects.by_name).items()
+        objects = (self._found_schedulers() | self._objects.by_name).items()
         return {name for name, it in objects if getattr(it, "scheduler", it) is scheduler}
 
     def measure_again(self) -> None:
@@ -138,7 +144,7 @@ class Increments:
 
     def _schedulers(self) -> dict[str, int]:
         counts = {}
-        for name, it in (self.found_schedulers() | self._objects.by_name).items():
+        for name, it in (self._found_schedulers() | self._objects.by_name).items():
             if hasattr(type(it), "step") and self._rules.applying_to(name) is None:
                 # accelerate wraps the scheduler.
                 scheduler = getattr(it, "scheduler", it)

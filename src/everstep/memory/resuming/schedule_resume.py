@@ -7,7 +7,7 @@ of steps. This file joins them with a session, its log and its errors.
 import contextlib
 import math
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from everstep.core.memory.choice import Bounds
 from everstep.core.memory.messages import LogOnce
+from everstep.core.memory.plan import ResumePlan
 from everstep.errors import StateMismatch
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
@@ -75,6 +76,18 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     per_rank: dict[str, RankSchedule] = {}
 
 
+class BatchAdaptation:
+    """What a trainer's adapter has done about another global batch. This base class does nothing."""
+
+    def steps_ratio(self) -> float:
+        """Return by what the number of steps in an epoch has grown."""
+        return 1.0
+
+    def has_adapted_accumulation(self) -> bool:
+        """Return whether the adapter has changed the accumulation, to keep that number."""
+        return False
+
+
 class ScheduleResume:
     """One rank's learning rates, from the script's setup to the first steps after a resume."""
 
@@ -93,10 +106,6 @@ class ScheduleResume:
         self._script: ScriptState | None = None
         # The job may resize, and the script shows no sign that it would keep its global batch.
         self._may_change_batch = False
-        # A trainer's adapter may replace these. They return by what it has multiplied the number
-        # of steps in an epoch, and whether it has changed the accumulation to keep that number.
-        self.steps_ratio: Callable[[], float] = lambda: 1.0
-        self.has_adapted_accumulation: Callable[[], bool] = bool
         # Whether the resume has applied an edit.
         self.is_edited = False
         # What each scheduler that steps within the epochs has added to its count in a step.
@@ -119,12 +128,11 @@ class ScheduleResume:
 
     def adopt(self, objects: Objects) -> None:
         """Take the passed objects, before they are loaded."""
-        self.edits.passed = lambda: objects.by_name
-        self.edits.note_built(objects.by_name)
+        self.edits.adopt(objects.by_name)
 
     def note_restored(self) -> None:
         """Call this after `restore()` has loaded the passed objects."""
-        objects = optimization_in(self.edits.passed()).values()
+        objects = optimization_in(self.edits.passed).values()
         self._restored = RestoredRates(it for it in objects if isinstance(it, Optimizer))
 
     def begin(self, bounds: Bounds, *, is_beyond_start: bool) -> None:
@@ -140,10 +148,12 @@ class ScheduleResume:
     def follow_script(self, script: ScriptState, *, was_restored: bool) -> None:
         """After `begin`, also follow the optimizers and schedulers that the script has not passed."""
         self._script = script
-        self._command ^= script.checksum
         self._may_change_batch = self._options.is_resizable and not script.divides_by_ranks()
-        self.edits.found = script.optimization
-        self.edits.note_built(script.optimization(), may_be_positioned=was_restored)
+        self.edits.follow(script.optimization, may_be_positioned=was_restored)
+
+    def command(self, script: ScriptState | None) -> int:
+        """After `begin`, return the checksum for a ScheduleRecord."""
+        return self._command ^ (0 if script is None else script.checksum)
 
     def record(self) -> ScheduleRecord:
         """Return the record for a save. Keep the job's size if another would end the training."""
@@ -158,14 +168,14 @@ class ScheduleResume:
         return ScheduleRecord(
             settings=self.edits.record(),
             position=self.epochs.position,
-            command=self._command,
+            command=self.command(self._script),
             stop=self._stop,
             per_rank=per_rank,
         )
 
     def _stepped_per_rank(self) -> dict[str, Any]:
         """Return the schedulers that accelerate steps once for each rank, by their names in `edits`."""
-        wrapped = rank_schedules.stepped_per_rank({**self.edits.passed(), **self.edits.found()})
+        wrapped = rank_schedules.stepped_per_rank(self.edits.passed_and_found())
         schedulers = self.edits.schedulers().items() if wrapped else ()
         return {name: it for name, it in schedulers if any(it is each for each in wrapped.values())}
 
@@ -210,19 +220,22 @@ class ScheduleResume:
             self.epochs.position = msgspec.structs.replace(position, accumulation=accumulation)
 
     def apply_edits(
-        self, saved: ScheduleRecord | None, *, ranks_ratio: float, is_from_other_job: bool
+        self,
+        saved: ScheduleRecord | None,
+        plan: ResumePlan,
+        adaptation: BatchAdaptation,
+        ranks_ratio: float,
     ) -> None:
-        """Then call this, unless the workers have merely restarted. It raises if an edit cannot apply.
+        """Then call this if the plan applies edits. It raises if one cannot apply.
 
         `ranks_ratio` is the former number of ranks divided by the present one.
         """
-        may_be_edited = saved is None or saved.command != self._command
         stop_ratio = self._stop / saved.stop if saved and saved.stop and self._stop else 1.0
 
         def choose_length(length: Length) -> float:
-            if not self.has_adapted_accumulation():
+            if not adaptation.has_adapted_accumulation():
                 return length.built
-            if not is_from_other_job:
+            if not plan.are_edits_meant:
                 return length.loaded
             return adapted_length(length, ranks_ratio, stop_ratio)
 
@@ -233,7 +246,7 @@ class ScheduleResume:
             self._agent.warn(_UNKNOWN.format(names))
         try:
             self._line = self.edits.apply(
-                may_have_new_function=may_be_edited,
+                may_have_new_function=plan.may_have_other_schedule,
                 choose_length=choose_length,
                 converted=self._per_rank,
             )
@@ -242,13 +255,13 @@ class ScheduleResume:
         self.is_edited = bool(self._line)
         self._saved = self.epochs.position
         self._increments = self._stepping()
-        ratio = self.steps_ratio()
+        ratio = adaptation.steps_ratio()
         self._advance(Ratios(ratio, ratio))
         if self._saved is None:
             self._conclude()
             self._log_counts()
             return
-        self.epochs.expect(may_be_edited=may_be_edited)
+        self.epochs.expect(may_be_edited=plan.may_have_other_schedule)
         hook = untraced(lambda *_: self._before_optimizer_step())
         self._hook.enter_context(register_optimizer_step_pre_hook(hook))
 

@@ -1,4 +1,17 @@
-"""Keeps the skips of one training on one rank, and shows the agent which data a step has."""
+"""Remembers which data one rank skips, and tells its agent which data the current step uses.
+
+Suppose that step 40 fails twice on the same batch, and the script has passed `max_skips`. The
+agents then decide to skip that batch, and the restarted workers must leave it out. This needs two
+things from each rank:
+
+- Before a failure, the rank shows its agent where in the data the step is, since a process that
+  has crashed can no longer say so.
+- After a restart, the rank drops the batches that the agents have named, and records them in each
+  later checkpoint.
+
+A skip names its data as a range of positions in each training loader, which is a `Hole`. Each
+loader has a `Feed` (feed.py), which counts those positions and drops the batches in such a range.
+"""
 
 from collections.abc import Iterator, Mapping
 

@@ -37,8 +37,7 @@ class EditedSettings:
         objects = {name.removesuffix(" 0"): it for name, it in schedulers.items()}
         objects[_OPTIMIZER] = optimizer
         self._edits = SettingEdits()
-        self._edits.passed = lambda: objects
-        self._edits.note_built(objects)
+        self._edits.adopt(objects)
 
     def note_step(self) -> None:
         self._edits = None

@@ -65,13 +65,14 @@ class FoundState:
         ignore: Iterable[str] = (),
         restore: Iterable[str] = (),
         *,
+        loaders: Callable[[], list[object]] = list,
         lists_objects: bool = True,
     ) -> None:
         """Without `lists_objects`, this keeps none of the script's schedulers and optimizers alive."""
         self._lists_objects = lists_objects
         self.search = search = Search(objects, script, rules, ignore, restore)
-        # The caller may replace this. It returns the loaders whose positions the loop restores.
-        self.loaders: Callable[[], list[object]] = list
+        # This returns the loaders whose positions the loop restores.
+        self.loaders = loaders
         # The schedulers and optimizers that the script has not passed, by name, as of the latest
         # save, resume or start of a loop.
         self.schedulers: dict[str, Any] = {}

@@ -19,10 +19,10 @@ _ERROR = "this bad sample is an injected fault"
 
 def raise_for_bad_data(folder: Path, session: Any, due_number: int | None) -> None:
     """Call this before an optimizer step. Raise if its data is bad, or becomes so for a due fault."""
-    holes = session.skips.holes_of_step()
+    holes = session.stage.skips.holes_of_step()
     if not holes:
         return
-    place = Place(session.options.name, session.step + 1)
+    place = Place(session.stage.options.name, session.step + 1)
     known = records.bad_batches(records.read(folder))
     bad = next((it for it in known if (it.place.stage, it.holes) == (place.stage, holes)), None)
     if bad is None and due_number is not None:
@@ -33,11 +33,11 @@ def raise_for_bad_data(folder: Path, session: Any, due_number: int | None) -> No
         raise ValueError(_ERROR)
 
 
-def skip_from_start(session: Any, batches: Iterable[BadBatch]) -> None:
-    """Have a new session skip this data, as if that had failed twice."""
+def skip_from_start(stage: Any, batches: Iterable[BadBatch]) -> None:
+    """Have a new stage skip this data, as if that had failed twice."""
     proven = tuple(
         Suspect(StepData((), Activity.TRAINING, it.place.step, it.holes), 0, _ERROR, _ERROR)
         for it in batches
-        if it.place.stage == session.options.name
+        if it.place.stage == stage.options.name
     )
-    session.skips.known = replace(session.skips.known, proven=proven)
+    stage.skips.known = replace(stage.skips.known, proven=proven)

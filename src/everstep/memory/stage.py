@@ -1,0 +1,69 @@
+"""What a rank has of one training stage, from the moment that the ranks have chosen a checkpoint.
+
+A script may have several *stages*, such as pretraining and fine-tuning, each with its own
+checkpointer `name`. A stage is *complete* once its loop has ended and a later stage's has begun.
+"""
+
+import contextlib
+
+from everstep.core.memory.choice import Choice
+from everstep.memory.errors import failing_with_peers, finished_error, mismatch_error
+from everstep.memory.loaders.context import Context
+from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.nodes.peers import Peers
+from everstep.memory.options import Options
+from everstep.memory.resizing.sizes import Sizes
+from everstep.memory.resuming.schedule_resume import ScheduleResume
+from everstep.memory.resuming.succession import Succession
+from everstep.memory.saved import Saved
+from everstep.memory.skipping.skips import Skips
+from everstep.monitor.progress_file import ProgressFile
+
+OTHER_LOOPS = (
+    "the script's loops differ from those in which the checkpoint was saved. After a restart, only "
+    "the start of memory.epochs() or memory.steps() may change"
+)
+
+
+class Stage:
+    """The parts that a Resumer, its MemorySession and the loop all use."""
+
+    def __init__(self, options: Options, agent: AgentClient, peers: Peers, choice: Choice) -> None:
+        self.options = options
+        self.agent = agent
+        self.peers = peers
+        self.rank = peers.rank
+        # The ranks' common decision whether to resume, and from which checkpoint.
+        self.choice = choice
+        # The record of the checkpoint from which the training has yet to resume, if any.
+        self.saved: Saved | None = None
+        self.progress = ProgressFile()
+        self.sizes = Sizes(agent, peers, options, choice)
+        self.schedule = ScheduleResume(agent, options, self.sizes, peers.world_size)
+        self.succession = Succession(agent, peers, options, choice)
+        self.skips = Skips(agent, self.progress, options, choice, peers.rank)
+        self.at_finish = contextlib.ExitStack()
+
+    def any_rank(self, flag: bool) -> bool:
+        """Return whether any rank has passed True. This waits for all ranks, without a timeout.
+
+        Do not call it once the session has started saving, since its background thread then uses
+        the connections.
+        """
+        with failing_with_peers():
+            return self.peers.all_reduce(flag, max)
+
+    def connect(self, context: Context) -> None:
+        """Let the loaders' readers reach the other ranks, and know of a resize."""
+        context.any_rank = self.any_rank
+        self.sizes.follow(context)
+
+    def mismatch(self, why: str) -> Exception:
+        """Return what to raise if the checkpoint does not fit the script."""
+        return mismatch_error(self.agent, self.options, why)
+
+    def finished(self, why: str) -> Exception:
+        """Return the error for a finished training, once all agents know that nothing has failed."""
+        error = finished_error(self.agent, self.options, why)
+        self.any_rank(False)
+        return error
