@@ -250,7 +250,7 @@ def _unpacked(parameter: inspect.Parameter) -> list[inspect.Parameter]:
     return [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
         for name, default in DEFAULTS.items()
-        if name in kind.__optional_keys__
+        if name in kind.__annotations__
     ]
 
 
