@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import everstep
-from everstep.memory.options import DEFAULTS
+from everstep.memory.options import DEFAULTS, SavingOptions
 
 SIGNATURE_WIDTH = 100
 
@@ -204,6 +204,11 @@ def _from_source(name: str) -> Iterator[str]:
     definition = _child(ast.parse(file.read_text(encoding="utf-8")), name.rpartition(".")[2])
     is_class = isinstance(definition, ast.ClassDef)
     arguments = (_child(definition, "__init__") if is_class else definition).args
+    if arguments.kwarg and ast.unparse(arguments.kwarg.annotation) == "Unpack[SavingOptions]":
+        arguments.kwarg = None
+        for keyword in _keywords_of(SavingOptions):
+            arguments.kwonlyargs.append(ast.arg(keyword.name))
+            arguments.kw_defaults.append(ast.parse(repr(keyword.default), mode="eval").body)
     for node in ast.walk(arguments):
         if isinstance(node, ast.arg):
             node.annotation = None
@@ -246,7 +251,10 @@ def _unpacked(parameter: inspect.Parameter) -> list[inspect.Parameter]:
     """Return the parameter, or the keywords of a checkpointer that its `**options` stands for."""
     if typing.get_origin(parameter.annotation) is not typing.Unpack:
         return [parameter]
-    (kind,) = typing.get_args(parameter.annotation)
+    return _keywords_of(*typing.get_args(parameter.annotation))
+
+
+def _keywords_of(kind: type[SavingOptions]) -> list[inspect.Parameter]:
     return [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
         for name, default in DEFAULTS.items()

@@ -50,3 +50,8 @@ print(list(memory.steps(2)), len(memory.enumerate("abc")))
     assert script.read_line() == "[(1, 0, 'a'), (1, 1, 'b'), (2, 0, 'a'), (2, 1, 'b')]"
     assert script.read_line() == "[0, 1] 3"
     assert script.stderr_path.read_text().count("in-memory checkpoints are off") == 1
+
+
+def test_a_misspelled_option_is_refused_with_the_right_name():
+    with pytest.raises(TypeError, match=r"'every_step'\. Did you mean 'every_steps'"):
+        es.MemoryCheckpointer({"model": torch.nn.Linear(1, 1)}, every_step=5)

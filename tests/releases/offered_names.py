@@ -10,6 +10,7 @@ import enum
 import importlib
 import inspect
 import re
+import typing
 from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from types import ModuleType
@@ -107,9 +108,21 @@ def _signature(thing: object) -> inspect.Signature | None:
     return inspect.Signature(
         [
             parameter.replace(annotation=Parameter.empty, default=_plain(parameter.default))
-            for parameter in parameters
+            for each in parameters
+            for parameter in _unpacked(each)
         ]
     )
+
+
+def _unpacked(parameter: Parameter) -> list[Parameter]:
+    """Return the parameter, or the keywords of a checkpointer that its `**options` stands for."""
+    if typing.get_origin(parameter.annotation) is not typing.Unpack:
+        return [parameter]
+    (kind,) = typing.get_args(parameter.annotation)
+    defaults = inspect.getmodule(kind).DEFAULTS
+    return [
+        Parameter(it, Parameter.KEYWORD_ONLY, default=defaults[it]) for it in kind.__annotations__
+    ]
 
 
 def _plain(default: object) -> object:

@@ -183,7 +183,7 @@ class _Training:
     def _note_loss(self, loss: float) -> None:
         # In a pipeline, only the last stage has the loss.
         if getattr(self._engine or self._trainer, "pp_has_last_stage", True):
-            self._steps.session.note_loss(float(loss))
+            self._steps.training.note_loss(float(loss))
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
         # With a `target`, the job resumes from our checkpoint, and skips torchtitan's own.
