@@ -1,19 +1,24 @@
 """What the search for an ordinary script's variables adds to a save, beside the save without it.
 
-python bench/memory/variables.py [--layers 25] [--teacher] [--emulated] [--json]
+python bench/memory/variables.py [--layers 25] [--teacher] [--project] [--emulated] [--json]
 
 The script has a transformer with 12 tensors in each layer, a scheduler, a scaler, 150 arguments,
 counters, a history and a dataset. With `--teacher`, it also has a frozen copy of the model. On
 emulated GPUs (tests/support/fakegpu), --emulated also counts how often the host waits for a GPU.
+With `--project`, SymPy's more than 400 modules count as the script's own, and each step calls it.
 """
 
 import argparse
 import contextlib
 import copy
 import importlib
+import importlib.util
 import json
 import statistics
+import sys
+import tempfile
 import time
+from pathlib import Path
 
 import msgspec
 import torch
@@ -43,6 +48,13 @@ class Block(nn.Module):
         return x
 
 
+def import_project(folder):
+    """Import SymPy from a folder that no installer knows, so that it is no library."""
+    Path(folder, "sympy").symlink_to(Path(importlib.util.find_spec("sympy").origin).parent)
+    sys.path.insert(0, folder)
+    return importlib.import_module("sympy")
+
+
 def measured(save, host_waits):
     """Return the CPU time of a save in milliseconds, and the number of its waits for a GPU."""
     with host_waits() if host_waits else contextlib.nullcontext(()) as waits:
@@ -70,7 +82,7 @@ def saving_steps(objects, results, host_waits):
         results.append((measured(save, host_waits), measured(save_with_variables, host_waits)))
 
 
-def train(args, results):
+def train(args, results, project):
     device = "cuda" if args.emulated or torch.cuda.is_available() else "cpu"
     model = nn.Sequential(*(Block() for _ in range(args.layers))).to(device)
     teacher = copy.deepcopy(model).requires_grad_(False) if args.teacher else None
@@ -93,6 +105,8 @@ def train(args, results):
         scheduler.step()
         optimizer.zero_grad()
         tokens += x.numel()
+        if project:
+            project.expand((project.Symbol("x") + step) ** 2)
         running += loss.detach()
         best = min(best, loss.item())
         history.append({"step": step, "best": best, "tokens": tokens})
@@ -102,16 +116,19 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--layers", type=int, default=25)
     parser.add_argument("--teacher", action="store_true")
+    parser.add_argument("--project", action="store_true")
     parser.add_argument("--emulated", action="store_true")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     results = []
-    train(args, results)
+    with tempfile.TemporaryDirectory() as folder:
+        train(args, results, import_project(folder) if args.project else None)
     without_ms = statistics.median(plain[0] for plain, _ in results)
     added_ms = statistics.median(found[0] - plain[0] for plain, found in results)
     figures = {
         "save_without_search_ms": round(without_ms, 2),
         "added_ms": round(added_ms, 2),
+        "first_save_ms": round(results[0][1][0], 2),
         "ratio": round(1 + added_ms / without_ms, 2),
         "waits_without_search": max(plain[1] for plain, _ in results[1:]),
         "added_waits": max(found[1] - plain[1] for plain, found in results[1:]),

@@ -86,7 +86,7 @@ def test_optional_objects_may_come_and_go_and_a_checkpoint_with_more_is_never_de
 
 
 def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(job, tmp_path):
-    setup = "made = iter(range(1, 99)); leave = lambda: sys.exit(0)"
+    setup = "import itertools; made = itertools.count(1); leave = lambda: sys.exit(0)"
     source = script("if next(made) == 7: leave()", setup=setup)
     first = job(source, "--lr", "1").wait()
     assert "left its loop at step 7, and the directory has step 6. The same command" in first.log

@@ -427,7 +427,7 @@ class PendingResume:
             was_restored=self.was_restored,
             is_wanted=bool if resize is None else resize.wanted_variables(),
         )
-        script.expect(resume)
+        script.expect(resume, lambda: self._session.step)
 
     def load(self, without: Collection[object] = ()) -> None:
         """Load the objects, except for those in `without`, which the caller restores itself."""
@@ -463,7 +463,9 @@ class PendingResume:
         self._load_finally(without, read_changes)
         if self._script is not None:
             why_incomplete = saved.why_incomplete if plan.refuses_incomplete else ""
-            if why := self._script.finish_resume(why_incomplete):
+            if why := self._script.finish_resume(
+                why_incomplete, plan, is_resized=resize is not None
+            ):
                 raise self.wrong.error(why)
         record = saved.schedule_record()
         stage.schedule.complete_load(record, self._loader.overrides() + apply_changes())

@@ -4,11 +4,12 @@
 
 The private names are `_get_iterator`, which a subclass may override, and `_iterator`, which holds
 the persistent workers once they run. `_BaseDataLoaderIter` is the class of a loader's iterators.
+Its `_num_yielded`, `_index_sampler` and `_dataset_fetcher` tell how far it has come, and in what.
 """
 
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 LoaderIterator = _BaseDataLoaderIter
@@ -18,6 +19,26 @@ _USE_PLAIN_CLASS = (
     "memory.iter(loader, repeat=True) instead"
 )
 _DO_NOT_ITERATE = "Do not iterate over it before the training loop"
+
+
+class Progress(NamedTuple):
+    """How far a loader's iterator has come."""
+
+    batches: int
+    sampler: object
+    # This is the iterator of a stream that is read without workers, or else None.
+    stream: object
+
+
+def progress_of(iterator: LoaderIterator) -> Progress:
+    # A subclass may have skipped the constructor.
+    fields = vars(iterator)
+    sampler = fields.get("_index_sampler")
+    return Progress(
+        fields.get("_num_yielded", 0),
+        sampler.sampler if type(sampler) is BatchSampler else sampler,
+        getattr(fields.get("_dataset_fetcher"), "dataset_iter", None),
+    )
 
 
 def is_plain_map_loader(loader: object) -> bool:

@@ -22,6 +22,9 @@ its settings, it gathers the whole model on every rank, or refuses `use_orig_par
 parameter's `_param_infos`, `_shared_param_infos`, `_shapes` and `_shard_param_infos` say which
 elements of which parameter a shard has.
 
+The tables in `_HOOK_TABLES`, a tensor's `_post_accumulate_grad_hooks`, and DDP's `_comm_hooks`:
+nothing public lists the hooks of a module, a parameter or an optimizer.
+
 FSDP2's `_get_fsdp_state()._mp_policy`: nothing public tells which policy a module was given.
 """
 
@@ -41,6 +44,10 @@ EXTRA_STATE = "_extra_state"
 # A state dict has the version of each layer in this attribute.
 STATE_METADATA = "_metadata"
 _WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module")
+_HOOK_TABLES = (
+    *("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"),
+    *("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
+)
 
 # This gets a layer, its entries, the prefix of their keys, and a function that loads as torch does.
 LayerLoader = Callable[[torch.nn.Module, Mapping[str, Any], str, Callable[[], None]], None]
@@ -54,6 +61,16 @@ def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
 def own_parameters(module: torch.nn.Module) -> dict[str, Any]:
     """Return the module's own table of its parameters, into which `functional_call` writes."""
     return module._parameters
+
+
+def hooks_of(owner: object) -> list[object]:
+    """Return the hooks that run in the training steps of a module, a parameter or an optimizer."""
+    if isinstance(owner, Tensor):
+        tables: list[Any] = [owner._backward_hooks, owner._post_accumulate_grad_hooks]
+        return [hook for it in tables if it for hook in it.values()]
+    fields = vars(owner)
+    hooks = [hook for it in map(fields.get, _HOOK_TABLES) if it for hook in it.values()]
+    return hooks + [hook for hook, _ in fields.get("_comm_hooks", ())]
 
 
 def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:

@@ -297,7 +297,7 @@ OF_LOADERS = {
         changes_result=True,
     ),
     "let Everstep make the iterator": Remedy(
-        "create it with memory.iter\\(loader\\)",
+        "To keep its position, create it with memory.iter\\(loader\\)",
         """
           memory = es.MemoryCheckpointer(objects, **OPTIONS)
         - batches = iter(make_loader(shuffle=True))
@@ -970,32 +970,78 @@ OF_VARIABLES = {
         continues=True,
     ),
     "run a block again": Remedy(
-        'If the block must run again after a resume, as for a hook, pass (ignore=\\["\\w+"\\])',
+        'If the block that does it is safe to run again, .*?pass (ignore=\\["\\w+"\\])',
         """
-          import operator
-          is_set_up = False
+          phase = 0
         - memory = es.MemoryCheckpointer(objects, **OPTIONS)
         + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
           for step in memory.steps(STEPS):
-              if not is_set_up:
-                  operator.methodcaller("register_hook", torch.sign)(model.weight)
-                  is_set_up = True
+              if phase == 0 and step >= 2:
+                  model.weight.register_hook(torch.sign)
+                  phase = 1
               train(model, optimizer, batch_at(step))
+        """,
+        STOP,
+        continues=True,
+    ),
+    "let a hook's line run after a resume": Remedy(
+        "Let that line run after a resume too, as with `step >= 5 and not is_done`",
+        """
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory, is_done = es.MemoryCheckpointer(objects, ignore=["is_done"], **OPTIONS), False
+          for step in memory.steps(STEPS):
+        -     if step == 2:
+        +     if step >= 2 and not is_done:
+        +         is_done = True
+                  model.weight.register_hook(torch.sign)
+              train(model, optimizer, batch_at(step))
+        """,
+        STOP,
+        continues=True,
+    ),
+    "pass an object that saves a library's numbers": Remedy(
+        "To keep them, pass an object whose state_dict\\(\\) and load_state_dict\\(\\) do that",
+        """
+          import networkx
+          graph = networkx.Graph(visits=0)
+        + class Visits:
+        +     def state_dict(self):
+        +         return dict(graph.graph)
+        +     def load_state_dict(self, state):
+        +         graph.graph.update(state)
+        + objects["visits"] = Visits()
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, ignore=["graph"], **OPTIONS)
+          for step in memory.steps(STEPS):
+              graph.graph["visits"] += 1
+              train(model, optimizer, batch_at(step) / graph.graph["visits"])
         """,
     ),
-    "run a block once": Remedy(
-        'If it must not, pass (restore=\\["\\w+"\\])',
+    "ignore an iterator": Remedy(
+        'If the training does not depend on `\\w+`, pass (ignore=\\["\\w+"\\])',
         """
-          import operator
-          is_set_up = False
+          import itertools
+          colors = itertools.cycle(["red", "green", "blue"])
         - memory = es.MemoryCheckpointer(objects, **OPTIONS)
         + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
           for step in memory.steps(STEPS):
-              if not is_set_up:
-                  operator.methodcaller("mul_", 0.5)(model.weight.data)
-                  is_set_up = True
               train(model, optimizer, batch_at(step))
+              print(next(colors))
         """,
+    ),
+    "compute a value anew": Remedy(
+        'To compute such a value anew, pass (ignore=\\["\\w+"\\])',
+        """
+          scale = None
+        - memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        + memory = es.MemoryCheckpointer(objects, \\1, **OPTIONS)
+          for step in memory.steps(STEPS):
+              if scale is None:
+                  scale = torch.full((), 0.5)
+              train(model, optimizer, batch_at(step) * scale)
+        """,
+        STOP,
+        is_edited=True,
     ),
     "let a line run after a resume": Remedy(
         "as with `epoch >= 5 and scheduler is None`",

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import runpy
+import sys
 import textwrap
 
 import msgspec
@@ -61,6 +62,9 @@ class Job:
         # A new thread has no frames of the test.
         with concurrent.futures.ThreadPoolExecutor(1) as thread:
             job = thread.submit(runpy.run_path, str(file), {"memory": self, **given}, "__main__")
+        # The next job imports the script's other modules anew.
+        for module in folder.glob("*.py"):
+            sys.modules.pop(module.stem, None)
         if not isinstance(job.exception(), Stopped):
             variables = job.result()
             self.result = plain([variables["model"], variables.get("result")])
@@ -106,7 +110,8 @@ class Job:
 
     def _begin(self):
         self._objects = Objects(self.objects)
-        self._script = Script("__main__")
+        # Otherwise all test modules would count as the script's.
+        self._script = Script("__main__", has_only_imported=True)
         self.found = FoundState(self._objects, self._script, Rules(self._script), *self._names)
         self.found.begin()
         if self._last:

@@ -183,10 +183,77 @@ SCRIPTS = {
         result = best
     """,
     "sparse_writes_to_a_large_array": """
-        visits = numpy.zeros(1_000_000)
+        visits, counts = numpy.zeros(9_000_000), numpy.zeros(1_000_000)
         for step in memory.steps(32):
             visits[7 + step] += train(step).item()
-        result = visits.sum()
+            numpy.add.at(counts, [7 + step], 1)
+        result = [visits.sum(), counts.sum()]
+    """,
+    "comprehension_of_the_module": """
+        total = torch.zeros(())
+        def run(factor):
+            for step in memory.steps(32):
+                total.add_(train(step, factor).detach())
+        [run(it) for it in (0.5,)]
+        result = total
+    """,
+    "generator_expression_and_defaults": """
+        class Smoother:
+            def __call__(self, value, seen=[]):
+                seen.append(value)
+                return sum(seen)
+        def count(*, calls={"all": 0}):
+            calls["all"] += 1
+            return calls["all"]
+        def main():
+            scale = 1.0
+            factors = (scale for _ in iter(int, 1))
+            for step in memory.steps(32):
+                last = Smoother()(train(step, next(factors) / count()).item())
+                scale = 1 / (2 + step)
+            return last
+        result = main()
+    """,
+    "generator_around_the_epochs": """
+        class Trainer:
+            def __init__(self):
+                self.criterion, self.steps = nn.L1Loss(), 0
+            def epochs(self):
+                for epoch in memory.epochs(4):
+                    yield epoch, self.steps
+        def main(trainer):
+            for _ in trainer.epochs():
+                for i in memory.steps(8):
+                    train(i, 1, trainer.criterion)
+                    trainer.steps += 1
+            return trainer.steps
+        result = main(Trainer())
+    """,
+    "settings_and_cache_of_a_dataset": """
+        class Samples(torch.utils.data.Dataset):
+            def __init__(self):
+                self.noise, self.shard, self.rows = 0.0, -1, None
+            def __getitem__(self, index):
+                if index // 16 > self.shard:
+                    self.shard, self.rows = index // 16, torch.arange(16) + index // 16
+                return self.rows[index % 16] / 16 + self.noise
+        samples = torch.utils.data.Subset(Samples(), range(32))
+        for step in memory.steps(32):
+            if step == 5:
+                samples.dataset.noise = 0.5
+            train(step, samples[step])
+    """,
+    "cached_views_of_an_average": """
+        average, views = copy.deepcopy(model), None
+        for step in memory.steps(32):
+            train(step)
+            if views is None:
+                views = list(average.state_dict().values()), list(model.state_dict().values())
+                row = average[0].weight.data[3]
+            for mean, it in zip(*views):
+                mean.lerp_(it, 0.1)
+            row += 1
+        result = average
     """,
     "stream_that_is_no_loader": """
         class Stream:

@@ -5,7 +5,6 @@ import signal
 import pytest
 
 from tests.memory.found.rehearsal import Job, resumed
-from tests.support.kit.agents import ROOT
 
 HEALTHY = {
     "loader_for_each_size": """
@@ -62,13 +61,27 @@ HEALTHY = {
             train(step, hidden)
     """,
     "file_behind_a_flag": """
+        def announce(text):
+            print(step, text)
         is_open, file = False, None
         for step in memory.steps(32):
             if not is_open:
                 file = open(FOLDER / "log", "a")
+                announce(f"step {step} opens the file")
                 is_open = True
             file.write(str(train(step)))
         file.close()
+    """,
+    "tracker_whose_block_also_calls_the_scheduler": """
+        scheduler, last_epoch = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5), 0
+        def next_epoch():
+            scheduler.step()
+        for step in memory.steps(32):
+            if step // 8 != last_epoch:
+                last_epoch, file = step // 8, open(FOLDER / "log", "a")
+                file.close()
+                next_epoch()
+            train(step)
     """,
     "alternating_flag": """
         is_first_player = True
@@ -168,8 +181,7 @@ HEALTHY = {
 def test_a_script_with_such_a_block_ends_like_an_undisturbed_run(tmp_path, name):
     first = resumed(tmp_path, HEALTHY[name], stops=(17, 19), FOLDER=tmp_path)
 
-    assert first.saved.obstacles == first.saved.risks == []
-    assert first.found.unknown_flag == ""
+    assert first.saved.obstacles == first.saved.risks == first.saved.warnings == []
 
 
 def test_large_outputs_that_each_step_computes_anew_are_not_stored(tmp_path):
@@ -220,8 +232,7 @@ def test_an_autocast_that_the_loop_makes_once_is_a_late_object(tmp_path):
     assert "`precision`" in obstacle
 
 
-@pytest.mark.cold
-def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(spawn, tmp_path):
+def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(tmp_path):
     source = """
     class Watched(list):
         def __len__(self):
@@ -232,16 +243,8 @@ def test_epochs_without_an_inner_loop_do_not_look_at_the_variables(spawn, tmp_pa
         train(epoch), repr(watched)
         result.append(len(LOOKS))
     """
-    # In this process, the other tests' modules would count as the script's, with their loops.
-    run = (
-        "import pathlib, sys; sys.path.insert(0, sys.argv[1])\n"
-        "from tests.memory.found.rehearsal import Job\n"
-        "print(*Job(pathlib.Path(sys.argv[2]), sys.argv[3], LOOKS=[]).result[1])"
-    )
-    process = spawn(["-c", run, str(ROOT), str(tmp_path), source])
-    counts = list(map(int, process.read_line().split()))
+    counts = Job(tmp_path, source, LOOKS=[]).result[1]
 
-    assert process.wait() == 0
     assert counts[0] == counts[-1] > 0
 
 

@@ -49,7 +49,7 @@ def test_the_saver_the_meters_and_the_ema_of_timm_are_restored(tmp_path, timm_ut
     first = resumed(tmp_path, source, utils=timm_utils, FOLDER=str(tmp_path))
 
     assert {"saver.best_metric", "losses.sum", "ema"} <= first.names
-    assert (first.saved.obstacles, first.found.unknown_flag) == ([], "")
+    assert first.saved.obstacles == first.saved.warnings == []
 
 
 def test_the_scaler_and_the_scheduler_within_accelerate_are_restored(tmp_path):

@@ -3,22 +3,15 @@
 import contextlib
 from collections.abc import Collection
 
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
-from everstep.state.contents import megatron
 from everstep.state.contents.adapters import adapter_of
 from everstep.state.contents.encoder import Encoder
-from everstep.state.inspection.script_variables import STATEFUL, find_objects
+from everstep.state.inspection.script_variables import find_objects
 from everstep.state.objects import Objects
 from everstep.state.stateful import has_state_dict
-from everstep.torch_private.loaders import LoaderIterator
 
-_OWN_ITERATOR = (
-    "{} would start at its first batch again after a resume from memory. If it has the training "
-    "data, create it with memory.iter(loader)"
-)
 _CREATED_LATE = (
     "{} was created within the loop and is no plain data, so a resume would fail to restore it. "
     "Create it before the loop. Only a new training can instead keep plain data there, such as a "
@@ -59,21 +52,11 @@ class Unrestorable:
         return encoder.required_paths
 
     def _about_loaders(self, restored: Collection[object]) -> list[str]:
-        warnings = [
+        return [
             _PERSISTENT.format(variable)
             for variable, loader in find_objects((DataLoader,)).items()
             if _draws_seed_once(loader) and not any(loader is it for it in restored)
         ]
-        if not restored and not any(map(_may_save_position, self._objects.by_name.values())):
-            warnings += map(_OWN_ITERATOR.format, find_objects((LoaderIterator,)))
-        return warnings
-
-
-def _may_save_position(passed: object) -> bool:
-    """Return whether the object has a state that may include anything."""
-    if megatron.is_optimizer(passed) or megatron.is_scheduler(passed):
-        return False
-    return has_state_dict(passed) and not isinstance(passed, (*STATEFUL, LRScheduler))
 
 
 def _draws_seed_once(loader: object) -> bool:

@@ -10,6 +10,13 @@ from typing import Any
 from everstep.torch_private.modules import STATE_METADATA
 
 _WRAPPER_ATTRIBUTES = ("module", "_orig_mod")
+# Importing the first of these classes would take a second.
+WRAPPER_CLASSES = ("OptimizedModule", "DistributedDataParallel")
+
+
+def is_wrapper(layer: object) -> bool:
+    """Return whether this is DDP, or the result of `torch.compile`."""
+    return type(layer).__name__ in WRAPPER_CLASSES
 
 
 def unwrapped_name(name: str) -> str:

@@ -34,7 +34,11 @@ They use these:
     passed.py        what the passed objects cover already
     fingerprints.py  notices that a value has changed
     new_optimizers.py  makes an optimizer again that the loop has made
-    guards.py        whether a resume may skip the block behind a flag
+    views.py         lets a restored tensor share its memory with a module again
+    guards.py        whether the block behind a flag must run again after a resume
+    unsaved.py       notices iterators and libraries' objects that have moved
+    iterators.py     how far a generator or an iterator has come
+    suspects.py      the restored variables that may have caused an error
     temporaries.py   values that seem live only because the bytecode ignores conditions
     comparison.py    which differences in a repeated step prove a resume wrong
     rate_counters.py whether the learning rate follows the script's own count of steps

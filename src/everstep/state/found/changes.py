@@ -3,7 +3,7 @@
 import collections
 import dataclasses
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy
@@ -13,9 +13,10 @@ from everstep.state.contents import classes
 from everstep.state.found.fingerprints import Fingerprints, description_of
 from everstep.state.found.kinds import DEPTH_MAX, Kind, Kinds, is_scheduler, pairs_of, values_of
 from everstep.state.found.passed import Passed
-from everstep.state.found.places import Members, Place, passed_places
+from everstep.state.found.places import Members, Place, is_nameable, passed_places
 from everstep.state.found.record import Path, Reuse
 from everstep.state.found.rules import Names
+from everstep.state.found.script import Site
 from everstep.state.found.variables import UNBOUND
 from everstep.state.frozen_dict import FrozenDict
 from everstep.state.manifest import SCALARS
@@ -28,7 +29,7 @@ DICT_ITEMS_MAX = 256
 OBJECTS_MAX = 1000
 
 _WITH_FINGERPRINT = (Kind.CONSTANT, Kind.ARRAY, Kind.CONTAINER, Kind.MODULE, Kind.OPTIMIZER)
-_WITHOUT_MEMBERS = (Kind.CONSTANT, Kind.ARRAY, Kind.CLOSED, Kind.PROCESS)
+_WITHOUT_MEMBERS = (Kind.CONSTANT, Kind.ARRAY, Kind.PROCESS)
 
 
 class Mark:
@@ -126,6 +127,8 @@ class Changes:
         self.changed: set[Path] = set()
         # The code at the start of some epoch has put an object into these.
         self.made_at_epoch_start: set[Path] = set()
+        # The latest walk has left out these scalars, which the script has named in `ignore`.
+        self.ignored_scalars: list[tuple[Path, Site, object]] = []
 
     # ---- walking
 
@@ -135,25 +138,27 @@ class Changes:
         passed: Passed,
         closed: Sequence[object],
         *,
-        is_start: bool = False,
+        is_marked: Callable[[Place], bool],
     ) -> list[Visit]:
-        """Visit each place. The objects in `closed` are not opened.
+        """Visit each place, and give it a new mark if it `is_marked`.
 
-        An object with several names is opened under one. A carried name comes first, and among
-        those one of the script's own that has always had the object.
+        Of the loaders in `closed`, only the datasets are opened. An object with several names is
+        opened under one, as `_rank_of` says.
         """
         seen: dict[int, Path] = dict.fromkeys(passed.ids, ())
-        queues: tuple[collections.deque[Visit], ...] = tuple(collections.deque() for _ in range(3))
+        queues: tuple[collections.deque[Visit], ...] = tuple(collections.deque() for _ in range(5))
         closed_ids = set(map(id, closed))
+        self.ignored_scalars = []
 
         def add(place: Place, parent: Visit | None = None) -> None:
             kind = Kind.CLOSED if id(place.value) in closed_ids else self._kinds.of(place.value)
             if place.is_among(self._ignored):
                 seen.setdefault(id(place.value), ())
+                if type(place.value) in SCALARS:
+                    self.ignored_scalars.append((place.path, place.site, place.value))
                 return
-            visit = self._visit_of(place, kind, parent, is_start=is_start)
-            is_first = visit.is_original and (parent is None or parent.kind is not Kind.LIBRARY)
-            queues[2 if not place.is_carried else 0 if is_first else 1].append(visit)
+            visit = self._visit_of(place, kind, parent, is_marked=is_marked(place))
+            queues[_rank_of(visit, parent)].append(visit)
 
         for place in roots:
             add(place)
@@ -163,7 +168,7 @@ class Changes:
                 for member in self._members.of(place, passed):
                     add(member)
         visits = []
-        while queue := queues[0] or queues[1] or queues[2]:
+        while queue := next(filter(None, queues), None):
             visit = queue.popleft()
             visits.append(visit)
             place = visit.place
@@ -176,14 +181,16 @@ class Changes:
                     add(member, visit)
         return visits
 
-    def _visit_of(self, place: Place, kind: Kind, parent: Visit | None, *, is_start: bool) -> Visit:
+    def _visit_of(
+        self, place: Place, kind: Kind, parent: Visit | None, *, is_marked: bool
+    ) -> Visit:
         visit = Visit(place, kind, None)
         if parent is not None:
             visit.is_in_new = parent.is_in_new or not parent.is_original
             visit.is_in_scheduler = is_scheduler(place.owner) or (
                 parent.is_in_scheduler and parent.kind is not Kind.CALLABLE
             )
-        if is_start and not (place.is_carried and self.marks):
+        if is_marked:
             visit.mark = Mark(place.value, kind)
             if kind is Kind.CONTAINER:
                 visit.mark.keys = _keys_of(place.value)
@@ -204,22 +211,30 @@ class Changes:
                 return False
             is_dict = isinstance(value, dict | FrozenDict)
             is_short = len(value) <= (DICT_ITEMS_MAX if is_dict else LIST_ITEMS_MAX)
-            has_same_keys = visit.mark is not None and visit.mark.keys == _keys_of(value)
+            has_same_keys = visit.mark is not None and _has_kept_keys(value, visit.mark.keys)
             is_whole = visit.place.path in self.changed or not (visit.is_original and has_same_keys)
             if is_short and not is_whole and (is_dict or not SCALARS.issuperset(map(type, items))):
                 return True
             return not self._kinds.is_data(value if is_whole else next(iter(items)))
         if visit.kind is Kind.OPEN:
             return visit.is_original or not self._kinds.is_data(value)
-        return (
-            visit.is_original if visit.kind is Kind.LIBRARY else visit.kind not in _WITHOUT_MEMBERS
-        )
+        if visit.kind in (Kind.LIBRARY, Kind.CLOSED):
+            # The loop may read from an object of any kind, whose attributes are then its position.
+            return visit.is_original and self._kinds.of(value) is visit.kind
+        return visit.kind not in _WITHOUT_MEMBERS
 
     # ---- marking
 
     def mark_loop(self, visits: list[Visit], passed: Passed) -> None:
         """Take the marks of a walk with `is_start`, when the outermost loop begins."""
-        self.marks = self._completed(visits, passed)
+        self.marks |= self._completed(visits, passed)
+
+    def mark_late(self, roots: list[Place], passed: Passed) -> list[Visit]:
+        """Mark the globals of modules that the loop has just imported, and return their visits."""
+        visits = self.walk(roots, passed, (), is_marked=lambda _: True)
+        visits = [it for it in visits if it.place.other_file]
+        self.marks |= self._completed(visits, passed)
+        return visits
 
     def mark_epoch(self, visits: list[Visit]) -> None:
         self._epoch_marks = _identities(visits)
@@ -236,7 +251,7 @@ class Changes:
 
     def _completed(self, visits: list[Visit], passed: Passed) -> dict[Path, Mark]:
         marks = {it.place.path: it.mark for it in visits if it.mark is not None}
-        read = list(filter(_has_fingerprint, visits))
+        read = list(filter(has_fingerprint, visits))
         fingerprints = self._fingerprints.of([it.place.value for it in read], passed.ids)
         for visit, fingerprint in zip(read, fingerprints, strict=True):
             marks[visit.place.path].fingerprint = fingerprint
@@ -253,7 +268,7 @@ class Changes:
         """Return the paths of the data, modules and optimizers that differ from their marks."""
         changed = set()
         unknown = []
-        for visit in filter(_has_fingerprint, visits):
+        for visit in filter(has_fingerprint, visits):
             is_replaced = visit.kind is not Kind.CONSTANT and not visit.is_original
             is_known = visit.place.is_carried and visit.place.path in self.changed
             if is_known or is_replaced or visit.mark is None:
@@ -291,6 +306,20 @@ class Changes:
         return Reuse.ALL if has_same_items and visit.is_original else Reuse.CONTAINER
 
 
+def _rank_of(visit: Visit, parent: Visit | None) -> int:
+    """Return a lower number for a name under which the object is rather opened.
+
+    The best is a carried name of the script's own that has always had the object.
+    """
+    place = visit.place
+    is_first = visit.is_original and (parent is None or parent.kind is not Kind.LIBRARY)
+    if place.other_file:
+        return 1 if is_first else 4
+    if not place.is_carried:
+        return 3
+    return 0 if is_first else 2
+
+
 def _note_seen(visit: Visit, seen: dict[int, Path], passed: Passed) -> Path | None:
     """Return the path under which the object was seen before, or note it and return None."""
     value = visit.place.value
@@ -312,7 +341,7 @@ def _note_seen(visit: Visit, seen: dict[int, Path], passed: Passed) -> Path | No
     return None
 
 
-def _has_fingerprint(visit: Visit) -> bool:
+def has_fingerprint(visit: Visit) -> bool:
     is_opened_container = visit.is_open and visit.kind is Kind.CONTAINER
     return visit.kind in _WITH_FINGERPRINT and visit.same_as is None and not is_opened_container
 
@@ -327,6 +356,15 @@ def _keys_of(container: Any) -> object:
     if (pairs := pairs_of(container)) is not None and len(pairs) <= DICT_ITEMS_MAX:
         return [key if type(key) in SCALARS else id(key) for key, _ in pairs]
     return len(container)
+
+
+def _has_kept_keys(container: Any, first: object) -> bool:
+    """Return whether the container has its `first` keys. A dict may have got further ones."""
+    keys = _keys_of(container)
+    if not (first and isinstance(first, list) and isinstance(keys, list)):
+        return keys == first
+    added = list(container)[len(first) :]
+    return keys[: len(first)] == first and all(map(is_nameable, added))
 
 
 def _items_of(container: Any) -> int:

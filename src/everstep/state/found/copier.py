@@ -48,6 +48,8 @@ class Copy:
     values: dict[str, Any]
     # These places had not changed. Each has what `glance_at` has returned for its value.
     unchanged: dict[Path, object]
+    # The lengths of the dicts whose items are places. The loop may add further ones.
+    lengths: dict[Path, int]
     # These variables were left out for their size. True marks one that has a copy of the weights.
     too_large: dict[str, bool]
     # The names of the variables that have a copy of the weights.
@@ -192,6 +194,12 @@ class Copier:
                 for it in (*selection.unchanged, *selection.other_unchanged)
                 if it.place.path not in self._rewritten and not it.place.path[0].startswith(SCOPE)
             },
+            lengths={
+                it.place.path: len(it.place.value)
+                for it in selection.walk.visits
+                if it.is_open and isinstance(it.place.value, dict)
+                if it.place.is_carried and self._search.is_near(it.place)
+            },
             too_large={_variable_of(visits[name]): name in weights for name in too_large},
             weights=sorted({_variable_of(kept[name]) for name in weights & kept.keys()}),
             of_main_rank=sorted(map(_variable_of, filter(self._is_of_main_rank, kept.values()))),
@@ -237,7 +245,11 @@ class Copier:
 
     def refresh(self, earlier: Copy, step: int) -> Copy | None:
         """Copy the same places again, without a search. Return None if that will not do."""
-        resolver = Resolver(self._search, {}, self._passed)
+        resolver = Resolver(self._search, self._passed)
+        for path, length in earlier.lengths.items():
+            place = resolver.place_of(path)
+            if place is None or not isinstance(place.value, dict) or len(place.value) != length:
+                return None
         for path, glance in earlier.unchanged.items():
             place = resolver.place_of(path)
             if place is None or glance_at(place.value) != glance:
@@ -293,9 +305,7 @@ class Copier:
     def _load(
         self, packed: PackedCopy, is_wanted: Callable[[Entry], bool], *, is_final: bool
     ) -> None:
-        # Without `starts`, no variable counts as renamed.
-        record = msgspec.structs.replace(packed.description.record, starts={})
-        self.found.expect(Resume(record=record, is_wanted=is_wanted))
+        self.found.expect(Resume(record=packed.description.record, is_wanted=is_wanted))
         self.found.load(packed.read(self.found.current(is_final=is_final)))
 
 

@@ -24,8 +24,10 @@ from everstep.state.param_groups import groups_of, settings_in
 from everstep.state.snapshot import memory_of
 from everstep.torch_private.tensors import writes_to
 
-# An array or a container is read completely up to this size, which takes under a millisecond.
+# A container is read completely up to this size, which takes under a millisecond.
 READ_BYTES_MAX = 1 << 20
+# NumPy counts no writes, so the arrays of one value are read completely up to this size in all.
+ARRAY_BYTES_MAX = 64 << 20
 # Reading a tensor costs as much as reading this many bytes of a container.
 TENSOR_COST_BYTES = 1 << 10
 SAMPLED_ITEMS = 64
@@ -41,6 +43,7 @@ class Fingerprints:
         self._parameters = WeakIdKeyDictionary()
         # These describe the value that is being encoded.
         self._tensors: list[torch.Tensor] = []
+        self._array_bytes = 0
         self._ignored: Container[int] = ()
         # This has each object's number by id, and holds the object, so that no id is used twice.
         self._seen: dict[int, tuple[int, object]] = {}
@@ -56,12 +59,17 @@ class Fingerprints:
             samples += (
                 (digest, it) for tensor in self._tensors for it in spaced_samples_of(tensor)
             )
-        self._tensors, self._seen = [], {}
+        self._begin_value()
         _add_samples(samples)
         return [it.intdigest() for it in digests]
 
+    def _begin_value(self) -> None:
+        self._tensors = []
+        self._seen = {}
+        self._array_bytes = 0
+
     def _encode(self, value: Any) -> bytes:
-        self._tensors, self._seen = [], {}
+        self._begin_value()
         if type(value) in SCALARS and type(value) is not bytes:
             return repr(value).encode(errors="replace")
         try:
@@ -70,7 +78,7 @@ class Fingerprints:
                 cost = len(sample) + TENSOR_COST_BYTES * len(self._tensors)
                 if cost * len(value) > READ_BYTES_MAX * SAMPLED_ITEMS:
                     return sample
-                self._tensors, self._seen = [], {}
+                self._begin_value()
             return self._encoder.encode(value)
         except TypeError, ValueError, OverflowError, RuntimeError:
             # It contains itself, or has a value that MessagePack lacks, such as a huge integer.
@@ -85,7 +93,7 @@ class Fingerprints:
         if kind is Kind.CONSTANT:
             return repr(value)
         if kind is Kind.ARRAY:
-            return self._plain_tensor(value) if torch.is_tensor(value) else _plain_array(value)
+            return self._plain_tensor(value) if torch.is_tensor(value) else self._plain_array(value)
         if kind is Kind.MODULE:
             if value not in self._parameters:
                 self._parameters[value] = list(value.parameters())
@@ -98,6 +106,13 @@ class Fingerprints:
         self._seen[id(value)] = (len(self._seen), value)
         items = self._kinds.items_of(value)
         return type(value).__name__ if items is None else list(items)
+
+    def _plain_array(self, array: Any) -> object:
+        if self._array_bytes + array.nbytes > ARRAY_BYTES_MAX:
+            array = array.flat[:: array.size // SAMPLE_ELEMENTS | 1]
+        self._array_bytes += array.nbytes
+        has_buffer = array.flags.c_contiguous and array.dtype.kind in "biufc"
+        return array.shape, xxhash.xxh3_64_intdigest(array.data if has_buffer else array.tobytes())
 
     def _plain_tensor(self, tensor: torch.Tensor) -> object:
         if id(tensor) in self._ignored or torch.nn.parameter.is_lazy(tensor):
@@ -113,7 +128,7 @@ class Fingerprints:
 def is_sampled(value: object) -> bool:
     """Return whether the fingerprint of this array or list may miss a write to a single item."""
     if isinstance(value, numpy.ndarray):
-        return value.nbytes > READ_BYTES_MAX
+        return value.nbytes > ARRAY_BYTES_MAX
     return isinstance(value, list | dict) and len(value) > SAMPLED_ITEMS
 
 
@@ -134,12 +149,6 @@ def _some_items(container: Any) -> list[object]:
     last = () if isinstance(container, set | frozenset) else reversed(items)
     half = SAMPLED_ITEMS // 2
     return [*itertools.islice(items, half), *itertools.islice(last, half)]
-
-
-def _plain_array(array: Any) -> object:
-    if array.nbytes > READ_BYTES_MAX:
-        array = array.flat[:: array.size // SAMPLE_ELEMENTS | 1]
-    return array.shape, xxhash.xxh3_64_intdigest(array.tobytes())
 
 
 def _add_samples(samples: list[tuple[Any, torch.Tensor]]) -> None:

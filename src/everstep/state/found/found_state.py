@@ -1,6 +1,8 @@
 """The script's variables, as the loop and the session of one training see them."""
 
+import contextlib
 import dataclasses
+import gc
 import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -15,9 +17,11 @@ from everstep.state.found.record import Entry, Form, Path, Record
 from everstep.state.found.restoring import Load, Resolver, is_made_again
 from everstep.state.found.rules import Rules
 from everstep.state.found.saving import Selection, Selector
-from everstep.state.found.script import Script
+from everstep.state.found.script import Script, Site
 from everstep.state.found.search import Search, Walk
 from everstep.state.found.self_test import does_search_work
+from everstep.state.found.unsaved import Loss, Unsaved
+from everstep.state.found.variables import UNBOUND
 from everstep.state.manifest import SCALARS
 from everstep.state.objects import Objects
 from everstep.state.packing import pack, unpack
@@ -40,6 +44,8 @@ class Saved:
     obstacles: list[str]
     # Each says why a resume might fail. That is worth ending only a training that has just begun.
     risks: list[str]
+    # Each names something that has moved and is not restored. That refuses no resume.
+    warnings: list[str]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -52,6 +58,18 @@ class Resume:
     was_restored: bool = False
     # A resize leaves out some entries on some ranks.
     is_wanted: Callable[[Entry], bool] = bool
+
+
+@contextlib.contextmanager
+def _without_collections() -> Iterator[None]:
+    """A walk makes many short-lived objects. They would cause a full collection in each save."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class FoundState:
@@ -85,14 +103,14 @@ class FoundState:
         self._has_inner_loop = False
         # The log has named these variables.
         self._announced: set[str] = set()
-        # The flags whose blocks have an unknown effect, each with the message about it.
-        self._unknown_flags: dict[Path, str] = {}
-        self._judged_flags: set[Path] = set()
+        self._unsaved = Unsaved(search)
+        # The scalars at the latest save, and where the script assigns those that had just changed.
+        self._scalars: dict[Path, object] = {}
+        self._changed_scalars: dict[Path, Site] = {}
         # A message for each variable in which the loop will keep an iterator that it makes.
         self._lazy_iterators: list[str] = []
         # These describe a resume.
         self._resume = Resume(record=Record())
-        self._renamed: dict[str, str] = {}
         self._load: Load | None = None
         self._restored: dict[Path, bool] = {}
         self._awaited: list[Entry] = []
@@ -109,17 +127,27 @@ class FoundState:
         for argument, given in (("ignore", search.ignored), ("restore", search.forced)):
             messages.check_names(argument, given.names, search)
         walk = self._walk(may_end=True, is_start=True)
-        self._changes.mark_loop(walk.visits, walk.passed)
+        walks = [walk]
+        variables = search.variables
+        if variables.has_generators and not variables.reads_generators_last:
+            # An object has another name while the script's generator is not on the stack.
+            variables.reads_generators_last = True
+            walks.append(self._walk(may_end=True, is_start=True))
+            variables.reads_generators_last = False
+        for each in walks:
+            self._changes.mark_loop(each.visits, each.passed)
+            self._unsaved.mark(each, self.loaders(), is_inner_loop=False)
+        self._note_scalars(walk)
         self._starts = {
             path[0]: mark.description if mark.fingerprint is None else mark.fingerprint
             for path, mark in self._changes.marks.items()
             if len(path) == 1
         }
-        self._judge_flags(walk.visits)
         self._lazy_iterators = [
             messages.lazy_iterator(it.place, assignment)
             for it in walk.visits
-            if it.place.value is None and it.place.is_needed
+            if it.place.value is None and it.place.is_needed and not it.place.other_file
+            if search.script.is_assigned_in_loop(it.place.site)
             if (assignment := search.rules.lazy_iterator(it.place.site))
         ]
 
@@ -147,12 +175,7 @@ class FoundState:
         self.search.variables.begin_inner_loop()
         walk = self._walk(is_start=True)
         self._changes.mark_inner_loop(walk.visits, walk.passed)
-        self._judge_flags(walk.visits)
-
-    @property
-    def unknown_flag(self) -> str:
-        """The message about a flag that can be neither restored nor left out, or ""."""
-        return next(iter(self._unknown_flags.values()), "")
+        self._unsaved.mark(walk, self.loaders(), is_inner_loop=True)
 
     def _walk(
         self, *, may_end: bool = False, is_start: bool = False, is_save: bool = False
@@ -170,26 +193,27 @@ class FoundState:
         self.schedulers = _by_name(it for it in outermost if is_scheduler(it.place.value))
         return walk
 
-    def _judge_flags(self, visits: list[Visit]) -> None:
+    def _note_scalars(self, walk: Walk) -> None:
+        places = (it.place for it in walk.visits if type(it.place.value) in SCALARS)
+        scalars = [(it.path, it.site, it.value) for it in places if not it.is_view]
+        scalars += self._changes.ignored_scalars
+        earlier = self._scalars
+        self._scalars = {path: value for path, _, value in scalars}
+        self._changed_scalars = {
+            path: site for path, site, value in scalars if earlier.get(path, UNBOUND) != value
+        }
+
+    def switches(self) -> dict[str, bool]:
+        """Name the flags and phases that have changed before the latest save, since the one before.
+
+        The loop assigns them only literals. Each has whether the script has named it in `ignore`.
+        """
         search = self.search
-        for visit in visits:
-            place = visit.place
-            if (
-                visit.mark is None
-                or type(visit.mark.value) is not bool
-                or place.path in self._judged_flags
-            ):
-                continue
-            self._judged_flags.add(place.path)
-            if place.is_among(search.forced):
-                continue
-            assignment = search.guards.unknown_block(place, visit.mark.value)
-            is_of_job = assignment and (
-                search.rules.is_set_by_signal(place.site)
-                or search.rules.ending_value(place.site, is_bool=True) is assignment.constant
-            )
-            if assignment and not is_of_job:
-                self._unknown_flags[place.path] = messages.unknown_flag(place, assignment)
+        return {
+            short_name(path): search.ignored.has(path)
+            for path, site in self._changed_scalars.items()
+            if search.rules.gets_only_literals(site)
+        }
 
     # ---- saving
 
@@ -205,13 +229,17 @@ class FoundState:
         )
         at_epoch_start = {entry.name: value for entry, value in seen if _is_storable(value)}
         unchanged = [(it.place.path, it.place.value) for it in selection.unchanged]
+        variables = {it.path[0] for it in selection.entries}
+        scopes = {it.rpartition(":")[0].replace("/", ".") for it in variables}
         return Record(
             entries=selection.entries,
-            starts=self._starts,
+            starts={name: it for name, it in self._starts.items() if name in variables},
+            modules=sorted(scopes & self.search.script.late_modules),
             at_epoch_start=pack(at_epoch_start) if at_epoch_start else b"",
             unchanged=pack(unchanged) if unchanged else b"",
         )
 
+    @_without_collections()
     def save(self, *, is_final: bool) -> Saved:
         """Select the values for an in-memory checkpoint, and say what a resume would lack."""
         selection = self.select(is_final=is_final)
@@ -219,13 +247,17 @@ class FoundState:
         new = names - self._announced
         news = messages.found(selection, new) if new else ""
         self._announced |= names
-        flags = (self._unknown_flags.get(it.place.path) for it in selection.saved)
+        self._note_scalars(selection.walk)
+        moved = list(self._unsaved.find_moved(selection.walk, self.loaders(), selection.saved))
+        repeating = [messages.moved(it) for it in moved if it.loss is Loss.SAME_DATA]
+        others = [messages.moved(it) for it in moved if it.loss is not Loss.SAME_DATA]
         return Saved(
             state=selection.state,
             record=self.record_of(selection),
             news=news,
-            obstacles=[*self._about_late(selection.lost), *filter(None, flags)],
-            risks=[*self._about_late(selection.lost_resources), *self._lazy_iterators],
+            obstacles=list(self._about_late(selection.lost)),
+            risks=[*repeating, *self._about_late(selection.lost_resources), *self._lazy_iterators],
+            warnings=[*repeating, *others, *self._about_late(selection.lost_elsewhere)],
         )
 
     def _about_late(self, visits: list[Visit]) -> Iterator[str]:
@@ -238,16 +270,10 @@ class FoundState:
     def expect(self, resume: Resume) -> None:
         """Take the checkpoint's record, before the first load."""
         self._resume = resume
-        saved = resume.record.starts
-        own = {it.name for it in self.search.variables.read()}
-        # A variable is renamed if it alone is gone, and a single new one begins with its value.
-        for name in saved.keys() - own:
-            gone = [it for it in saved.keys() - own if saved[it] == saved[name]]
-            new = [
-                it for it in self._starts.keys() - saved.keys() if self._starts[it] == saved[name]
-            ]
-            if len(gone) == len(new) == 1:
-                self._renamed[name] = new[0]
+        # The loop would import these modules only after the load.
+        if resume.record.modules:
+            self.search.script.import_modules(resume.record.modules)
+            self._walk()
 
     def current(self, *, is_final: bool) -> dict[str, object]:
         """Begin a load. Return the state that it is to replace, and then pass the result to `load`."""
@@ -266,7 +292,7 @@ class FoundState:
             is_early &= not (has_late and rules.tracked_blocks(place.site))
             return is_early and is_wanted(entry) and not rules.is_assigned_by(place.site, reading)
 
-        self._load = Load(self.search, self._resume.record, self._renamed, is_final, is_loaded)
+        self._load = Load(self.search, self._resume.record, is_final, is_loaded)
         return self._load.current()
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -294,7 +320,7 @@ class FoundState:
         """After the first load, put back the small values that the start of the epoch has seen."""
         record = self._resume.record
         seen = unpack(record.at_epoch_start) if record.at_epoch_start else {}
-        resolver = Resolver(self.search, self._renamed)
+        resolver = Resolver(self.search)
         for entry in record.entries:
             is_rewound = entry.name in seen and entry.path in self._restored
             if is_rewound and (place := resolver.place_of(entry.path)) is not None:
@@ -309,11 +335,14 @@ class FoundState:
         """Undo what the script's own, later checkpoint has put into places that were unchanged."""
         resume = self._resume
         if resume.has_own_resume and resume.record.unchanged:
-            resolver = Resolver(self.search, self._renamed)
+            resolver = Resolver(self.search)
+            rules = self.search.rules
             for path, value in unpack(resume.record.unchanged):
-                if (place := resolver.place_of(path)) is not None and repr(place.value) != repr(
-                    value
-                ):
+                place = resolver.place_of(tuple(path))
+                if place is None or repr(place.value) == repr(value):
+                    continue
+                is_of_job = rules.is_clock(place.site) or rules.is_set_by_signal(place.site)
+                if not is_of_job or place.is_among(self.search.forced):
                     place.put(value)
 
     def _is_derived(self, entry: Entry) -> bool:
@@ -335,8 +364,6 @@ class FoundState:
     def check_resume(self) -> str:
         """After the final load, say why the training must not continue, or return ""."""
         self._walk()
-        for path in self._restored.keys() & self._unknown_flags.keys():
-            return self._unknown_flags[path]
         self._awaited = [it for it in self._resume.record.entries if it.form is Form.LATE]
         return self.check_late_objects(may_wait=True)
 
@@ -349,7 +376,7 @@ class FoundState:
         if not awaited:
             return ""
         search = self.search
-        resolver = Resolver(search, self._renamed)
+        resolver = Resolver(search)
         stateful = {it.path for it in self._resume.record.entries if it.form is Form.STATE}
         for entry in awaited:
             place = resolver.place_of(entry.path) if self._resume.is_wanted(entry) else None
@@ -370,9 +397,22 @@ class FoundState:
     @property
     def restored(self) -> str:
         """The line for the log about the latest load, or ""."""
-        return messages.restored(self._restored, self._renamed)
+        return messages.restored(self._restored)
 
     # ---- checking
+
+    def restored_places(self) -> list[Place]:
+        """Return the places that the latest load has restored."""
+        resolver = Resolver(self.search)
+        return [it for it in map(resolver.place_of, self._restored) if it is not None]
+
+    def computed_once(self) -> list[str]:
+        """Name the restored values that the loop computes only when they are missing."""
+        places = [it for it in self.restored_places() if type(it.value) is not bool]
+        lazy = (
+            it for it in places if not it.is_view and self.search.rules.is_computed_once(it.site)
+        )
+        return [short_name(it.path) for it in lazy]
 
     def limits(self) -> list[str]:
         """Name the restored numbers that may decide when the script leaves its loop."""

@@ -1,11 +1,8 @@
-"""Decides whether a resume may skip the block that a flag lets run only once.
+"""Decides whether the block behind a flag must run again after a resume.
 
-    if not done:
-        ...
-        done = True
-
-A restored `done` keeps the block from running again. That is right if the block only logs, or
-changes state that is saved, such as a learning rate. If it adds a hook, the hook would be lost.
+    if not is_open:
+        file = open(path, "a")
+        is_open = True
 
 A *tracker* guards a block in the same way, and holds the value for which the block has last run:
 
@@ -13,80 +10,43 @@ A *tracker* guards a block in the same way, and holds the value for which the bl
         loader = make_loader(size)
         last_size = size
 
-If a block only sets up what no checkpoint has, such as a loader or a file, its flag or tracker is
-not restored, so that the block runs again.
+A restored flag or tracker keeps its block from running again. If the block only sets up what no
+checkpoint has, such as a file or a loader, the variable is therefore not restored.
+memory/checks/structure.py notices if any other block has added a hook.
 """
 
 import ast
 import dataclasses
-import re
-import types
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
-import torch
-
-from everstep.state.contents import classes
-from everstep.state.found.kinds import Kind, Kinds
 from everstep.state.found.places import Place
 from everstep.state.found.rules import Rules
 from everstep.state.found.script import Script
-from everstep.state.found.source import (
-    Assignment,
-    Chain,
-    chain_of,
-    chains_in,
-    contains,
-    key_of,
-    source_of,
-)
-from everstep.state.stateful import has_state_dict
-
-# Calls of the script's own functions are followed to this depth.
-CALLS_DEPTH_MAX = 4
-
-_UNKNOWN: Any = object()
-# These calls leave nothing in the process: they log, write files, or wait.
-_WITHOUT_EFFECT = re.compile(
-    r"(.*_)?(p?print|log|logging|debug|info|warn|warning|error|critical|write|flush|barrier)\d*(_.*)?"
-    r"|add_(scalars?|text|images?|histogram|graph|figure)|set_(description|postfix).*|alert"
-    r"|save.*|dump|makedirs|mkdir|touch|sleep|synchronize|wait_for_everyone|empty_cache|collect"
-    r"|assert.*|exception|write(rows?|header|lines)|imshow|plot|show"
-)
-# Even if the script keeps their results, these calls change something else.
-_WITH_EFFECT = re.compile(r"register.*|.*hook.*|compile|patch|setattr|next")
-_SAVED_ATTRIBUTES = {"requires_grad", "data", "grad", "training", "p", "momentum", "param_groups"}
-_SAVED_METHODS = {"train", "eval", "load_state_dict", "zero_grad", "add_param_group", "step"}
-_SAVED_KINDS = (Kind.ARRAY, Kind.CONTAINER, Kind.OPEN, Kind.OPTIMIZER, Kind.GENERATOR)
-
-Scope = dict[str, Any]
+from everstep.state.found.source import Assignment, Chain, chain_of, chains_in, contains, key_of
 
 
 @dataclasses.dataclass
 class MadeObjects:
-    """The keys of the places into which the loop has put something other than data."""
+    """What the loop has put into its places, by the places' keys without a dot."""
 
     resources: set[str] = dataclasses.field(default_factory=set)
     stateless: set[str] = dataclasses.field(default_factory=set)
     # Making one of these again would reset its state.
     stateful: set[str] = dataclasses.field(default_factory=set)
+    # These hold a loader, a dataset or a sampler, whoever has made it.
+    loaders: set[str] = dataclasses.field(default_factory=set)
+    # A resume restores these, so a block must not change them once more. A call can change the
+    # `mutable` ones in place.
+    changed: set[str] = dataclasses.field(default_factory=set)
+    mutable: set[str] = dataclasses.field(default_factory=set)
 
 
 class Guards:
     """Judges the flags of one script."""
 
-    def __init__(self, script: Script, kinds: Kinds, rules: Rules) -> None:
+    def __init__(self, script: Script, rules: Rules) -> None:
         self._script = script
-        self._kinds = kinds
         self._rules = rules
-
-    def unknown_block(self, flag: Place, first_value: bool) -> Assignment | None:
-        """Return the assignment that ends a one-time block with an unknown effect, if there is one."""
-        for assignment in self._switches(flag, first_value):
-            block = _guarded_by(assignment, flag.site.key, first_value)
-            if not self._is_known(block, self._scope_of(assignment, flag), 0):
-                return assignment
-        return None
 
     def must_run_again(self, guard: Place, first_value: object, made: MadeObjects) -> bool:
         """Return whether this flag or tracker guards a block that only sets up its process."""
@@ -96,25 +56,43 @@ class Guards:
         is_tracker = bool(blocks)
         if not is_tracker and type(first_value) is bool and made.resources:
             unsaved = made.resources
-            switches = self._switches(guard, first_value)
-            blocks = [(it, _guarded_by(it, guard.site.key, first_value)) for it in switches]
+            blocks = self._blocks_of(guard, first_value)
         has_setup = False
         for assignment, block in blocks:
-            scope = self._scope_of(assignment, guard)
-            for target, is_call in _effects_of(block):
-                chain = chain_of(target) or ("",)
-                if self._is_in_loader(target, scope):
+            for effect in _effects_of(block):
+                chain = chain_of(effect.func if isinstance(effect, ast.Call) else effect) or ("",)
+                if not made.loaders.isdisjoint(chain[:-1]):
                     has_setup |= is_tracker
-                elif is_call:
-                    if not (_WITHOUT_EFFECT.fullmatch(chain[-1]) or chain[-1] == "close"):
+                elif isinstance(effect, ast.Call):
+                    if self._may_change_saved(effect, made):
                         return False
-                elif key_of(chain) in made.stateful or not self._is_only_set_by(
+                    has_setup |= self._script.may_assign(chain[-1], unsaved)
+                elif chain[-1] in made.stateful or not self._is_only_set_by(
                     block, chain, assignment
                 ):
                     return False
                 else:
-                    has_setup |= key_of(chain) in unsaved
+                    has_setup |= chain[-1] in unsaved
         return has_setup
+
+    def makes_directory(self, flag: Place, first_value: bool) -> bool:
+        """Return whether the block behind this flag creates a directory."""
+        statements = (it for _, block in self._blocks_of(flag, first_value) for it in block)
+        calls = (it for each in statements for it in ast.walk(each) if isinstance(it, ast.Call))
+        names = self._script.names_used_by(name for it in calls for name in chain_of(it.func)[-1:])
+        return not names.isdisjoint(("makedirs", "mkdir", "mkdtemp"))
+
+    def _may_change_saved(self, call: ast.Call, made: MadeObjects) -> bool:
+        """Return whether the call gets a value that is restored, or its function has or assigns one."""
+        *receivers, function = chain_of(call.func) or ("",)
+        arguments = (*call.args, *(it.value for it in call.keywords))
+        # `model.head` and `model.parameters()` are parts of the model.
+        chains = (chain_of(it.func if isinstance(it, ast.Call) else it) for it in arguments)
+        names = {*receivers, *(name for chain in chains for name in chain)}
+        if function == "print":
+            return False
+        names |= self._script.names_used_by([function])
+        return not made.mutable.isdisjoint(names) or self._script.may_assign(function, made.changed)
 
     def is_guard(self, place: Place) -> bool:
         """Return whether this is a tracker, or only gets literals under a test of itself."""
@@ -153,19 +131,11 @@ class Guards:
             for it in self._rules.in_loop(site)
         )
 
-    def _is_in_loader(self, node: ast.expr, scope: Scope) -> bool:
-        """Return whether this is an attribute within a loader, a dataset or a sampler."""
-        while isinstance(node, ast.Attribute):
-            node = node.value
-            if self._kinds.of(self._value_of(node, scope)) is Kind.CLOSED:
-                return True
-        return False
-
-    def _switches(self, flag: Place, first_value: bool) -> list[Assignment]:
-        """Return the assignments with which this flag may end a one-time block."""
+    def _blocks_of(
+        self, flag: Place, first_value: bool
+    ) -> list[tuple[Assignment, Sequence[ast.stmt]]]:
+        """Return the one-time blocks behind this flag, each with the assignment that ends it."""
         key = flag.site.key
-        if key.lstrip(".") not in self._script.used_names:
-            return []
         assignments = [it for it in self._rules.in_loop(flag.site) if not it.is_partial]
         switches = [it for it in assignments if it.constant is (not first_value)]
         for tests in (it.context.conditions for it in assignments if it not in switches):
@@ -173,138 +143,21 @@ class Guards:
             # Neither does one that alternates between two branches.
             if not _mentions(tests, key) or all(_is_flag_alone(it, key) for it in tests):
                 return []
-        return switches
-
-    def _scope_of(self, assignment: Assignment, guard: Place) -> Scope:
-        scope = dict(self._script.modules.get(assignment.file, {}))
-        for frame in self._script.frames():
-            scope |= frame.variables() if frame.code.co_filename == assignment.file else {}
-        if assignment.chain[:-1] == ("self",):
-            scope["self"] = guard.owner
-        return scope
-
-    def _is_known(self, block: Sequence[ast.stmt], scope: Scope, depth: int) -> bool:
-        """Return whether a checkpoint has all that these statements leave in the process."""
-        nodes = [it for statement in block for it in ast.walk(statement)]
-        statements = {it.value for it in nodes if isinstance(it, ast.Expr)}
-        for node in nodes:
-            match node:
-                case (
-                    ast.For(target=ast.Name() as name, iter=items)
-                    | ast.For(target=ast.Tuple(elts=[*_, ast.Name() as name]), iter=items)
-                    | ast.comprehension(target=ast.Name() as name, iter=items)
-                ):
-                    scope[name.id] = _first_item(self._value_of(items, scope))
-                case ast.Assign(targets=[ast.Name() as name], value=value) if chain_of(value):
-                    scope[name.id] = self._value_of(value, scope)
-                case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
-                    if not self._is_saved_target(node, scope):
-                        return False
-                case ast.Call():
-                    if not self._is_known_call(node, scope, depth, is_statement=node in statements):
-                        return False
-        return True
-
-    def _is_saved_target(self, target: ast.Attribute | ast.Subscript, scope: Scope) -> bool:
-        if any(getattr(it, "attr", "") in _SAVED_ATTRIBUTES for it in ast.walk(target)):
-            return True
-        owner = self._value_of(target.value, scope)
-        if isinstance(owner, torch.nn.Module) and isinstance(target, ast.Attribute):
-            present = vars(owner).get(target.attr, _UNKNOWN)
-            is_own = self._script.has_class(type(owner)) and self._kinds.is_data(present)
-            return is_own or type(present) is float
-        return owner is not _UNKNOWN and self._kinds.of(owner) in _SAVED_KINDS
-
-    def _is_known_call(
-        self, call: ast.Call, scope: Scope, depth: int, *, is_statement: bool
-    ) -> bool:
-        name = (chain_of(call.func) or ("",))[-1]
-        if _WITHOUT_EFFECT.fullmatch(name):
-            return True
-        function = self._value_of(call.func, scope)
-        receiver = self._value_of(getattr(call.func, "value", None), scope)
-        if type(function) is types.FunctionType and self._script.has_module(function.__globals__):
-            is_method = receiver is not _UNKNOWN and type(receiver) is not types.ModuleType
-            arguments = [receiver] * is_method + [self._value_of(it, scope) for it in call.args]
-            return depth < CALLS_DEPTH_MAX and self._is_known_function(
-                function, arguments, scope, depth
-            )
-        if _WITH_EFFECT.fullmatch(name):
-            return False
-        if isinstance(function, type):
-            # A loss, a loader or a scheduler would be missing after a resume.
-            return not (
-                has_state_dict(function) or issubclass(function, torch.utils.data.DataLoader)
-            )
-        if not is_statement or name in _SAVED_METHODS or name.endswith("_"):
-            return True
-        return receiver is not _UNKNOWN and self._kinds.of(receiver) in _SAVED_KINDS
-
-    def _is_known_function(
-        self, function: types.FunctionType, arguments: list[object], outer: Scope, depth: int
-    ) -> bool:
-        code = function.__code__
-        definitions = source_of(code.co_filename).functions_around(code.co_firstlineno)
-        if not definitions or isinstance(definition := definitions[-1], ast.Lambda):
-            return False
-        scope = function.__globals__ | {it: outer.get(it, _UNKNOWN) for it in code.co_freevars}
-        scope |= dict.fromkeys(code.co_varnames, _UNKNOWN)
-        scope |= dict(zip(code.co_varnames[: code.co_argcount], arguments, strict=False))
-        return self._is_known(definition.body, scope, depth + 1)
-
-    def _value_of(self, node: ast.AST | None, scope: Scope) -> Any:
-        """Return what the expression refers to, without running any of it.
-
-        A module or a tensor stands for whatever comes from it, as `model` does for its parameters.
-        """
-        if isinstance(node, ast.Name):
-            return scope.get(node.id, _UNKNOWN)
-        if isinstance(node, ast.Call):
-            receiver = self._value_of(getattr(node.func, "value", None), scope)
-            return (
-                receiver if self._kinds.of(receiver) in (Kind.MODULE, Kind.CONTAINER) else _UNKNOWN
-            )
-        if not isinstance(node, ast.Attribute | ast.Subscript):
-            return _UNKNOWN
-        owner = self._value_of(node.value, scope)
-        kind = self._kinds.of(owner)
-        key = getattr(node, "attr", None) or getattr(getattr(node, "slice", None), "value", None)
-        if isinstance(owner, dict):
-            return (
-                dict.get(owner, key, _UNKNOWN) if isinstance(key, str | int) else _first_item(owner)
-            )
-        if kind is Kind.CONTAINER:
-            return _first_item(owner)
-        members: dict[Any, Any] = {}
-        if type(owner) is types.ModuleType:
-            members = vars(owner)
-        elif kind in (Kind.OPEN, Kind.OPTIMIZER, Kind.MODULE):
-            for base in filter(self._script.has_class, reversed(type(owner).__mro__)):
-                members |= vars(base)
-            members |= classes.attributes_of(owner)
-            members |= dict(owner.named_children()) if kind is Kind.MODULE else {}
-        default = owner if kind in (Kind.MODULE, Kind.ARRAY) else _UNKNOWN
-        return members.get(str(key), default)
+        return [(it, _guarded_by(it, key, first_value)) for it in switches]
 
 
-def _first_item(value: Any) -> Any:
-    if isinstance(value, dict | list | tuple):
-        return next(iter(dict.values(value) if isinstance(value, dict) else value), _UNKNOWN)
-    return value if isinstance(value, torch.nn.Module) else _UNKNOWN
-
-
-def _effects_of(block: Sequence[ast.stmt]) -> Iterator[tuple[ast.expr, bool]]:
-    """Yield each name that the block assigns, with False, or calls as a statement, with True."""
+def _effects_of(block: Sequence[ast.stmt]) -> Iterator[ast.expr]:
+    """Yield each name that the block assigns, and each call that is a statement."""
     for node in (it for statement in block for it in ast.walk(statement)):
         match node:
-            case ast.Expr(value=ast.Call(func=function)):
-                yield function, True
+            case ast.Expr(value=ast.Call() as call):
+                yield call
             case (
                 ast.Name(ctx=ast.Store())
                 | ast.Attribute(ctx=ast.Store())
                 | ast.Subscript(ctx=ast.Store())
             ):
-                yield node, False
+                yield node
 
 
 def _is_flag_alone(test: ast.expr, key: str) -> bool:

@@ -12,8 +12,6 @@ from types import CodeType
 
 _ENDS = {"RETURN_VALUE", "RAISE_VARARGS", "RERAISE"}
 _GOTOS = {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
-# These run where they are written. Any other nested function may be called at any time.
-_COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"}
 # A call of these may read any variable.
 _READ_ALL = {"locals", "globals"}
 
@@ -31,11 +29,11 @@ class Flow:
         # These are the variables that the code has, whether or not they have a value yet.
         self.variables = frozenset((*code.co_varnames, *code.co_cellvars, *code.co_freevars))
         if not self._is_function:
-            self.variables = globals_in(code, "STORE_GLOBAL").union(*self._writes)
+            self.variables = operands_of(code, "STORE_GLOBAL").union(*self._writes)
         self._reads = list(map(self._reads_of, self._instructions))
         # Another function may read these at any time.
         self._shared = frozenset(code.co_freevars).union(
-            *(_outer_reads(it) for it in _children(code) if it.co_name not in _COMPREHENSIONS)
+            *(_outer_reads(it) for it in _children(code) if not _is_expression(it))
         )
         self._successors = [self._successors_of(code, at) for at in range(len(self._offsets))]
         self._handlers: list[list[int]] = [[] for _ in self._instructions]
@@ -73,7 +71,11 @@ class Flow:
         start = self._running(offset)
         has_item = self._instructions[start].opname == "FOR_ITER" and not may_end
         following = [start + 1] if has_item else successors[start]
-        return self._shared.union(*(live[it] for it in following))
+        # A generator expression further up may still be running. One that is yet to come reads its
+        # variables where it is written.
+        earlier = (it.argval for it in self._instructions[:start])
+        running = map(_outer_reads, filter(_is_expression, earlier))
+        return self._shared.union(*running, *(live[it] for it in following))
 
     def _index(self, offset: int) -> int:
         return bisect.bisect_right(self._offsets, offset) - 1
@@ -140,12 +142,29 @@ def with_nested(code: CodeType) -> Iterator[CodeType]:
 
 
 @functools.cache
-def globals_in(code: CodeType, opname: str) -> Names:
-    """Return the globals that this instruction names, in the code or in a function within it."""
+def operands_of(code: CodeType, opname: str) -> Names:
+    """Return the names that this instruction has, in the code or in a function within it."""
     # Disassembling is slow, and most functions assign no global.
     candidates = (it for it in with_nested(code) if dis.opmap[opname] in it.co_code[::2])
     instructions = (it for each in candidates for it in dis.get_instructions(each))
     return frozenset(it.argval for it in instructions if it.opname == opname)
+
+
+def assigns(code: CodeType, name: str) -> bool:
+    """Return whether the code assigns a global, an attribute or a closure's variable of this name."""
+    if name not in code.co_names and name not in code.co_freevars:
+        return False
+    return any(
+        name in operands_of(code, it) for it in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF")
+    )
+
+
+def assigns_items(code: CodeType) -> bool:
+    return dis.opmap["STORE_SUBSCR"] in code.co_code[::2]
+
+
+def _is_expression(value: object) -> bool:
+    return isinstance(value, CodeType) and value.co_name == "<genexpr>"
 
 
 def _children(code: CodeType) -> Iterator[CodeType]:
@@ -153,4 +172,4 @@ def _children(code: CodeType) -> Iterator[CodeType]:
 
 
 def _outer_reads(code: CodeType) -> Names:
-    return globals_in(code, "LOAD_GLOBAL") | frozenset(code.co_freevars)
+    return operands_of(code, "LOAD_GLOBAL") | frozenset(code.co_freevars)

@@ -4,7 +4,7 @@ import collections
 import difflib
 import platform
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from everstep.core.status.explanation import size_text
@@ -15,6 +15,7 @@ from everstep.state.found.record import Form, Path
 from everstep.state.found.saving import Selection
 from everstep.state.found.search import Search
 from everstep.state.found.source import Assignment
+from everstep.state.found.unsaved import Loss, Moved
 from everstep.state.layout import flatten
 from everstep.state.sharded import local_of
 
@@ -26,11 +27,6 @@ UNKNOWN_PYTHON = (
     "Everstep, or pass find_state=False, and then pass everything that the loop changes among the "
     "objects, or to manager.register()"
 )
-_UNKNOWN_FLAG = (
-    "{location} sets `{name}`, so that a block runs only once, and a checkpoint may lack what that "
-    'block does. If the block must run again after a resume, as for a hook, pass ignore=["{name}"] '
-    'to es.MemoryCheckpointer. If it must not, pass restore=["{name}"]'
-)
 _LATE = (
     "{location} puts a new {kind} into `{name}`, which later iterations use, and a resume cannot "
     "make that. Create it before the loop, or let that line run after a resume too, as with "
@@ -41,14 +37,39 @@ _LAZY_ITERATOR = (
     "{location} makes the iterator `{name}` within the loop, so a resume would begin it again, and "
     "would draw other random numbers. Create it before the loop, with memory.iter(loader, repeat=True)"
 )
+_MOVED = {
+    Loss.SAME_DATA: (
+        "the loop advances `{name}`, which a resume would begin again, with the same data in the same "
+        "order. To keep its position, create it with memory.iter(loader), or with repeat=True if it "
+        "is endless"
+    ),
+    Loss.OTHER_POSITION: (
+        "the loop advances `{name}`, which a resume would begin again. To keep its position, create "
+        "it with memory.iter(loader), or count in a variable"
+    ),
+    Loss.LIBRARY_OBJECT: (
+        "the loop changes numbers within `{name}`, which a resume would not restore. To keep them, "
+        "pass an object whose state_dict() and load_state_dict() do that"
+    ),
+}
+_OR_IGNORE = '. If the training does not depend on `{name}`, pass ignore=["{name}"]'
+_COMPUTED_ONCE = (
+    "this job's script or command differs from the last one's, but the resume has restored {names}, which the loop "
+    'computes only once. To compute such a value anew, pass ignore=["{first}"]'
+)
 
 
 def lazy_iterator(place: Place, assignment: Assignment) -> str:
     return _LAZY_ITERATOR.format(location=assignment.location, name=short_name(place.path))
 
 
-def unknown_flag(flag: Place, assignment: Assignment) -> str:
-    return _UNKNOWN_FLAG.format(location=assignment.location, name=short_name(flag.path))
+def moved(it: Moved) -> str:
+    name = short_name(it.path)
+    return _MOVED[it.loss].format(name=name) + _OR_IGNORE.format(name=name)
+
+
+def computed_once(names: list[str]) -> str:
+    return _COMPUTED_ONCE.format(names=listed(names), first=names[0])
 
 
 def late(path: Path, kind: str, location: str) -> str:
@@ -75,8 +96,8 @@ def found(selection: Selection, variables: Collection[str]) -> str:
     return f"checkpoints also have these variables of the script: {listed(names)}"
 
 
-def restored(paths: Collection[Path], renamed: Mapping[str, str]) -> str:
-    names = [f"{it} as {renamed[it]}" if it in renamed else it for it in variables_of(paths)]
+def restored(paths: Collection[Path]) -> str:
+    names = variables_of(paths)
     return f"also restored: {listed(names)}" if names else ""
 
 

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import operator
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from everstep.state import random_state
 from everstep.state.contents import classes
 from everstep.state.contents.in_place import overwrite
+from everstep.state.contents.wrappers import is_wrapper, unwrapped_name
 from everstep.state.found.kinds import Kind, Kinds, pairs_of
 from everstep.state.found.liveness import with_nested
 from everstep.state.found.passed import SCOPE, Passed
@@ -22,6 +23,7 @@ from everstep.state.found.script import Script, Site
 from everstep.state.found.variables import UNBOUND, Variable
 from everstep.state.frozen_dict import FrozenDict
 from everstep.state.inspection.script_variables import STATEFUL, find_objects
+from everstep.state.layout import join
 from everstep.state.manifest import SCALARS
 from everstep.state.optimizers import parameters_of
 from everstep.torch_private.modules import is_persistent
@@ -30,6 +32,7 @@ Path = tuple[str, ...]
 Put = Callable[[Any], object]
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+_MUTABLE_KINDS = (Kind.ARRAY, Kind.CONTAINER, Kind.OPEN, Kind.GENERATOR)
 
 
 @dataclasses.dataclass(slots=True)
@@ -45,11 +48,15 @@ class Place:
     owner: Any = None
     # The value is collected anew each time, like the flags of all parameters.
     is_view: bool = False
+    # The place lies within a global of this file, which has no part in the outermost loop.
+    other_file: str = ""
 
     @classmethod
     def of(cls, variable: Variable) -> Place:
         it = variable
-        return cls((it.name,), it.value, it.put, it.site, it.is_carried, it.is_needed)
+        place = cls((it.name,), it.value, it.put, it.site, it.is_carried, it.is_needed)
+        place.other_file = it.other_file
+        return place
 
     def is_among(self, names: Names) -> bool:
         """Return whether the script has named this place. A closure's variable keeps its name."""
@@ -58,12 +65,26 @@ class Place:
     def member(self, key: str, value: object, put: Put, *, is_view: bool = False) -> Place:
         site = Site("" if is_view else f".{key}", owner=type(self.value))
         path = (*self.path, key)
-        return Place(path, value, put, site, self.is_carried, self.is_needed, self.value, is_view)
+        place = Place(path, value, put, site, self.is_carried, self.is_needed, self.value, is_view)
+        place.other_file = self.other_file
+        return place
+
+    @property
+    def variable(self) -> str:
+        """The name of the variable that has this place, without its scope."""
+        return self.path[0].rpartition(":")[2]
 
 
 def short_name(path: Path) -> str:
     """Return the name without its scope, as the script writes it, such as "self.meter.total"."""
     return ".".join((path[0].rpartition(":")[2], *path[1:]))
+
+
+def is_nameable(key: object) -> bool:
+    """Return whether `Members.new` makes this key of a dict again from its name."""
+    if type(key) is str:
+        return key.isprintable() and not (key.isdecimal() or key.startswith("#"))
+    return type(key) is int and key >= 0
 
 
 def passed_places(passed: Passed) -> list[Place]:
@@ -82,6 +103,7 @@ class Members:
         self._in_libraries = WeakIdKeyDictionary()
         self._names_of_layer: Callable[[type], Callable[[str], bool] | None]
         self._names_of_layer = functools.cache(self._find_names_of_layer)
+        self._keys_of_class = functools.cache(self._find_keys_of_class)
         self._float_names: dict[type, list[str]] = {}
 
     def of(self, place: Place, passed: Passed) -> Iterator[Place]:
@@ -103,17 +125,25 @@ class Members:
                 yield from self._of_callable(place)
             case Kind.LIBRARY:
                 yield from self._of_library(place)
+            case Kind.CLOSED if place.is_carried:
+                yield from self._of_dataset(place)
 
     def new(self, place: Place, key: str) -> Place | None:
         """Return the place for a member that the value lacks so far, or None if it can have none."""
         value = place.value
         kind = self._kinds.of(value)
-        if kind is Kind.OPEN:
+        if kind is Kind.OPEN or (kind is Kind.CLOSED and self._is_own_dataset(value)):
             return place.member(key, UNBOUND, functools.partial(_set_attribute, value, key))
         if kind is Kind.MODULE:
             path, _, name = key.rpartition(".")
-            layer = dict(value.named_modules()).get(path)
-            return layer and place.member(key, UNBOUND, functools.partial(setattr, layer, name))
+            layers = dict(value.named_modules())
+            if path not in layers:
+                # The script has added or removed a wrapper. The innermost layer comes last.
+                path = {unwrapped_name(it): it for it in layers}.get(unwrapped_name(path), path)
+            if (layer := layers.get(path)) is None:
+                return None
+            put = functools.partial(setattr, layer, name)
+            return place.member(join(path, name), UNBOUND, put)
         if isinstance(value, dict) and not key.startswith("#"):
             own_key = int(key) if key.isdecimal() else key
             return place.member(key, UNBOUND, functools.partial(operator.setitem, value, own_key))
@@ -129,12 +159,56 @@ class Members:
         elif type(value) is types.FunctionType:
             if self._script.has_module(value.__globals__):
                 yield from _closure(place)
+                for key, item in self._mutable_defaults(value).items():
+                    yield place.member(key, item, _keep)
                 for key, item in list(vars(value).items()):
                     yield place.member(key, item, functools.partial(setattr, value, key))
         elif type(value) is type and self._script.has_class(value):
-            for key, item in list(vars(value).items()):
-                if key[0] != "_" and self._kinds.of(item) not in (Kind.CALLABLE, Kind.PROCESS):
-                    yield place.member(key, item, functools.partial(setattr, value, key))
+            table = vars(value)
+            for key in self._keys_of_class(value, len(table)):
+                if key in table:
+                    yield place.member(key, table[key], functools.partial(setattr, value, key))
+
+    def _find_keys_of_class(self, kind: type, _size: int) -> list[str]:
+        """Return the attributes of a class that may change. They are listed anew for a new size."""
+        keys = []
+        for key, item in list(vars(kind).items()):
+            if type(item) is types.FunctionType:
+                may_change = bool(self._mutable_defaults(item))
+            else:
+                is_code = self._kinds.of(item) in (Kind.CALLABLE, Kind.PROCESS)
+                may_change = key[0] != "_" and not is_code
+            if may_change:
+                keys.append(key)
+        return keys
+
+    def _mutable_defaults(self, function: types.FunctionType) -> dict[str, object]:
+        """Return the default arguments that a call may change, by their names."""
+        if not (function.__defaults__ or function.__kwdefaults__):
+            return {}
+        names = function.__code__.co_varnames[: function.__code__.co_argcount]
+        defaults = dict(zip(reversed(names), reversed(function.__defaults__ or ()), strict=False))
+        defaults |= function.__kwdefaults__ or {}
+        return {
+            name: it
+            for name, it in defaults.items()
+            if self._kinds.of(it) in _MUTABLE_KINDS and type(it) is not tuple
+        }
+
+    def _of_dataset(self, place: Place) -> Iterator[Place]:
+        """Yield the numbers and flags of the script's dataset, and the datasets within a wrapper."""
+        value = place.value
+        is_own = self._is_own_dataset(value)
+        for key, item in classes.attributes_of(value).items():
+            is_inner = (
+                key in ("dataset", "datasets") and self._kinds.of(_first_of(item)) is Kind.CLOSED
+            )
+            if is_inner or (is_own and key[0] != "_" and type(item) in SCALARS):
+                yield place.member(key, item, functools.partial(_set_attribute, value, key))
+
+    def _is_own_dataset(self, value: object) -> bool:
+        """A stream does not count, since its attributes are its position, which the loop restores."""
+        return self._script.has_class(type(value)) and not hasattr(type(value), "__iter__")
 
     def _of_library(self, place: Place) -> Iterator[Place]:
         value = place.value
@@ -151,8 +225,8 @@ class Members:
 
     def _of_module(self, place: Place, passed: Passed) -> Iterator[Place]:
         layers, parameters = passed.outline_of(place.value)
-        yield _flags(place, "requires_grad", parameters)
-        yield _flags(place, "training", [layer for _, layer in layers])
+        yield _requires_grad(place, parameters)
+        yield _training(place, [layer for _, layer in layers])
         yield self._settings(place, layers)
         if id(place.value) not in passed.ids:
             yield _buffers(place, layers)
@@ -174,9 +248,9 @@ class Members:
 
         def put(saved: dict[str, float]) -> None:
             by_path = dict(layers)
-            for key in saved.keys() & settings.keys():
+            for key, value in _matching(saved, settings).items():
                 path, _, name = key.rpartition(".")
-                setattr(by_path[path], name, saved[key])
+                setattr(by_path[path], name, value)
 
         return place.member("settings", settings, put, is_view=True)
 
@@ -200,7 +274,7 @@ class Members:
             site = Site(f".{name}", owner=type(layer))
             if names(name) and not is_activation and self._may_change(site, value):
                 put = functools.partial(setattr, layer, name)
-                member = place.member(f"{path}.{name}" if path else name, value, put)
+                member = place.member(join(path, name), value, put)
                 member.site, member.owner = site, layer
                 yield member
 
@@ -267,13 +341,41 @@ def _closure(place: Place) -> Iterator[Place]:
         yield member
 
 
-def _flags(place: Place, name: str, owners: list[Any]) -> Place:
-    def put(flags: bytes) -> None:
-        for owner, flag in zip(owners, flags, strict=False):
-            if getattr(owner, name) != flag:
-                setattr(owner, name, bool(flag))
+def _first_of(value: Any) -> object:
+    return value[0] if type(value) is list and value else value
 
-    return place.member(name, bytes(map(operator.attrgetter(name), owners)), put, is_view=True)
+
+def _requires_grad(place: Place, parameters: list[torch.nn.Parameter]) -> Place:
+    def put(flags: bytes) -> None:
+        for parameter, flag in zip(parameters, flags, strict=False):
+            if parameter.requires_grad != flag:
+                parameter.requires_grad = bool(flag)
+
+    flags = bytes(it.requires_grad for it in parameters)
+    return place.member("requires_grad", flags, put, is_view=True)
+
+
+def _training(place: Place, layers: list[torch.nn.Module]) -> Place:
+    """Return the training modes without those of wrappers, which the next job may not have."""
+    inner = [it for it in layers if not is_wrapper(it)] or layers
+
+    def put(flags: bytes) -> None:
+        # Release 0.10 has saved the wrappers' modes too.
+        owners = layers if len(flags) == len(layers) else inner
+        for layer, flag in zip(owners, flags, strict=False):
+            layer.training = bool(flag)
+        if owners is not layers:
+            for wrapper in filter(is_wrapper, reversed(layers)):
+                wrapper.training = next(wrapper.children()).training
+
+    return place.member("training", bytes(it.training for it in inner), put, is_view=True)
+
+
+def _matching(saved: dict[str, Any], own: Collection[str]) -> dict[str, Any]:
+    """Return the saved values under those keys of the script that differ at most by wrappers."""
+    by_name = {unwrapped_name(it).lstrip("."): it for it in own}
+    keys = {it: it if it in own else by_name.get(unwrapped_name(it).lstrip(".")) for it in saved}
+    return {own_key: saved[key] for key, own_key in keys.items() if own_key is not None}
 
 
 def _buffers(place: Place, layers: list[tuple[str, torch.nn.Module]]) -> Place:
@@ -287,12 +389,12 @@ def _buffers(place: Place, layers: list[tuple[str, torch.nn.Module]]) -> Place:
 
     def put(saved: dict[str, torch.Tensor]) -> None:
         by_path = dict(layers)
-        for key in saved.keys() & buffers.keys():
+        for key, value in _matching(saved, buffers).items():
             path, _, name = key.rpartition(".")
-            if buffers[key].shape == saved[key].shape:
-                overwrite(buffers[key], saved[key])
+            if buffers[key].shape == value.shape:
+                overwrite(buffers[key], value)
             else:
-                setattr(by_path[path], name, saved[key])
+                setattr(by_path[path], name, value)
 
     return place.member("buffers", buffers, put, is_view=True)
 

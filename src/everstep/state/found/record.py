@@ -64,13 +64,26 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return tags.FOUND + ".".join(self.path)
 
 
+class StructureRecord(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """How the loop has changed the hooks and layers (memory/checks/structure.py)."""
+
+    # Each has how many of a kind of hook or layer there were at the save.
+    added: dict[str, int] = {}
+    removed: dict[str, int] = {}
+    # These variables have changed together with them, and the loop assigns them only literals.
+    switches: list[str] = []
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     """What a checkpoint has besides the values."""
 
     entries: list[Entry] = []
-    # The fingerprint of each live variable when the loop began. It shows a renamed one.
+    # The fingerprint of each saved variable when the loop began.
     starts: dict[str, int] = {}
     # This is a packed dict of the scalars and short lists that the start of the epoch has seen.
     at_epoch_start: bytes = b""
     # This is a packed list of the path and value of each place that the loop has yet to assign.
     unchanged: bytes = b""
+    # Release 0.10 has stored neither of the following. The loop has imported these modules.
+    modules: list[str] = []
+    structure: StructureRecord = StructureRecord()

@@ -10,7 +10,9 @@ import torch
 from everstep.state.contents import tags
 from everstep.state.contents.adapters import load_completely
 from everstep.state.contents.in_place import overwrite, refill
+from everstep.state.contents.wrappers import WRAPPER_CLASSES, is_wrapper
 from everstep.state.found.fingerprints import description_of
+from everstep.state.found.kinds import Kind
 from everstep.state.found.new_optimizers import Recipe, groups_in, make_optimizer
 from everstep.state.found.passed import Passed
 from everstep.state.found.places import Place, passed_places
@@ -18,42 +20,48 @@ from everstep.state.found.record import Entry, Form, Path, Record, Reuse
 from everstep.state.found.saving import adapter_for, shapes_of, twin_among
 from everstep.state.found.search import Search
 from everstep.state.found.variables import UNBOUND
+from everstep.state.found.views import Views
 from everstep.state.manifest import Tagged
 
 
 class Resolver:
     """Finds the places that saved paths name, as the script is now."""
 
-    def __init__(
-        self, search: Search, renamed: Mapping[str, str], passed: Passed | None = None
-    ) -> None:
+    def __init__(self, search: Search, passed: Passed | None = None) -> None:
         self._search = search
-        self._renamed = renamed
         self._passed = passed or Passed(search.objects, search.kinds)
-        roots = [*map(Place.of, search.variables.read(may_end=True)), *passed_places(self._passed)]
+        variables = search.variables.of_frames(may_end=True)
+        roots = [*map(Place.of, variables), *passed_places(self._passed)]
         self._places = {it.path: it for it in reversed(roots)}
         self._opened: set[Path] = set()
 
-    def place_of(self, saved: Path) -> Place | None:
+    def place_of(self, path: Path) -> Place | None:
         """Return None if the script has no such place, or if it is ignored."""
-        path = (self._renamed.get(saved[0], saved[0]), *saved[1:])
-        if self._search.ignored.has(path):
+        search = self._search
+        if search.ignored.has(path):
             return None
-        if path in self._places or len(path) == 1:
-            return self._places.get(path)
-        owner = self.place_of(saved[:-1])
+        if path in self._places:
+            return self._places[path]
+        if len(path) == 1:
+            variable = search.variables.global_named(path[0])
+            return None if variable is None else self._places.setdefault(path, Place.of(variable))
+        owner = self.place_of(path[:-1])
         if owner is None:
             return None
         if owner.path not in self._opened:
             self._opened.add(owner.path)
-            self._places |= {it.path: it for it in self._search.members.of(owner, self._passed)}
-        place = self._places.get(path) or self._search.members.new(owner, path[-1])
-        return None if place is None or place.is_among(self._search.ignored) else place
+            self._places |= {it.path: it for it in search.members.of(owner, self._passed)}
+        place = self._places.get((*owner.path, path[-1])) or search.members.new(owner, path[-1])
+        if place is None:
+            return None
+        # A module's member has another key if the script has added or removed a wrapper.
+        place = self._places.get(place.path, place)
+        return None if place.is_among(search.ignored) else place
 
     def modules(self) -> list[torch.nn.Module]:
-        return [
-            it.value for it in self._places.values() if issubclass(type(it.value), torch.nn.Module)
-        ]
+        variables = self._search.variables.read(may_end=True)
+        values = [*(it.value for it in self._places.values()), *(it.value for it in variables)]
+        return [it for it in values if issubclass(type(it), torch.nn.Module)]
 
 
 @dataclasses.dataclass
@@ -62,7 +70,6 @@ class Load:
 
     search: Search
     record: Record
-    renamed: Mapping[str, str]
     is_final: bool
     # This says whether to load an entry into its place.
     is_wanted: Callable[[Entry, Place], bool]
@@ -72,7 +79,7 @@ class Load:
 
     def current(self) -> dict[str, object]:
         """Return what the load may overwrite in place, under the names of the entries to read."""
-        resolver = Resolver(self.search, self.renamed)
+        resolver = Resolver(self.search)
         state: dict[str, object] = {}
         # The script has yet to make the modules and optimizers at these paths.
         absent: set[Path] = set()
@@ -106,7 +113,10 @@ class Load:
             is_made = all(
                 is_made_again(self.search, it, place) for it in late if it.path == entry.path
             )
-            return place if has_object and is_made else None
+            # The script may have added or removed DDP or `torch.compile`.
+            is_module = self.search.kinds.of(place.value) is Kind.MODULE
+            has_wrapper = is_wrapper(place.value) or entry.class_name in WRAPPER_CLASSES
+            return place if (has_object or (is_module and has_wrapper)) and is_made else None
         # The loop has made this module. The one that the place began with may have other uses.
         mark = self.search.changes.marks.get(place.path)
         is_own = has_object and not (mark is not None and mark.is_of(place.value))
@@ -148,12 +158,22 @@ class Load:
 
     def finish(self, state: Mapping[str, Any]) -> None:
         """Put the values of the decoded state into their places."""
+        views = Views()
         for entry, place in self.restored:
-            saved = state[entry.name].content
             if entry.form is Form.STATE:
+                saved = state[entry.name].content
                 adapter = adapter_for(place.value, self.search.objects.modules)
                 load_completely(adapter, saved, ".".join(entry.path))
+                if isinstance(place.value, torch.nn.Module):
+                    views.add(saved.content, adapter.state().content)
+        for entry, place in self.restored:
+            if entry.form is not Form.DATA:
                 continue
+            saved = state[entry.name].content
+            if place.is_view and entry.path[-1] == "buffers":
+                views.add(saved, place.value)
+            elif self._reuse_of(entry) is not Reuse.ALL:
+                saved = views.attached(saved)
             is_reused = self._reuse_of(entry) is not Reuse.NOTHING and not place.is_view
             value = _refilled(place.value, saved) if is_reused else saved
             if isinstance(value, torch.Tensor) and value.is_leaf:
@@ -163,7 +183,7 @@ class Load:
         self._restore_aliases()
 
     def _restore_aliases(self) -> None:
-        resolver = Resolver(self.search, self.renamed)
+        resolver = Resolver(self.search)
         for entry in (it for it in self.record.entries if it.form is Form.ALIAS):
             place = resolver.place_of(entry.path)
             other = resolver.place_of(entry.same_as)

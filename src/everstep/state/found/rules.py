@@ -27,6 +27,7 @@ DEPTH_MAX = 6
 
 _CLOCKS = {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"}
 _CLOCKS |= {"process_time", "default_timer", "now", "utcnow", "today"}
+_FILE_TESTS = {"exists", "isfile", "is_file"}
 # A time stays a time when it passes through these.
 _NEUTRAL = {"int", "float", "round", "max", "min", "abs"}
 _NEUTRAL |= {"total_seconds", "seconds", "timedelta", "timestamp"}
@@ -172,6 +173,32 @@ class Rules:
                     return value
         return None
 
+    def is_decided_by_job(self, site: Site, ignored: Names, within: tuple[Site, ...] = ()) -> bool:
+        """Return whether a signal, the clock, a file or an ignored name may decide this flag."""
+        if self.is_set_by_signal(site) or self.is_clock(site):
+            return True
+        if site in within or len(within) > DEPTH_MAX:
+            return False
+        assignments = self.after_setup(site)
+        for assignment in assignments:
+            # What decides is the value, or for a literal the innermost condition that can change.
+            tests = [it for it in reversed(assignment.context.conditions) if not _is_periodic(it)]
+            for expression in (assignment.value, *tests):
+                chains = list(chains_in(expression))
+                sites = [
+                    self._script.site_of(it, assignment.file, assignment.line) for it in chains
+                ]
+                if any(ignored.has(it) or self._reads_clock(it, assignment.file) for it in chains):
+                    return True
+                if any(getattr(it, "attr", "") in _FILE_TESTS for it in ast.walk(expression)):
+                    return True
+                if any(self.is_decided_by_job(it, ignored, (*within, site)) for it in sites):
+                    return True
+                if any(self.after_setup(it) for it in sites if it != site):
+                    break
+        # If the script never assigns the flag, a library or a collective does.
+        return not (assignments or within)
+
     def _exit_tests(self, *, with_outer: bool = False) -> Iterator[tuple[ast.expr, str]]:
         """Yield the conditions under which the script leaves a training loop, with their files."""
         loops = self._script.loops
@@ -243,6 +270,17 @@ class Rules:
         tests = (test for it in self.in_loop(site) for test in it.context.conditions[-1:])
         return self.is_optional(site) and any(_is_about(it, site.key) for it in tests)
 
+    def is_computed_once(self, site: Site) -> bool:
+        """Return whether the loop changes this place only while it lacks a value."""
+        tests = [it.context.conditions[-1:] for it in self.after_setup(site)]
+        return bool(tests) and all(it and _asks_for_value(it[0], site.key) for it in tests)
+
+    def gets_only_literals(self, site: Site) -> bool:
+        assignments = self.after_setup(site)
+        return bool(assignments) and all(
+            isinstance(it.value, ast.Constant) and not it.is_increment for it in assignments
+        )
+
     def lazy_iterator(self, site: Site) -> Assignment | None:
         """Return the `iter()` or `memory.iter()` that the loop assigns whenever this place is empty."""
         for assignment in self.in_loop(site):
@@ -275,6 +313,23 @@ def _is_about(test: ast.expr, key: str) -> bool:
         test
     )
     return is_mentioned and not any(isinstance(it, ast.Eq | ast.In) for it in ast.walk(test))
+
+
+def _asks_for_value(test: ast.expr, key: str) -> bool:
+    """Return whether this is a test such as `table is None`, and no `best is None or loss < best`."""
+    match test:
+        case ast.Compare(ops=[ast.Is() | ast.NotIn()]):
+            return _is_about(test, key)
+        case ast.UnaryOp(op=ast.Not(), operand=operand):
+            return not isinstance(operand, ast.Compare) and _is_about(test, key)
+        case ast.BoolOp(op=ast.And(), values=values):
+            return any(_asks_for_value(it, key) for it in values)
+    return False
+
+
+def _is_periodic(test: ast.expr) -> bool:
+    """Return whether this is only a test such as `step % 10 == 0`."""
+    return isinstance(test, ast.Compare) and any(isinstance(it, ast.Mod) for it in ast.walk(test))
 
 
 def _sufficient(

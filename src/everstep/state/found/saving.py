@@ -54,6 +54,8 @@ class Selection:
     lost: list[Visit] = dataclasses.field(default_factory=list)
     # These began without a value and hold a resource. A resume might fail for lack of it.
     lost_resources: list[Visit] = dataclasses.field(default_factory=list)
+    # These are late objects too, but in another module. They may be caches, so they refuse nothing.
+    lost_elsewhere: list[Visit] = dataclasses.field(default_factory=list)
 
 
 class Selector:
@@ -67,9 +69,12 @@ class Selector:
         self._changed = search.changes.find_changed(walk.visits, walk.passed)
         self._selection = Selection(walk)
         self._with_changed_inputs: set[Path] = set()
+        # These other modules have a cache or a resource that the loop has made.
+        self._files_with_caches: set[str] = set()
 
     def select(self) -> Selection:
-        for visit in self._walk.visits:
+        # The flags of other modules depend on what else those have.
+        for visit in sorted(self._walk.visits, key=_is_flag_elsewhere):
             if visit.place.value is UNBOUND:
                 continue
             if visit.same_as is not None:
@@ -145,18 +150,23 @@ class Selector:
         place = visit.place
         if place.path in self._changed or visit.kind not in _DATA_KINDS:
             return True
-        if is_sampled(place.value) and any(it.is_partial for it in self._rules.in_loop(place.site)):
+        if is_sampled(place.value) and self._search.script.is_written_in_loop(place.site):
             return True
         return self._has_changed_inputs(visit)
 
     def _note_unchanged(self, visit: Visit) -> None:
         place = visit.place
         value = place.value
-        is_small = type(value) in SCALARS or (type(value) in (list, dict, set) and not value)
-        is_assigned = place.is_carried and self._search.script.is_assigned_in_loop(place.site)
-        if is_small and is_assigned and not self._belongs_to_job(visit) and can_be_saved(value):
+        script = self._search.script
+        if not (place.is_carried and self._search.is_near(place)) or place.is_view:
+            return
+        is_empty = type(value) in (list, dict, set) and not value
+        is_small = is_empty or type(value) in SCALARS
+        is_assigned = is_small and script.is_assigned_in_loop(place.site)
+        is_filled = is_empty and script.is_written_in_loop(place.site)
+        if (is_assigned or is_filled) and can_be_saved(value):
             self._selection.unchanged.append(visit)
-        elif place.is_carried and type(value) not in SCALARS and not place.is_view:
+        elif type(value) not in SCALARS:
             self._selection.other_unchanged.append(visit)
 
     def _belongs_to_job(self, visit: Visit) -> bool:
@@ -166,19 +176,33 @@ class Selector:
         if self._rules.is_set_by_signal(place.site):
             return True
         value = place.value
+        # Such a flag may say that the cache is filled.
+        if _is_flag_elsewhere(visit) and place.other_file in self._files_with_caches:
+            return True
+        if self._search.kinds.of(place.owner) is Kind.CLOSED and self._describes_cache(place):
+            return True
         first_value = visit.mark.value if visit.mark is not None else None
         if visit.kind is Kind.CONSTANT or type(value) is tuple:
             is_guard = type(value) is bool or self._rules.tracked_blocks(place.site)
             if is_guard and self._search.guards.must_run_again(place, first_value, self._made):
                 return True
         ending = self._rules.ending_value(place.site, is_bool=type(value) is bool)
-        if ending is not None and (visit.kind is not Kind.CONSTANT or bool(value) is ending):
+        ends_loop = ending is not None and (
+            visit.kind is not Kind.CONSTANT or bool(value) is ending
+        )
+        if ends_loop and self._rules.is_decided_by_job(place.site, self._search.ignored):
             return True
         # The script may need an earlier time, if it begins without one and does not test for that.
         has_start = first_value is not None and first_value is not UNBOUND
         return self._rules.is_clock(place.site) and (
             has_start or self._rules.is_optional(place.site)
         )
+
+    def _describes_cache(self, place: Place) -> bool:
+        """Return whether a dataset's number may say what it has loaded, which no resume restores."""
+        readers = self._search.script.names_used_by(("__getitem__", "__getitems__", "__len__"))
+        rules = self._rules
+        return rules.is_assigned_by(place.site, readers) or bool(rules.tracked_blocks(place.site))
 
     @functools.cached_property
     def _changed_inputs(self) -> set[str]:
@@ -195,17 +219,24 @@ class Selector:
 
     @functools.cached_property
     def _made(self) -> MadeObjects:
-        made = MadeObjects()
+        made = MadeObjects(mutable=self._changed_inputs)
         for visit in self._walk.visits:
             place = visit.place
-            if visit.is_original or place.value is UNBOUND or visit.kind in _DATA_KINDS:
+            key = place.site.key.lstrip(".")
+            if visit.kind is Kind.CLOSED:
+                made.loaders.add(key)
+            if visit.kind in _DATA_KINDS:
+                if place.path in self._changed and place.is_carried:
+                    made.changed.add(key)
+            elif visit.is_original or place.value is UNBOUND:
                 continue
-            if visit.kind is Kind.PROCESS:
-                made.resources.add(place.site.key)
+            elif visit.kind is Kind.PROCESS:
+                made.resources.add(key)
             elif self._has_state(visit):
-                made.stateful.add(place.site.key)
+                made.stateful.add(key)
             else:
-                made.stateless.add(place.site.key)
+                made.stateless.add(key)
+        made.changed |= made.stateful
         return made
 
     def _has_state(self, visit: Visit) -> bool:
@@ -268,6 +299,9 @@ class Selector:
     def _add_late(self, visit: Visit, *, has_state: bool = False) -> None:
         place = visit.place
         rules = self._rules
+        if self._search.is_foreign(place):
+            self._note_late_elsewhere(visit, has_state=has_state)
+            return
         if (
             visit.is_in_new
             or not place.is_needed
@@ -302,6 +336,20 @@ class Selector:
             is_made_again = self._changes.is_recent(place) and rules.may_be_made_again(place.site)
         if not (is_of_epoch or is_made_again):
             self._selection.lost.append(visit)
+
+    def _note_late_elsewhere(self, visit: Visit, *, has_state: bool) -> None:
+        place = visit.place
+        kinds = self._search.kinds
+        self._files_with_caches.add(place.other_file)
+        is_in_cache = visit.is_in_new or Kind.CONTAINER in (visit.kind, kinds.of(place.owner))
+        if is_in_cache or not self._search.is_near(place) or kinds.is_of_process(place.value):
+            return
+        if has_state or not self._rules.is_made_on_demand(place.site):
+            self._selection.lost_elsewhere.append(visit)
+
+
+def _is_flag_elsewhere(visit: Visit) -> bool:
+    return bool(visit.place.other_file) and type(visit.place.value) is bool
 
 
 def adapter_for(value: Any, modules: Mapping[str, torch.nn.Module]) -> Adapter:

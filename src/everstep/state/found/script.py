@@ -1,19 +1,22 @@
 """Tells the script's modules from its libraries, and finds the code that its loop may run."""
 
 import collections
+import contextlib
 import functools
 import importlib.metadata
+import importlib.util
 import linecache
 import os
 import sys
 import types
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import xxhash
 
-from everstep.state.found.liveness import with_nested
+from everstep.state.found.liveness import assigns, assigns_items, operands_of, with_nested
 from everstep.state.found.source import (
+    MUTATORS,
     Assignment,
     Chain,
     Loop,
@@ -29,8 +32,9 @@ from everstep.state.inspection.frames import Frame, outside_frames
 PROCESS_LIBRARIES = {"everstep", "tqdm", "rich", "loguru", "matplotlib", "wandb", "mlflow", "aim"}
 PROCESS_LIBRARIES |= {"comet_ml", "neptune", "clearml", "tensorboard", "tensorboardX"}
 # These are libraries even in an editable installation.
-_FRAMEWORKS = {"torch", "numpy", "accelerate", "deepspeed", "transformers", "diffusers", "timm"}
-_FRAMEWORKS |= {"lightning", "pytorch_lightning"}
+FRAMEWORKS = {"torch", "numpy", "accelerate", "deepspeed", "transformers", "diffusers", "timm"}
+FRAMEWORKS |= {"lightning", "pytorch_lightning"}
+_WRITERS = MUTATORS | {"update", "setdefault", "appendleft"}
 _CONSTRUCTORS = ("__init__", "__post_init__", "__new__")
 
 
@@ -57,32 +61,72 @@ class Script:
             _package_of(loop_module),
             _package_of(main.name if main else ""),
         }
-        self._packages -= PROCESS_LIBRARIES | _FRAMEWORKS
+        self._packages -= PROCESS_LIBRARIES | FRAMEWORKS
         self.has_class: Callable[[type], bool] = functools.cache(self._has_class)
         self.assignments = functools.cache(self._assignments)
         self.is_assigned_in_loop = functools.cache(self._is_assigned_in_loop)
+        self.is_written_in_loop = functools.cache(self._is_written_in_loop)
         self._is_own: dict[str, bool] = {}
         # The globals of the script's modules, by file.
-        self.modules = {it.code.co_filename: it.globals for it in self.frames()}
-        known = set(map(id, self.modules.values()))
-        tables = (vars(it) for it in list(sys.modules.values()) if type(it) is types.ModuleType)
-        for table in self._imported() if has_only_imported else filter(self.has_module, tables):
-            if id(table) not in known and table.get("__file__"):
-                self.modules.setdefault(table["__file__"], table)
+        self.modules: dict[str, dict[str, Any]] = {}
+        # The code of the functions and methods, by their name and by their file.
         self._functions: dict[str, list[types.CodeType]] = collections.defaultdict(list)
-        for file, table in self.modules.items():
-            for code in _code_in(table, file):
-                self._functions[code.co_name].append(code)
+        self._code: dict[str, list[types.CodeType]] = {}
+        # These modules were imported when this last looked, and the loop has imported the others.
+        self._listed = set(sys.modules)
+        self.late_modules: set[str] = set()
+        for frame in self.frames():
+            self._add_file(frame.code.co_filename, frame.globals)
+        self._add_modules(self._imported() if has_only_imported else _tables_of(self._listed))
         # The loops in which the script has called Everstep, and the files of those calls.
         self.loops: dict[Loop, str] = {}
         self._files: dict[str, None] = {}
         # The names that those loops may use, also through the functions that they call.
         self.used_names: set[str] = set()
-        self._use(it for it in self._functions if it.startswith("__") and it not in _CONSTRUCTORS)
-        self._use(["forward"])
+        self.use(it for it in self._functions if it.startswith("__") and it not in _CONSTRUCTORS)
+        self.use(["forward"])
         self.note_loop()
         # The file and the line of each call that has led to the outermost loop.
         self._calls = [(it.code.co_filename, it.line) for it in self.frames()]
+
+    def _add_modules(self, tables: Iterable[dict[str, Any]]) -> list[str]:
+        """Add those modules that are the script's, and return the names of the new ones."""
+        known = set(map(id, self.modules.values()))
+        names = []
+        for table in filter(self.has_module, tables):
+            file = table.get("__file__")
+            if file and id(table) not in known and file not in self.modules:
+                self._add_file(file, table)
+                names.append(str(table.get("__name__")))
+        return names
+
+    def _add_file(self, file: str, table: dict[str, Any]) -> None:
+        if file not in self.modules:
+            self.modules[file] = table
+            self._code[file] = list(_code_in(table, file))
+            for code in self._code[file]:
+                self._functions[code.co_name].append(code)
+
+    def add_late_modules(self) -> None:
+        """Add the script's modules that were imported since the last call."""
+        if len(sys.modules) == len(self._listed):
+            return
+        listed, self._listed = self._listed, set(sys.modules)
+        if names := self._add_modules(_tables_of(self._listed - listed)):
+            self.late_modules.update(names)
+            self.use(self.used_names)
+
+    def import_modules(self, names: Iterable[str]) -> None:
+        """Import those of these modules that are the script's own. A checkpoint has named them."""
+        for name in names:
+            with contextlib.suppress(ImportError, ValueError):
+                spec = importlib.util.find_spec(_package_of(name))
+                # A namespace package has no file of its own.
+                folders = spec.submodule_search_locations or () if spec else ()
+                files = [os.path.join(it, "__init__.py") for it in folders]
+                file = files[0] if files else spec and spec.origin
+                if self.has_module({"__name__": _package_of(name), "__file__": file}):
+                    importlib.import_module(name)
 
     def _imported(self) -> list[dict[str, Any]]:
         """Return the globals of the script's modules that the running ones refer to, at any depth."""
@@ -102,13 +146,11 @@ class Script:
             source = source_of(frame.code.co_filename)
             self._files[source.file] = None
             if not source.text:
-                self._use(name for it in with_nested(frame.code) for name in it.co_names)
+                self.use(name for it in with_nested(frame.code) for name in it.co_names)
             for loop in source.loops_around(frame.line):
                 if loop not in self.loops:
                     self.loops[loop] = source.file
-                    self._use(name for chain in chains_in(loop) for name in chain)
-                    self.assignments.cache_clear()
-                    self.is_assigned_in_loop.cache_clear()
+                    self.use(name for chain in chains_in(loop) for name in chain)
 
     def has_loop_around(self, frame: Frame) -> bool:
         """Return whether a loop surrounds the frame's line, or its source is unknown."""
@@ -138,7 +180,7 @@ class Script:
         if name not in self._is_own:
             package, file = _package_of(name), table.get("__file__")
             is_known = package in sys.stdlib_module_names and _is_in_stdlib(file)
-            is_known |= package in PROCESS_LIBRARIES | _FRAMEWORKS
+            is_known |= package in PROCESS_LIBRARIES | FRAMEWORKS
             is_own = isinstance(file, str) and not is_known and not _is_installed(name, file)
             self._is_own[name] = package in self._packages or is_own
         return self._is_own[name]
@@ -177,9 +219,18 @@ class Script:
     def has_function(self, name: str) -> bool:
         return name in self._functions
 
-    def used_functions(self, file: str) -> Iterator[types.CodeType]:
-        codes = (code for name in self.used_names for code in self._functions.get(name, ()))
-        return (it for it in codes if it.co_filename == file)
+    def assigned_globals(self, file: str) -> set[str]:
+        """Return the globals that the functions of this file assign."""
+        return set[str]().union(*(operands_of(it, "STORE_GLOBAL") for it in self._code[file]))
+
+    def may_assign(self, function: str, names: Collection[str]) -> bool:
+        """Return whether the functions of this name, or those that they call, assign one of these."""
+        roots = (
+            it for name in self.names_used_by([function]) for it in self._functions.get(name, ())
+        )
+        return any(
+            assigns(code, name) for it in roots for code in with_nested(it) for name in names
+        )
 
     def names_used_by(self, names: Iterable[str]) -> set[str]:
         """Return these names, and those that the functions of these names may use."""
@@ -192,8 +243,12 @@ class Script:
                     pending += (each for it in with_nested(code) for each in it.co_names)
         return used
 
-    def _use(self, names: Iterable[str]) -> None:
+    def use(self, names: Iterable[str]) -> None:
+        """Note that the loop may use these names."""
         self.used_names |= self.names_used_by(names)
+        self.assignments.cache_clear()
+        self.is_assigned_in_loop.cache_clear()
+        self.is_written_in_loop.cache_clear()
 
     def is_in_loop(self, assignment: Assignment) -> bool:
         """Return whether the training loop may run this assignment."""
@@ -215,9 +270,34 @@ class Script:
             for file, line in self._calls
         )
 
+    # The next two are asked about values that have not changed. A project may have hundreds of
+    # files, so they parse none but those of the loop, and read the bytecode of the others.
+
     def _is_assigned_in_loop(self, site: Site) -> bool:
-        lacks_source = not all(source_of(it).text for it in self.files_for(site)[-1:])
-        return lacks_source or any(map(self.is_in_loop, self.assignments(site)))
+        """Return whether the loop may assign this place."""
+        own = [it for it in self.files_for(site) if it in self._files]
+        if not all(source_of(it).text for it in own):
+            return True
+        if any(map(self.is_in_loop, self._assignments_in(own, site))):
+            return True
+        return any(assigns(it, site.key.lstrip(".")) for it in self._code_elsewhere(site))
+
+    def _is_written_in_loop(self, site: Site) -> bool:
+        """Return whether the loop may change an item of this place's value."""
+        own = [it for it in self.files_for(site) if it in self._files]
+        if any(it.is_partial and self.is_in_loop(it) for it in self._assignments_in(own, site)):
+            return True
+        name = site.key.lstrip(".")
+        codes = (it for it in self._code_elsewhere(site) if name in it.co_names + it.co_freevars)
+        return any(assigns_items(it) or not _WRITERS.isdisjoint(it.co_names) for it in codes)
+
+    def _code_elsewhere(self, site: Site) -> Iterator[types.CodeType]:
+        """Yield the code that the loop may run in those of the place's files that are not its own."""
+        for file in self.files_for(site):
+            for code in () if file in self._files else self._code.get(file, ()):
+                # A nested function may be called under any name.
+                is_used = code.co_name in self.used_names
+                yield from (it for it in with_nested(code) if is_used or it is not code)
 
     # ---- assignments
 
@@ -231,11 +311,12 @@ class Script:
 
     def _assignments(self, site: Site) -> list[Assignment]:
         """Return the assignments to this place, and to others that the source cannot tell from it."""
-        found = [
-            it
-            for file in self.files_for(site)
-            for it in source_of(file).assignments.get(site.key, ())
-        ]
+        return self._assignments_in(self.files_for(site), site)
+
+    def _assignments_in(self, files: list[str], site: Site) -> list[Assignment]:
+        found = [it for file in files for it in source_of(file).assignments.get(site.key, ())]
+        if not found:
+            return []
         if site.file:
             scope = source_of(site.file).functions_around(site.line)[:1]
             if not scope:
@@ -255,6 +336,12 @@ class Script:
         local = Site(chain[0], file, line)
         is_local = any(not it.is_global for it in self.assignments(local))
         return local if is_local else Site(chain[0], file)
+
+
+def _tables_of(names: Collection[str]) -> list[dict[str, Any]]:
+    """Return the globals of the modules with these names, in the order of their import."""
+    modules = (it for name, it in list(sys.modules.items()) if name in names)
+    return [vars(it) for it in modules if type(it) is types.ModuleType]
 
 
 def _module_of(value: Any) -> object:

@@ -22,8 +22,8 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 Loop = ast.For | ast.While
 
 # A call of these methods changes its receiver.
-_MUTATORS = {"append", "add", "extend", "insert", "put", "fill"}
-_MUTATORS |= {"pop", "popleft", "remove", "discard", "clear"}
+MUTATORS = {"append", "add", "extend", "insert", "put", "fill"}
+MUTATORS |= {"pop", "popleft", "remove", "discard", "clear"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -224,7 +224,7 @@ class Source:
         *receiver, name = chain_of(call.func) or ("",)
         if name in ("exit", "_exit", "quit"):
             self.exits.append((call, context))
-        elif name in _MUTATORS and receiver:
+        elif name in MUTATORS and receiver:
             self._note_chain(tuple(receiver), call, context, is_partial=True)
         elif name == "update" and receiver:
             for keyword in call.keywords:

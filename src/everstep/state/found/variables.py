@@ -6,13 +6,15 @@ module. Any other has a *scope* before it, as in "train_one_epoch:total" or "eng
 
 import dataclasses
 import functools
+import sys
 import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from everstep.state.found.liveness import Names, flow_of, globals_in
+from everstep.state.found.liveness import Names, flow_of
 from everstep.state.found.script import Script, Site
 from everstep.state.inspection.frames import Frame
+from everstep.state.manifest import SCALARS
 
 # This is the value of a variable that has not been assigned.
 UNBOUND: Any = object()
@@ -28,6 +30,8 @@ class Variable:
     is_carried: bool = True
     # It is live even if each later loop runs at least once.
     is_needed: bool = True
+    # For a global of a module that has no part in the outermost loop, this is that module's file.
+    other_file: str = ""
 
 
 class Variables:
@@ -36,7 +40,7 @@ class Variables:
     def __init__(self, script: Script) -> None:
         self._script = script
         # An object is opened under its first name, and a generator's frame is on the stack only at
-        # times. The caller may set this before the first read. It changes the names for `ignore=`.
+        # times. Setting this before the first read keeps the names constant, but changes them.
         self.reads_generators_last = False
         frames = script.frames()
         # These frames run the outermost loop or have called it. Each has the offset of that call.
@@ -49,7 +53,11 @@ class Variables:
         self._main_file = main.code.co_filename if main else ""
         self._main_locals = flow_of(main.code).variables if main and main.is_function else ()
         self._running = {it.code.co_filename for it in frames if it.code.co_name == "<module>"}
-        self._globals = {file: self._used_globals(file) for file in script.modules}
+        self._own_files = {it.code.co_filename for it in frames}
+        self.has_generators = any(it.is_generator for it in frames)
+        # For each file, the size of its module when its globals were listed, and their names.
+        self._globals: dict[str, tuple[int, list[str]]] = {}
+        self._known_files = set(script.modules)
 
     @property
     def is_in_loop(self) -> bool:
@@ -64,6 +72,30 @@ class Variables:
 
     def read(self, *, may_end: bool = False) -> Iterator[Variable]:
         """Yield the variables. The current loop has another item, unless it `may_end`."""
+        yield from self.of_frames(may_end=may_end)
+        for file in list(self._script.modules):
+            yield from (self._global(file, name) for name in self._globals_of(file))
+
+    def read_late(self) -> list[Variable]:
+        """Return the globals of the modules that were imported since the last call."""
+        self._script.add_late_modules()
+        files = [it for it in self._script.modules if it not in self._known_files]
+        self._known_files.update(files)
+        return [self._global(file, name) for file in files for name in self._globals_of(file)]
+
+    def global_named(self, full_name: str) -> Variable | None:
+        """Return a global of a module whose own code has ended, or None if the script has none."""
+        scope, _, name = full_name.rpartition(":")
+        module = sys.modules.get(scope.replace("/", "."))
+        file = getattr(module, "__dict__", {}).get("__file__") if scope else self._main_file
+        if file not in self._script.modules or file in self._running:
+            return None
+        # Another module may have assigned it, as in `engine.best = loss`.
+        exists = name in self._globals_of(file) or (scope and name in self._script.used_names)
+        return self._global(file, name) if exists else None
+
+    def of_frames(self, *, may_end: bool) -> Iterator[Variable]:
+        """Yield the variables of the functions and modules on the stack."""
         frames = self._script.frames()
         innermost_first = list(enumerate(frames))[::-1]
         if self.reads_generators_last:
@@ -73,12 +105,6 @@ class Variables:
                 # Several functions on the stack may have one name, such as `train`.
                 namesakes = sum(it.code.co_name == frame.code.co_name for it in frames[:at])
                 yield from self._of_frame(frame, frame.code.co_name + "'" * namesakes, may_end)
-        for file, names in self._globals.items():
-            table = self._script.modules[file]
-            for name in names:
-                put = functools.partial(table.__setitem__, name)
-                full_name = self._global_name(name, file, str(table.get("__name__")))
-                yield Variable(full_name, table.get(name, UNBOUND), put, Site(name, file))
 
     def _of_frame(self, frame: Frame, scope: str, may_end: bool) -> Iterator[Variable]:
         flow = flow_of(frame.code)
@@ -118,20 +144,38 @@ class Variables:
         is_plain = file == self._main_file and name not in self._main_locals
         return name if is_plain else f"{module.replace('.', '/')}:{name}"
 
-    def _used_globals(self, file: str) -> list[str]:
-        """Return the globals that the loop may use, of a module whose own code has ended."""
+    def _global(self, file: str, name: str) -> Variable:
+        table = self._script.modules[file]
+        return Variable(
+            self._global_name(name, file, str(table.get("__name__"))),
+            table.get(name, UNBOUND),
+            functools.partial(table.__setitem__, name),
+            Site(name, file),
+            other_file="" if file in self._own_files else file,
+        )
+
+    def _globals_of(self, file: str) -> list[str]:
+        """Return the globals that may change, of a module whose own code has ended."""
         if file in self._running:
             return []
-        script = self._script
-        table = script.modules[file]
-        assigned = (globals_in(it, "STORE_GLOBAL") for it in script.used_functions(file))
-        names = (script.used_names & table.keys()).union(*assigned)
-        return sorted(it for it in names if not it.startswith("__") and _may_change(table.get(it)))
+        table = self._script.modules[file]
+        size, names = self._globals.get(file, (-1, []))
+        if size != len(table):
+            found = {name for name, it in list(table.items()) if _may_change(it, table)}
+            found.update(names, self._script.assigned_globals(file))
+            names = sorted(it for it in found if not it.startswith("__"))
+            self._globals[file] = len(table), names
+        return names
 
 
-def _may_change(value: object) -> bool:
+def _may_change(value: Any, table: dict[str, Any]) -> bool:
+    """Return False for a module, a function without a state, and a class of another module."""
     if type(value) is types.FunctionType:
-        return bool(value.__closure__)
+        defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        has_state = bool(vars(value)) or not SCALARS.issuperset(map(type, defaults))
+        return bool(value.__closure__) or (has_state and value.__globals__ is table)
+    if issubclass(type(value), type):
+        return bool(vars(value).get("__module__") == table.get("__name__"))
     return type(value) is not types.ModuleType
 
 
